@@ -522,7 +522,9 @@ class PackExchange:
         self, layout: GroupLayout, header: peer_pb2.PackHeader, action: str
     ) -> AsyncIterator[_IncomingPack]:
         size = header.pack_bytes + header.index_bytes
-        check_room = functools.partial(self._check_room, header.group)
+        check_room: Callable[[int], None] = functools.partial(self._check_room, header.group)
+        if header.growing:  # no entry waits for the file, so a refusal is not this replica's state
+            check_room = self._check_space
         # What was promised room before has to fit as well, or both would end half way.
         check_room(size + sum(incoming.missing_bytes for incoming in self._coming))
         writer = writer_for(layout, header)

@@ -18,6 +18,7 @@ A group switches in this order, so that no other work interferes:
 from __future__ import annotations
 
 import asyncio
+import collections
 import contextlib
 import dataclasses
 import logging
@@ -277,12 +278,12 @@ class SnapshotReceiver:
         progress.bytes_done += sum(map(_pack_size, packs)) - size
         self._space.check_new(size)
         log.info("packs of a snapshot", extra=fields(group=group, missing=len(missing), bytes=size))
-        waiting = list(missing.values())
+        waiting = collections.deque(missing.values())
         lost: set[bytes] = set()
 
         async def work() -> None:
             while waiting:
-                pack = waiting.pop(0)
+                pack = waiting.popleft()
                 try:
                     await self._packs.fetch(sources, pack_header(group, pack), pace=pace)
                 except PackLost as error:

@@ -126,26 +126,31 @@ class LfsUploads:
                         await self._gathered.wait()
             uploads, self._waiting = self._waiting, []
             began_s = time.monotonic()
-            await asyncio.gather(*map(self._copy, _by_call(uploads)))
-            failpoint("edge.lfs.before_entry")
-            await asyncio.gather(*map(self._propose, _by_entry(uploads)))
+            ready = [upload for upload in uploads if upload.content is None]
+            for copied in await asyncio.gather(*map(self._copy, _by_call(uploads))):
+                ready += copied
+            await asyncio.gather(*map(self._propose, _by_entry(ready)))
             self._round_s = time.monotonic() - began_s
             self._expected = len(uploads) + len(self._waiting)
 
-    async def _copy(self, uploads: Sequence[_Upload]) -> None:
+    async def _copy(self, uploads: Sequence[_Upload]) -> Sequence[_Upload]:
+        """Returns the uploads if a majority has them now, else none."""
         files = [upload.content for upload in uploads if upload.content is not None]
         request = core_pb2.ReplicateLfsFilesRequest(group=uploads[0].group, files=files)
         with _failing_together(uploads):
             await self._core.replicate_lfs(request, _COPY_TIMEOUT_S)
+            return uploads
+        return ()
 
     async def _propose(self, uploads: Sequence[_Upload]) -> None:
         command = log_pb2.Command()
         for upload in uploads:
             command.MergeFrom(upload.command)  # appends the files; the last request id stays
         with _failing_together(uploads):
+            failpoint("edge.lfs.before_entry")
             await self._core.propose(uploads[0].group, command, PROPOSE_TIMEOUT_S)
         for upload in uploads:
-            if not upload.done.done():
+            if not upload.done.done():  # else it has failed, or its client has left
                 upload.done.set_result(None)
 
     # ---- a large file
@@ -249,12 +254,11 @@ def _by_call(uploads: Sequence[_Upload]) -> list[list[_Upload]]:
 
 
 def _by_entry(uploads: Sequence[_Upload]) -> Iterable[list[_Upload]]:
-    """The uploads that still wait, by repository and actor."""
+    """The uploads by repository and actor."""
     entries = collections.defaultdict(list)
     for upload in uploads:
-        if not upload.done.done():
-            command = upload.command
-            entries[upload.group, command.add_lfs_files.repository_id, command.actor].append(upload)
+        command = upload.command
+        entries[upload.group, command.add_lfs_files.repository_id, command.actor].append(upload)
     return entries.values()
 
 
