@@ -275,16 +275,13 @@ class _Core:
         host.start()
         peers.serve(transport, packs, roster, upkeep.source, upkeep.verify)
         self._service.serve(host, driver, packs, disk.stores, checks, self._view.describe_replica)
+        lfs = self._service.lfs = LfsCopies(driver, packs, disk.layouts)
         # The parts stop in reverse order: callers first, then the parts that they call.
         stack.callback(apply.stop)
         stack.callback(host.stop)
-        stack.push_async_callback(packs.close)
-        stack.push_async_callback(transport.close)
-        stack.push_async_callback(gate.close)
-        stack.push_async_callback(driver.close)
-        stack.push_async_callback(upkeep.close)
-        self._service.lfs = LfsCopies(driver, packs, disk.layouts)
-        stack.push_async_callback(self._service.lfs.close)
+        for close in (packs.close, transport.close, gate.close, driver.close, upkeep.close):
+            stack.push_async_callback(close)
+        stack.push_async_callback(lfs.close)
         self._background.spawn(self._register(driver), "register")
         self._begin_work(handshake, upkeep, host, boot)
 

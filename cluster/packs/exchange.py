@@ -130,6 +130,9 @@ class PackExchange:
         self.lacks_room: set[int] = set()  # groups whose last pack had no room on this disk
         self._arrivals: dict[tuple[int, bytes], asyncio.Future[None]] = {}
         self._coming: set[_IncomingPack] = set()
+        # Once glibc has freed a block of this size, it keeps smaller blocks for reuse. Without
+        # that, each chunk gets fresh pages, which is a fifth of a transfer's CPU.
+        bytes(8 * self._limits.batch_bytes)
 
     async def close(self) -> None:
         """Waits for file work under way; cancel the callers first."""
