@@ -127,10 +127,15 @@ backup expire --keep 30d --dry-run
 backup purge {prefix}/c --dry-run
 restore --from {archive} --repository {prefix}/a --as {prefix}/f --yes
 """
+SINCE_LEVEL_7 = """
+node demote n3 --dry-run
+api GetRepository '{{"repository": "{prefix}/a"}}'
+"""
 
 
 def commands_of(level: int) -> str:
-    return COMMANDS + (SINCE_LEVEL_6.lstrip() if level >= 6 else "")
+    later = {6: SINCE_LEVEL_6, 7: SINCE_LEVEL_7}
+    return COMMANDS + "".join(lines.lstrip() for since, lines in later.items() if level >= since)
 
 
 def write_secrets(folder: Path) -> None:

@@ -34,6 +34,8 @@ def test_the_documents_of_all_commands_are_compared(released: Program, release: 
     elsewhere = {
         "cluster recover",  # needs a lost majority: system/cluster/members/test_recover.py
         "cluster promote",  # needs a second site: system/cluster/backup/test_second_site.py
+        "cluster take-over",  # the same
+        "node export",  # needs a stopped node: system/rpc/cli/test_node_export.py
         "config schema",  # test_configuration.py has a value for each key of it
     }
     printing = {

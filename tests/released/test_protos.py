@@ -36,7 +36,7 @@ def test_a_break_is_noticed(released: Program, tmp_path: Path) -> None:
     shutil.copytree(released.tree / "protos", tmp_path / "protos")
     shutil.copy(ROOT / "buf.yaml", tmp_path)
     for file, old, new in (
-        ("v1/ref.proto", "bytes name = 1;", "bytes name = 91;"),
+        ("v1/ref.proto", "bytes name = 1", "bytes name = 91"),
         ("v1/repository.proto", "bytes head = ", "bytes main = "),
         ("internal/v1/log.proto", " = 1;", " = 91;"),
         ("internal/v1/peer.proto", "  rpc FetchPack(", "  rpc GetPack("),

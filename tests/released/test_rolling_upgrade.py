@@ -12,8 +12,8 @@ from support.load.pusher import RepeatingPusher
 from support.nodes.membership import lead, restart_log, wipe
 from support.waiting import PATIENCE_S, eventually
 
-from quorepo.cluster.state.database import FORMAT_VERSION
 from quorepo.cluster.state.levels import LEVEL
+from quorepo.cluster.state.path_schema import PATH_FORMAT
 from quorepo.storage.errors import FatalError
 from quorepo.types import FileAction, Signature
 from released.mixed import MixedDemo
@@ -126,4 +126,6 @@ def test_nodes_of_both_programs_work_together_until_the_last_is_upgraded(
             demo.kill("n3")
             demo.start_node("n3", released)
             assert demo.process_of("n3").wait(timeout=PATIENCE_S) == FatalError.EXIT_CONFIG
-            assert f"has the newer state format {FORMAT_VERSION}" in restart_log(demo, "n3")
+            is_migrated = release.state_format < PATH_FORMAT
+            why = f"has the newer state format {PATH_FORMAT}" if is_migrated else f"level {LEVEL}"
+            assert why in restart_log(demo, "n3")

@@ -27,7 +27,8 @@ pytestmark = pytest.mark.system
 
 PUSHED = "team/pushed"
 # By a release's level: its commands that open a state themselves, and so refuse a newer format.
-OPEN_A_STATE = {4: ("doctor",), 6: ("backup verify", "backup purge", "restore")}
+OF_THE_ARCHIVE = ("backup verify", "backup purge", "restore")
+OPEN_A_STATE = {4: ("doctor",), 6: OF_THE_ARCHIVE, 7: OF_THE_ARCHIVE}
 HERE = Path(__file__).parent
 
 
@@ -157,9 +158,10 @@ def test_events_go_on_after_a_cursor_of_the_release(upgraded: Upgraded) -> None:
     events = upgraded.stored.events
     assert len(events) > 3
     with upgraded.demo.client("n2") as client:
-        created, *rest = events_of(client, SMALL)
-        assert created.kind == "repository_created", "no release told that of a push"
-        assert without_cursors(rest) == without_cursors(events)
+        now = events_of(client, SMALL)
+        if upgraded.release.level < 7:  # it told of no creation by a push
+            assert now.pop(0).kind == "repository_created"
+        assert without_cursors(now) == without_cursors(events)
         later = events_of(client, SMALL, events[1].cursor)
     assert without_cursors(later) == without_cursors(events[2:])
 
