@@ -129,7 +129,7 @@ restore --from {archive} --repository {prefix}/a --as {prefix}/f --yes
 """
 SINCE_LEVEL_7 = """
 node demote n3 --dry-run
-api GetRepository '{{"repository": "{prefix}/a"}}'
+api GetRepository '{{"path": "{prefix}/a"}}'
 """
 
 
