@@ -58,6 +58,14 @@ def test_a_file_counts_once_arrives_anew_and_makes_no_revision(machine: Machine)
     assert lfs_files_among(machine.connection, FORK, rows) == {}
 
 
+def test_the_fingerprint_shows_a_row_that_the_log_did_not_write(machine: Machine) -> None:
+    machine.apply(adding(b"one"))
+    counter, digest = lfs_fingerprint(machine.connection, REPOSITORY)
+    machine.connection.execute("UPDATE lfs_files SET oid = ?", (oid_of(b"two"),))
+    changed = lfs_fingerprint(machine.connection, REPOSITORY)
+    assert (changed[0], changed[1] != digest) == (counter, True)
+
+
 def test_what_could_make_apply_fail_is_refused(machine: Machine) -> None:
     invalid = log_pb2.REJECTION_REASON_INVALID
     for oid, size, reason in (

@@ -1,0 +1,107 @@
+"""Whom the upload of a large LFS file waits for: every voter that moves, and nobody else."""
+
+import asyncio
+import collections
+from types import SimpleNamespace
+
+import pytest
+
+from quorepo.cluster import lfs_copies
+from quorepo.cluster.lfs_copies import LfsCopies
+from quorepo.cluster.proposals import ProposalDriver
+from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.errors import StorageFull, Unavailable
+
+MIB = 1024 * 1024
+SIZE = 64 * MIB
+VOTERS = ("me", "leader", "other")
+
+
+class Peers:
+    """The pack exchange of a node whose peers take a stream as fast as the test lets them."""
+
+    def __init__(self, layout: GroupLayout) -> None:
+        self.upload = layout.new_upload()
+        with self.upload.open("wb") as file:
+            file.truncate(SIZE)
+        self.taken: collections.Counter[str] = collections.Counter()
+        self.paused: dict[str, asyncio.Event] = {}
+        self.full: set[str] = set()
+        replicas = [
+            log_pb2.Replica(replica_id=name, node=name, votes=name in VOTERS, stores_packs=True)
+            for name in (*VOTERS, "learner")
+        ]
+        status = SimpleNamespace(leader="leader", configuration=SimpleNamespace(replicas=replicas))
+        self.driver = ProposalDriver(SimpleNamespace(status=lambda _: status), self, "me", None)
+        self.copies = LfsCopies(self.driver, self, {1: layout})
+
+    def tell(self, readable: int) -> asyncio.Task[None]:
+        request = core_pb2.ReplicateLfsUploadRequest(
+            group=1,
+            upload=self.upload.name,
+            file=log_pb2.LfsFile(oid=bytes(32), size=SIZE),
+            readable_bytes=readable,
+            timeout_ms=60_000,
+        )
+        return asyncio.create_task(self.copies.replicate_upload(request))
+
+    async def until_taken(self, node: str, size: int) -> None:
+        async with asyncio.timeout(60):
+            while self.taken[node] < size:
+                await asyncio.sleep(0)
+
+    async def adopt(self, header) -> None:
+        pass
+
+    async def read_file(self, function, *arguments):
+        return function(*arguments)
+
+    async def stream(self, peer, header, batches) -> None:
+        async for batch in batches:
+            if peer.node in self.full:
+                raise StorageFull("no room")
+            if peer.node in self.paused:
+                await self.paused[peer.node].wait()
+            self.taken[peer.node] += len(batch)
+
+    async def stage(self, peer, header) -> None:
+        await asyncio.Event().wait()  # whoever waits for this copy, waits for ever
+
+
+@pytest.fixture
+async def peers(tmp_path):
+    (layout := GroupLayout(tmp_path, 1)).create()
+    yield (peers := Peers(layout))
+    await peers.copies.close()
+    await peers.driver.close()
+
+
+async def test_the_slowest_voter_sets_the_pace_and_a_learner_does_not(peers: Peers) -> None:
+    for readable in (SIZE // 2, SIZE):
+        resume = peers.paused["other"] = asyncio.Event()
+        told = peers.tell(readable)
+        await peers.until_taken("leader", readable)
+        assert not (await asyncio.wait([told], timeout=0.02))[0]
+        resume.set()
+        await told
+    assert peers.taken == {"leader": SIZE, "other": SIZE}
+
+
+async def test_a_stalled_voter_is_left_behind_unless_the_majority_needs_it(
+    peers: Peers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lfs_copies, "_STALLED_S", 0.01)
+    peers.paused = {"leader": asyncio.Event(), "other": asyncio.Event()}
+    told = peers.tell(SIZE // 2)
+    assert not (await asyncio.wait([told], timeout=0.05))[0]
+    peers.paused["leader"].set()
+    await told
+    await peers.tell(SIZE)
+    assert peers.taken == {"leader": SIZE}
+
+
+async def test_an_upload_is_refused_as_soon_as_no_majority_takes_it(peers: Peers) -> None:
+    peers.full = {"leader", "other"}
+    with pytest.raises(Unavailable, match="leader: no room; other: no room"):
+        await peers.tell(SIZE // 2)
