@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Sequence
 from pathlib import Path
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from quorepo.storage.errors import CorruptPack, InvalidArgument
@@ -52,7 +52,8 @@ class Pruned(Struct):
     removed: frozenset[bytes] = frozenset()
     pack: IngestResult | None = None
     dropped: int = 0
-    files: Sequence[bytes] = ()  # LFS files that no blob names once those packs are replaced
+    # LFS files that no blob names once those packs are replaced.
+    files: list[bytes] = field(default_factory=list)
 
 
 class Prune(Job[Pruned]):

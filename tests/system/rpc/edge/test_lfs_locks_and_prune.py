@@ -20,7 +20,7 @@ def url(cluster, node, path, user):
 
 
 def test_of_users_who_ask_different_nodes_at_once_one_gets_the_lock(cluster, path):
-    cluster.cli("repo", "create", path)
+    call_at(cluster, "n1", "RepositoryService/CreateRepository", path=path)
     doors = [
         Lfs(urlsplit(node.http).netloc, path, writer(cluster).token)
         for node in cluster.nodes.values()
@@ -71,7 +71,7 @@ def test_every_replica_checks_a_prune_and_drops_the_same_files(cluster, path, tm
     tree.git("push", remote, "main")
     tree.git("push", "--force", remote, "main^:main")
     Lfs(urlsplit(remote).netloc.rpartition("@")[2], path, cluster.token).upload(b"never named")
-    cluster.cli("repo", "create", f"{path}-later")  # log time goes on
+    tree.git("push", remote, "main^:refs/heads/later")  # log time goes on
     prune = ("repo", "prune", path, "--grace", "0")
     assert "1 LFS files of 4 bytes dropped" in cluster.cli(*prune, node="n2").stdout
     told = json.loads(cluster.cli(*prune, "--unnamed-lfs-files", "-o", "json", node="n3").stdout)
