@@ -311,7 +311,8 @@ def test_an_entry_stays_within_its_size(server, app, together, monkeypatch):
     assert members(server) == [0, 2, 2]
 
 
-def test_ref_updates_of_the_api_share_an_entry(api, server, app):
+def test_ref_updates_of_the_api_share_an_entry(api, server, app, monkeypatch):
+    meet(monkeypatch, server.edge.entry_sharing, "propose", 70)
     server.core.commands.clear()
     create = {"new_oid": blob_id(TEXT.encode()), "expected_old_oid": ""}
     updates = [{"name": b"refs/tags/%d" % number, **create} for number in range(70)]
