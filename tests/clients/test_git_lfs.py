@@ -9,14 +9,22 @@ from urllib.parse import urlsplit
 import pytest
 from support.access import unique
 from support.demo import Demo
-from support.git_lfs import VERSIONS, LfsTree
+from support.git_lfs import NEW, OLD, LfsTree
 from support.lfs_http import Lfs
 from support.ssh import make_key, needs_openssh, ssh_command
 
 import quorepo
 
 LARGE = hashlib.shake_256(b"large").digest(1_500_000)
-WAYS = "http", *(pytest.param(way, marks=needs_openssh) for way in ("transfer", "authenticate"))
+# `authenticate` goes on over HTTP, so CI has each version on both protocols without the slow pairs.
+PAIRS = (
+    pytest.param(OLD, "http", marks=pytest.mark.slow),
+    pytest.param(OLD, "transfer", marks=needs_openssh),
+    pytest.param(OLD, "authenticate", marks=needs_openssh),
+    pytest.param(NEW, "http"),
+    pytest.param(NEW, "transfer", marks=needs_openssh),
+    pytest.param(NEW, "authenticate", marks=[needs_openssh, pytest.mark.slow]),
+)
 
 
 @pytest.fixture(scope="module")
@@ -64,8 +72,7 @@ def held(tree):
     return {file.read_bytes() for file in (tree.path / ".git/lfs/objects").glob("*/*/*")}
 
 
-@pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize(("version", "way"), PAIRS)
 def test_two_users_push_pull_and_lock(demo, client, version, way, path, tmp_path):
     ada, bob = (Writer(demo, client, way, tmp_path / name) for name in ("ada", "bob"))
 

@@ -142,15 +142,20 @@ class LfsImport:
                 self._note(verdict.message)
         wanted = [file for file, verdict in zip(wanted, verdicts, strict=True) if verdict is True]
         parts.disk.check_new(sum(file.size for file in wanted))
-        async with source_process(self.source, parts.config) as ask:
-            for batch in _batches(wanted):
-                if self.is_required and self._reason:
-                    return
-                await self._batch(view, ask, batch)
+        layout = parts.reads.layout(view.group)
+        # After a failure, files are removed only when the process is gone and can make none.
+        with contextlib.ExitStack() as removals:
+            async with source_process(self.source, parts.config) as ask:
+                for batch in _batches(wanted):
+                    if self.is_required and self._reason:
+                        return
+                    places = {file: layout.new_upload() for file in batch}
+                    for place in places.values():
+                        removals.callback(place.unlink, missing_ok=True)
+                    await self._batch(view, ask, places)
+                    removals.close()
 
-    async def _batch(self, view: RepositoryView, ask: Ask, batch: list[LfsFile]) -> None:
-        layout = self.parts.reads.layout(view.group)
-        places = {file: layout.new_upload() for file in batch}
+    async def _batch(self, view: RepositoryView, ask: Ask, places: dict[LfsFile, Path]) -> None:
         counted = 0
 
         def on_progress(received: int, _objects: int) -> None:
@@ -158,22 +163,18 @@ class LfsImport:
             self.on_bytes(received - counted)
             counted = received
 
-        try:
-            asked = [[file.oid.hex(), file.size, str(place)] for file, place in places.items()]
-            answer = await ask({"files": asked}, on_progress)
-            on_progress(answer["received"], 0)
-            for reason in answer["reasons"]:
-                self._note(reason)
-            came = [file for file, why in zip(batch, answer["reasons"], strict=True) if not why]
-            for start in range(0, len(came), _STORED_AT_ONCE):
-                some = came[start : start + _STORED_AT_ONCE]
-                stores = (self._store(view, file, places[file]) for file in some)
-                for result in await asyncio.gather(*stores, return_exceptions=True):
-                    if result is not None:
-                        raise result
-        finally:
-            for place in places.values():
-                place.unlink(missing_ok=True)
+        asked = [[file.oid.hex(), file.size, str(place)] for file, place in places.items()]
+        answer = await ask({"files": asked}, on_progress)
+        on_progress(answer["received"], 0)
+        for reason in answer["reasons"]:
+            self._note(reason)
+        came = [file for file, why in zip(places, answer["reasons"], strict=True) if not why]
+        for start in range(0, len(came), _STORED_AT_ONCE):
+            some = came[start : start + _STORED_AT_ONCE]
+            stores = (self._store(view, file, places[file]) for file in some)
+            for result in await asyncio.gather(*stores, return_exceptions=True):
+                if result is not None:
+                    raise result
 
     async def _store(self, view: RepositoryView, file: LfsFile, place: Path) -> None:
         async with contextlib.aclosing(_pieces(place)) as pieces:

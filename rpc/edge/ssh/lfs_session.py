@@ -152,8 +152,12 @@ class _Transfer:
             except QuorepoError as error:
                 if self._is_sending:
                     raise
-                self._command.parts.metrics.errors.labels(error.reason).inc()
                 told = answer(_status_of(error), lines=[str(error)[:_MESSAGE_CHARACTERS_MAX]])
+                try:
+                    await self._requests.skip_rest()
+                except InvalidArgument:  # a timeout or a revocation has also ended the input
+                    raise error from None
+                self._command.parts.metrics.errors.labels(error.reason).inc()
             await self._requests.skip_rest()
             await self._reply.write(told)
             if request.verb == "quit":

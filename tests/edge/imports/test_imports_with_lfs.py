@@ -15,6 +15,9 @@ from support.lfs_http import Lfs, named
 from support.lfs_pointers import oid, pointer
 
 from quorepo import errors
+from quorepo.rpc.edge.imports import lfs_import
+
+pytestmark = pytest.mark.thorough  # each import starts two processes
 
 OLD, NEW, LARGE = FILES = b"only in history", b"new", b"large" * 200_000
 SECRET = "Basic c2VjcmV0"
@@ -135,7 +138,6 @@ FAULTS = {
 }
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("words", FAULTS)
 def test_missing_files_are_named_and_fail_no_import(client, served, path, words):
     missing, spoil = FAULTS[words]
@@ -146,6 +148,12 @@ def test_missing_files_are_named_and_fail_no_import(client, served, path, words)
     assert "'a.bin'" in done.lfs.warning
     assert "hush" not in done.lfs.warning
     assert client.repositories.size(path).lfs_file_count == 3 - missing
+
+
+def test_files_come_in_several_batches(client, served, path, monkeypatch):
+    monkeypatch.setattr(lfs_import, "_BATCH_FILES", 2)
+    assert run_import(client, path, served.url).lfs.files == 3
+    assert sum(asked.endswith("/batch") for asked, _given in served.source.seen) == 2
 
 
 def test_the_command_warns_or_fails_as_it_is_told(client, endpoint, served, path, tmp_path):
