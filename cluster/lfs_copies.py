@@ -152,7 +152,8 @@ class _Upload:
             raise Unavailable(f"the upload cannot be read here: {error.strerror}") from error
 
         def ended(_: object) -> None:
-            os.close(descriptor)
+            # The last close of an abandoned upload frees its gigabytes, which takes seconds.
+            asyncio.get_running_loop().run_in_executor(None, os.close, descriptor)
             self._sent.pop(replica, None)
             self._tell()
 
