@@ -124,16 +124,22 @@ class EntrySharing:
 
 
 def _shared_entry(commands: Sequence[log_pb2.Command]) -> log_pb2.Command:
-    """A member whose pack does not fit into the joined pack keeps its own."""
+    """A member keeps its own pack if that does not fit into the joined pack, or if an earlier
+    member changes one of its refs: it will probably turn stale, and then leaves no object."""
     object_format = object_format_of(commands[0].transaction.object_format)
     assert object_format is not None
     joined = JoinedPack(object_format)
     members = []
+    changed: set[bytes] = set()
     for command in commands:
         packs = command.transaction.packs_added
-        is_joined = len(packs) == 1 and joined.add(
-            packs[0].pack, packs[0].index, packs[0].thin_bytes
+        names = {update.name for update in command.transaction.ref_updates}
+        is_joined = (
+            len(packs) == 1
+            and changed.isdisjoint(names)
+            and joined.add(packs[0].pack, packs[0].index, packs[0].thin_bytes)
         )
+        changed |= names
         members.append((command, is_joined))
     entry = share_entry(members, [_addition(joined)] if joined.object_count else [])
     for member in entry.shared_entry.members:

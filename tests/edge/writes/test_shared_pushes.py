@@ -235,6 +235,7 @@ def test_a_stale_push_harms_no_other(server, app, together):
     assert "stale info" in lost
     winner = (b"one", b"other")[raced.index(won)]
     assert refs_of(server.url(app))["refs/tags/same"] == blob_id(winner)
+    assert not is_stored(server, app, (b"one", b"other")[raced.index(lost)])
 
 
 def test_a_repeat_of_one_push_gets_its_first_answer(api, server, app, together):
