@@ -37,6 +37,7 @@ from quorepo.storage.git.commit_graph import (
 from quorepo.storage.git.derived import stage_derived
 from quorepo.storage.git.pack_entries import encode_header
 from quorepo.storage.git.tree_deltas import Origin
+from quorepo.storage.lfs_pointer import parse_pointer
 from quorepo.storage.limits import StorageLimits, exceeded
 from quorepo.storage.objectformat import Hash, ObjectFormat
 from quorepo.storage.packs.index_tables import Contents
@@ -72,6 +73,7 @@ class IngestResult:
     warnings: tuple[str, ...] = ()  # of fsck, for the client to see
     pack: bytes = b""
     index: bytes = b""
+    has_lfs_pointers: bool = False
 
 
 def ingest_pack(
@@ -198,6 +200,7 @@ class _Ingest:
         self._connectivity = Connectivity(usable, self._resolver.objects, self._resolver.types)
         self._fsck = Fsck(policy, object_format, self._connectivity.refer)
         self._commits: dict[bytes, Commit] | None = None  # None: the pack gets no graph here
+        self._has_lfs_pointers = False
         self.base_bytes = 0  # of the stored objects that its deltas build on, inflated
 
     def verify(self, file: IO[bytes], tips: Sequence[Tip], refused: dict[bytes, str] | None) -> int:
@@ -305,6 +308,7 @@ class _Ingest:
             warnings=tuple(self._fsck.warnings),
             pack=packed,
             index=index,
+            has_lfs_pointers=self._has_lfs_pointers,
         )
 
     def _check_frame(self, file: IO[bytes]) -> int:
@@ -342,6 +346,8 @@ class _Ingest:
             self._keep_commit(oid, content)
         elif type_num == TAG:
             self._fsck.tag(oid, content)
+        elif not self._has_lfs_pointers:
+            self._has_lfs_pointers = parse_pointer(content) is not None
         located = self._existing.locate(oid)
         if located is not None and self._existing.get_at(*located) != (type_num, content):
             # As `git index-pack`: two contents with one id are an attack on the hash function.

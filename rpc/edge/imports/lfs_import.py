@@ -94,7 +94,9 @@ class LfsImport:
     _reason: str = ""  # the first
 
     async def are_needed(self, verified: Verified, tips: Sequence[bytes]) -> bool:
-        """Finds the pointers of the whole history."""
+        """Finds the pointers of the whole history. That walk takes as long as the verification."""
+        if verified.lacks_lfs_pointers:
+            return False
         parts, layout = self.parts, self.parts.reads.layout(GROUP_STORAGE)
         packs = [NewPack(pack.digest, pack.pack, pack.index) for pack in verified.packs]
         nothing = describe(layout, new_repository_id(), (), verified.target.object_format)

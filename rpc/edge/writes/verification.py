@@ -70,6 +70,7 @@ class Verified:
 
     target: Target
     packs: Sequence[log_pb2.PackAddition] = ()
+    lacks_lfs_pointers: bool = False  # it is known that the packs have none
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -173,7 +174,9 @@ class Verification:
         if self._ingested is None:
             return Verified(target)
         self.warnings = self._ingested.warnings
-        return Verified(target, [pack_addition(self._ingested)])
+        return Verified(
+            target, [pack_addition(self._ingested)], not self._ingested.has_lfs_pointers
+        )
 
     async def verify(self, target: Target) -> Verified:
         """Verifies again, against what the target holds now; or for the first time without a pack.

@@ -150,6 +150,13 @@ def test_missing_files_are_named_and_fail_no_import(client, served, path, words)
     assert client.repositories.size(path).lfs_file_count == 3 - missing
 
 
+def test_a_history_without_pointers_is_not_walked(client, source, work, path, monkeypatch):
+    monkeypatch.delattr(lfs_import, "FindPointers")
+    work.commit("plain")
+    bare_clone(work.path, source.root / "plain.git")
+    assert run_import(client, path, source.url("plain.git"), lfs="require").state == "done"
+
+
 def test_files_come_in_several_batches(client, served, path, monkeypatch):
     monkeypatch.setattr(lfs_import, "_BATCH_FILES", 2)
     assert run_import(client, path, served.url).lfs.files == 3
