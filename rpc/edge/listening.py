@@ -1,4 +1,4 @@
-"""Waiting for a port: an edge that starts right after another one was killed may be too early."""
+"""How an edge listens. An edge that follows a killed edge may have to wait for its port."""
 
 from __future__ import annotations
 
@@ -7,6 +7,9 @@ import errno
 import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
+
+# Connections that wait to be accepted. The libraries' 100 or 128 would reset a fleet's burst.
+BACKLOG = 4096
 
 _TIMEOUT_S = 5.0
 _RETRY_S = 0.1

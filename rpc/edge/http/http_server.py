@@ -27,7 +27,7 @@ from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.health.process_metrics import ProcessMetrics
 from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.http.smart_http import RECORD, error_response
-from quorepo.rpc.edge.listening import when_free
+from quorepo.rpc.edge.listening import BACKLOG, when_free
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.rights import EVERYTHING
@@ -227,7 +227,13 @@ async def start_server(
 
     async def bind() -> None:
         site = web.TCPSite(
-            runner, host_to_bind(host), port, ssl_context=tls, reuse_address=True, reuse_port=False
+            runner,
+            host_to_bind(host),
+            port,
+            ssl_context=tls,
+            reuse_address=True,
+            reuse_port=False,
+            backlog=BACKLOG,
         )
         try:
             await site.start()

@@ -21,7 +21,7 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.audit.auditor import Auditor
-from quorepo.rpc.edge.listening import when_free
+from quorepo.rpc.edge.listening import BACKLOG, when_free
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.advertisement import RECEIVE_PACK
 from quorepo.rpc.edge.request.failures import Failures
@@ -96,6 +96,7 @@ class SshServer:
                 host_to_bind(host) or "",  # asyncssh takes no None
                 port,
                 reuse_address=True,
+                backlog=BACKLOG,
                 server_host_keys=[self._host_key],
                 login_timeout=section.login_s,
                 max_startups=None,  # `_Connection` keeps to ssh.logins_max, and counts refusals
