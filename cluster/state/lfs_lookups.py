@@ -53,13 +53,18 @@ def lfs_files_among(
 
 
 def lfs_files_page(
-    connection: Connection, repository_id: str, after: bytes = b"", limit: int = _PAGE_FILES
+    connection: Connection,
+    repository_id: str,
+    after: bytes = b"",
+    limit: int = _PAGE_FILES,
+    since_ms: int = 0,
 ) -> list[LfsRow]:
-    """The repository's files by oid, from behind `after`."""
+    """The repository's files by oid, from behind `after`, that arrived at `since_ms` or later."""
     if not has_lfs_tables(connection):
         return []
-    query = f"{_ROWS} AND oid > ? ORDER BY oid LIMIT ?"
-    return [LfsRow._make(row) for row in connection.execute(query, (repository_id, after, limit))]
+    query = f"{_ROWS} AND oid > ? AND arrived_ms >= ? ORDER BY oid LIMIT ?"
+    rows = connection.execute(query, (repository_id, after, since_ms, limit))
+    return list(map(LfsRow._make, rows))
 
 
 def lfs_totals(connection: Connection, repository_id: str) -> LfsTotals:

@@ -44,7 +44,9 @@ def unlock(context: Context, command: log_pb2.UnlockLfsPath) -> Applied:
     connection, repository_id = context.connection, command.repository_id
     found = find_lock(connection, repository_id, command.lock_id, command.path)
     if found is None:
-        return Applied(rejection(log_pb2.REJECTION_REASON_LOCK_NOT_FOUND, "there is no such lock"))
+        asked = command.lock_id or command.path
+        message = f"there is no lock {asked!a}; `quorepo lfs locks` lists the locks"
+        return Applied(rejection(log_pb2.REJECTION_REASON_LOCK_NOT_FOUND, message))
     if found.owner != context.actor and not command.force:
         return _result(found, changed=False)
     connection.execute(

@@ -61,7 +61,8 @@ class LfsServiceServicer:
 
     def ListLfsFiles(self, request, context):
         """The files that a repository stores, in the order of their ids. A file has no path of its own:
-        BlobService.ListBlobs tells which paths of a commit point to it.
+        BlobService.ListBlobs tells which paths of a commit point to it. Only an admin of / sees the files
+        that a fork got from its source.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -33,7 +33,8 @@ class LfsServiceStub:
     def __new__(cls, channel: _aio.Channel) -> LfsServiceAsyncStub: ...
     ListLfsFiles: _grpc.UnaryUnaryMultiCallable[_lfs_pb2.ListLfsFilesRequest, _lfs_pb2.ListLfsFilesResponse]
     """The files that a repository stores, in the order of their ids. A file has no path of its own:
-    BlobService.ListBlobs tells which paths of a commit point to it.
+    BlobService.ListBlobs tells which paths of a commit point to it. Only an admin of / sees the files
+    that a fork got from its source.
     """
     UploadLfsFile: _grpc.StreamUnaryMultiCallable[_lfs_pb2.UploadLfsFileRequest, _lfs_pb2.UploadLfsFileResponse]
     """Gives an existing repository a file, under the rights and limits of an upload by git-lfs. It is
@@ -50,7 +51,8 @@ class LfsServiceAsyncStub(LfsServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListLfsFiles: _aio.UnaryUnaryMultiCallable[_lfs_pb2.ListLfsFilesRequest, _lfs_pb2.ListLfsFilesResponse]  # type: ignore[assignment]
     """The files that a repository stores, in the order of their ids. A file has no path of its own:
-    BlobService.ListBlobs tells which paths of a commit point to it.
+    BlobService.ListBlobs tells which paths of a commit point to it. Only an admin of / sees the files
+    that a fork got from its source.
     """
     UploadLfsFile: _aio.StreamUnaryMultiCallable[_lfs_pb2.UploadLfsFileRequest, _lfs_pb2.UploadLfsFileResponse]  # type: ignore[assignment]
     """Gives an existing repository a file, under the rights and limits of an upload by git-lfs. It is
@@ -70,7 +72,8 @@ class LfsServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_lfs_pb2.ListLfsFilesResponse, _abc.Awaitable[_lfs_pb2.ListLfsFilesResponse]]:
         """The files that a repository stores, in the order of their ids. A file has no path of its own:
-        BlobService.ListBlobs tells which paths of a commit point to it.
+        BlobService.ListBlobs tells which paths of a commit point to it. Only an admin of / sees the files
+        that a fork got from its source.
         """
 
     @_abc_1.abstractmethod

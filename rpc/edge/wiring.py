@@ -317,7 +317,7 @@ class Edge:
             self.reads, self.workers, self.metrics, config.git, config.limits
         )
         self.lfs_checker = LfsChecker(
-            self.reads, self.workers, self.metrics, config.advertise, config.limits
+            self.guard, self.reads, self.workers, self.metrics, config.advertise, config.limits
         )
         self.gate = Gate(
             self.callbacks, self.directory, self.lfs_checker, self.previews, self.reads,

@@ -29,7 +29,8 @@ class LfsContents(Struct):
             shown = path[-200:].decode("utf-8", "backslashreplace")
             raise NotFound(
                 f"the repository lacks the LFS file of {shown!r}",
-                next_step="upload it with `git lfs push`, or take the archive with the pointers",
+                next_step="run `git lfs push --all REMOTE` in a clone that has the file, or take "
+                "the archive with the pointers",
             )
         return LfsContent(GroupLayout(self.data_dir, self.group), pointer)
 

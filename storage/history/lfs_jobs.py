@@ -13,10 +13,12 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
+from quorepo.storage.git.commit_graph import Commit
 from quorepo.storage.git.commit_reader import CommitReader
 from quorepo.storage.git.tree_entries import TreeEntries
 from quorepo.storage.git.walk import CommitRange, commits_between
 from quorepo.storage.history.history_source import History, is_folder
+from quorepo.storage.history.merge_base import merge_bases
 from quorepo.storage.history.rule_jobs import NewPack, changed_blobs, open_with_new
 from quorepo.storage.lfs_pointer import POINTER_BYTES, Pointer, parse_pointer
 from quorepo.storage.packs.pack_set import PackSet
@@ -28,6 +30,7 @@ _CONFIG_BYTES_MAX = 1024 * 1024
 _REMOTE_URL = re.compile(rb"remote\..+\.lfsurl")
 
 _Folder: TypeAlias = "dict[bytes, _Folder]"  # by name; a file is an empty name in its own _Folder
+_Entry: TypeAlias = tuple[bytes, bytes] | None  # mode and id
 
 
 class FoundPointer(Struct):
@@ -72,7 +75,7 @@ class FindUses(Job[list[Paths]]):
     """For each tip: the paths at which its new commits add one of these pointers.
 
     A pointer that they only move or copy does not count, because git-lfs uploads no file for it.
-    Nor does any pointer of a tip whose `.lfsconfig` names a server that is not below `own_url`.
+    Nor does any pointer of a tip whose `.lfsconfig` names a server outside `own_urls`.
     """
 
     name = "lfs"
@@ -80,7 +83,7 @@ class FindUses(Job[list[Paths]]):
     tips: Sequence[bytes]
     accepted: Sequence[bytes]
     pointers: Sequence[Pointer]
-    own_url: str
+    own_urls: Sequence[str]
 
     def run(self, context: JobContext) -> list[Paths]:
         reader = open_with_new(context.repository, self.packs)
@@ -97,18 +100,27 @@ class FindUses(Job[list[Paths]]):
         def is_wanted(blob: bytes) -> bool:
             return blob not in old and _pointer(reader.objects, blob) in wanted
 
-        def uses(tree: bytes, bases: list[bytes]) -> Iterator[bytes]:
-            changed = changed_blobs(trees, tree, bases, set())
+        def uses(commit: Commit) -> Iterator[bytes]:
+            bases = [reader.get(parent).tree for parent in commit.parents]
+            changed = changed_blobs(trees, commit.tree, bases, set())
             return (path for path, blob in changed if is_wanted(blob))
 
-        history = History(reader.objects)
+        history, own = History(reader.objects), tuple(map(_plain, self.own_urls))
 
         def is_elsewhere(tip: bytes) -> bool:
             urls = (named_server(history, reader.get(c).tree) for c in reader.roots([tip]).commits)
-            return any(url and not url.startswith(f"{self.own_url}/") for url in urls)
+            return any(url and not _plain(url).startswith(own) for url in urls)
 
         found = zip(self.tips, _by_tip(reader, self.tips, commits, uses), strict=True)
         return [Paths(0, []) if some.count and is_elsewhere(tip) else some for tip, some in found]
+
+
+def _plain(url: str) -> str:
+    """A folder's URL without user and default port, and with its host in lower case."""
+    scheme, _, rest = url.partition("://")
+    host, _, path = f"{rest}/".partition("/")
+    host = host.rpartition("@")[2].removesuffix(":443" if scheme.lower() == "https" else ":80")
+    return f"{host.lower()}/{path}"
 
 
 def named_server(history: History, tree: bytes) -> str:
@@ -127,7 +139,7 @@ def named_server(history: History, tree: bytes) -> str:
 class FindChanges(Job[list[Paths]]):
     """For each tip: those of `paths` at which its new commits add, change or remove a file.
 
-    A merge changes a file only if no parent has the merge's version.
+    A merge changes a file unless a clean three-way merge gives the same version.
     """
 
     name = "lfs"
@@ -138,33 +150,80 @@ class FindChanges(Job[list[Paths]]):
 
     def run(self, context: JobContext) -> list[Paths]:
         reader = open_with_new(context.repository, self.packs)
-        root: _Folder = {}
-        for path in self.paths:
-            folder = root
+        commits = _new_commits(reader, self.tips, self.accepted)
+        return _by_tip(reader, self.tips, commits, _Files(reader, self.paths).changed_by)
+
+
+class FindDiscarded(Job[list[Paths]]):
+    """For each (old, new) of a branch: those of `paths` whose last change a forced update drops."""
+
+    name = "lfs"
+    packs: Sequence[NewPack]
+    updates: Sequence[tuple[bytes, bytes]]
+    paths: Sequence[bytes]
+
+    def run(self, context: JobContext) -> list[Paths]:
+        files = _Files(open_with_new(context.repository, self.packs), self.paths)
+        found = (sorted(files.discarded(old, new)) for old, new in self.updates)
+        return [Paths(len(paths), paths[:_PATHS_MAX]) for paths in found]
+
+
+class _Files:
+    """Compares some files between commits. Only a difference costs a walk to a merge base."""
+
+    def __init__(self, reader: CommitReader, paths: Sequence[bytes]) -> None:
+        self._reader = reader
+        self._history = History(reader.objects)
+        self._bases = functools.cache(functools.partial(merge_bases, self._history))
+        self._root: _Folder = {}
+        for path in paths:
+            folder = self._root
             for name in (*path.split(b"/"), b""):
                 folder = folder.setdefault(name, {})
-        changes = functools.partial(_changed_files, History(reader.objects), root)
-        return _by_tip(reader, self.tips, _new_commits(reader, self.tips, self.accepted), changes)
+
+    def changed_by(self, commit: Commit) -> Iterator[bytes]:
+        trees: list[bytes | None] = [self._reader.get(parent).tree for parent in commit.parents]
+        for path, (own, *others) in self._differing([commit.tree, *(trees or [None])]):
+            versions = dict(zip(commit.parents, others, strict=False))
+            taken = tuple(parent for parent, version in versions.items() if version == own)
+            left = (parent for parent, version in versions.items() if version != own)
+            if not taken or any(self._has_own_change(one, taken, path) for one in left):
+                yield path
+
+    def discarded(self, old: bytes, new: bytes) -> Iterator[bytes]:
+        differing = self._differing([self._reader.get(oid).tree for oid in (old, new)])
+        return (path for path, _ in differing if self._has_own_change(old, (new,), path))
+
+    def _has_own_change(self, commit: bytes, others: tuple[bytes, ...], path: bytes) -> bool:
+        """Whether the commit has changed the file since it parted from the others."""
+        before = [self._version(base, path) for base in self._bases(commit, others)]
+        return self._version(commit, path) not in (before or [None])
+
+    def _version(self, commit: bytes, path: bytes) -> _Entry:
+        tree: bytes | None = self._reader.get(commit).tree
+        for name in path.split(b"/"):
+            file, tree = _file_or_folder(self._history.tree(tree).get(name))
+        return file
+
+    def _differing(self, roots: list[bytes | None]) -> Iterator[tuple[bytes, list[_Entry]]]:
+        """The files that are not equal in all these trees, each with its version in each tree."""
+        pending = [(b"", self._root, roots)]
+        while pending:
+            prefix, folder, trees = pending.pop()
+            if len(set(trees)) == 1:
+                continue
+            first, *rest = listings = [self._history.tree(oid) for oid in trees]
+            names = {name for other in rest for name, _ in first.items() ^ other.items()}
+            for name in folder.keys() & names:
+                entries = [_file_or_folder(listing.get(name)) for listing in listings]
+                files = [file for file, _ in entries]
+                if b"" in folder[name] and len(set(files)) > 1:
+                    yield prefix + name, files
+                pending.append((prefix + name + b"/", folder[name], [tree for _, tree in entries]))
 
 
-def _changed_files(
-    history: History, root: _Folder, tree: bytes, bases: list[bytes]
-) -> Iterator[bytes]:
-    """Reads only folders that are in `root` and differ from all bases."""
-    roots: list[bytes | None] = [tree, *bases] if bases else [tree, None]
-    pending = [(b"", root, roots)]
-    while pending:
-        prefix, folder, trees = pending.pop()
-        if trees[0] in trees[1:]:
-            continue
-        versions = [history.tree(oid) for oid in trees]
-        for name in folder.keys() & {name for name, _ in versions[0].items() ^ versions[1].items()}:
-            entries = [version.get(name) for version in versions]
-            files = [None if not entry or is_folder(entry[0]) else entry for entry in entries]
-            if b"" in folder[name] and files[0] not in files[1:]:
-                yield prefix + name
-            below = [entry[1] if entry and is_folder(entry[0]) else None for entry in entries]
-            pending.append((prefix + name + b"/", folder[name], below))
+def _file_or_folder(entry: _Entry) -> tuple[_Entry, bytes | None]:
+    return (None, entry[1]) if entry and is_folder(entry[0]) else (entry, None)
 
 
 def _new_commits(
@@ -177,17 +236,17 @@ def _by_tip(
     reader: CommitReader,
     tips: Sequence[bytes],
     commits: CommitRange,
-    find: Callable[[bytes, list[bytes]], Iterable[bytes]],
+    find: Callable[[Commit], Iterable[bytes]],
 ) -> list[Paths]:
-    """For each tip: what `find(tree, trees of the parents)` gives for the new commits that the tip
-    reaches. A commit's paths are the bits of a number, so that many commits stay cheap."""
+    """For each tip: what `find` gives for the new commits that the tip reaches. A commit's paths
+    are the bits of a number, so that many commits stay cheap."""
     places: dict[bytes, int] = {}
     reached: dict[bytes, int] = {}
     for oid in reversed(commits.new):
         commit, bits = reader.get(oid), 0
         for parent in commit.parents:
             bits |= reached.get(parent, 0)
-        for path in sorted(find(commit.tree, [reader.get(one).tree for one in commit.parents])):
+        for path in sorted(find(commit)):
             bits |= 1 << places.setdefault(path, len(places))
         reached[oid] = bits
     paths = list(places)

@@ -56,7 +56,8 @@ _DEFAULT_DATA_DIR = "demo-data"
     "overrides",
     multiple=True,
     metavar="SECTION.KEY=VALUE",
-    help="A value for every node's configuration file, until the next start; may be repeated.",
+    help="A value for every node's configuration file, until the next start; may be repeated. "
+    "Sections: raft, storage, limits, workers, git, callbacks, imports, backup.",
 )
 @click.option(
     "--restore-from",

@@ -14,7 +14,7 @@ from quorepo.rpc.cli.common.options import (
     common_options,
     request_id_option,
 )
-from quorepo.rpc.cli.common.output import emit_done
+from quorepo.rpc.cli.common.output import emit_done, note
 from quorepo.rpc.cli.common.unit_options import Retention
 
 if TYPE_CHECKING:
@@ -93,6 +93,11 @@ def prune(
             request_id=request_id,
         )
     _print(change, settings, path, "pruned", "nothing to prune")
+    if grace_s is not None and not change.packs_removed and not change.lfs_files_dropped:
+        note(
+            "an object's age counts only up to the cluster's last write; if the cluster was idle "
+            "since the object died, push to any repository and prune again"
+        )
 
 
 def _print(change: PackChange, settings: Settings, path: str, done: str, nothing: str) -> None:

@@ -19,6 +19,7 @@ from quorepo.rpc.edge.grpc.conversions import (
     timestamp,
 )
 from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.lfs.content import LfsFile
 from quorepo.rpc.edge.lfs.files import LfsFiles
@@ -61,8 +62,11 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
                 "with git.hidden_refs, only an admin of / may list all LFS files",
                 next_step="list the files of a commit: `git lfs ls-files`, or ListBlobs",
             )
+        # A fork also has the files that its source deleted or overwrote before the fork.
+        hides = view.row.forked_from and not self.guard.may(caller(), "admin")
+        since_ms = view.row.created_ms + 1 if hides else 0
         rows = await self.reads.in_group(
-            view.group, lambda state: lfs_files_page(state, view.repository_id, after, size + 1)
+            view.group, lambda db: lfs_files_page(db, view.repository_id, after, size + 1, since_ms)
         )
         return lfs_pb2.ListLfsFilesResponse(
             files=[

@@ -48,7 +48,8 @@ _PIECE_BYTES = 1024 * 1024
 _PATHS_SHOWN = 3
 # Causes that a repeat would meet again.
 _LASTING = (SourceFailed, SourceNotAllowed, LimitExceeded, StorageFull, MembersTooOld)
-_BY_HAND = "in a clone of the source, run `git lfs fetch --all` and `git lfs push --all NEW_URL`"
+_BY_HAND = "run `git lfs push --all NEW_URL` in a clone that has the files"
+_WITHOUT = "remove that cause, or import without the missing files (--lfs try)"
 _ELSEWHERE = "clones will use the LFS server in the file .lfsconfig until a commit removes its url"
 
 
@@ -120,6 +121,7 @@ class LfsImport:
         except _LASTING as error:
             if self.is_required:
                 error.message += "; nothing was made"
+                error.next_step = error.next_step or _WITHOUT
                 raise
             self._reason = error.message
         if self._missing:
@@ -129,7 +131,7 @@ class LfsImport:
             told = f"{count} of {count + self.outcome.files} LFS files did not come"
             told += f" ({shown}{', …' if len(paths) > _PATHS_SHOWN else ''}): {self._reason}"
             if self.is_required:
-                raise SourceFailed(f"{told}; nothing was made")
+                raise SourceFailed(f"{told}; nothing was made", next_step=_WITHOUT)
             self.outcome.warning = f"{told}; {_BY_HAND}"
         if await self.parts.reads.in_thread(lambda: _names_a_server(view)):
             self.outcome.warning = "; ".join(filter(None, (self.outcome.warning, _ELSEWHERE)))

@@ -139,7 +139,7 @@ class LfsFiles:
                 [verdict] = await self.verdicts(path, view, [file])
                 if isinstance(verdict, QuorepoError):
                     raise verdict
-            await self._add(view, file, self._judged_at_the_end(view, incoming), _caller().user)
+            await self._add(view, file, self._judged_at_the_end(view, incoming), caller().user)
 
     async def store(
         self, view: RepositoryView, file: LfsFile, incoming: Incoming, actor: str
@@ -161,7 +161,7 @@ class LfsFiles:
         """The bytes may take hours, so the right must hold after them, on the present path."""
         async for piece in _pieces(incoming):
             yield piece
-        if (voucher := _caller().voucher) is not None:
+        if (voucher := caller().voucher) is not None:
             await voucher.renewed()
         if self.directory.is_in_use and self.directory.is_due:
             await self.directory.confirm()
@@ -215,9 +215,10 @@ class LfsFiles:
                 verdicts[file] = sizes[file.oid] != file.size and file.other_size(sizes[file.oid])
             elif rule is not None and total + file.size > rule.max_repository_bytes:
                 verdicts[file] = LimitExceeded(
-                    f"repository of {total + file.size} bytes (over {rule.max_repository_bytes}) "
-                    f"prohibited by {rule.name}",
+                    f"with this LFS file, a repository of {total + file.size} bytes "
+                    f"(over {rule.max_repository_bytes}) prohibited by {rule.name}",
                     limit="max_repository_bytes",
+                    next_step="ask an admin to raise the rule's --max-repository-bytes",
                 )
             else:
                 verdicts[file] = self._too_large(file) or self._no_room(file) or True
@@ -227,7 +228,7 @@ class LfsFiles:
     def _size_rule(self, path: str, view: RepositoryView | None) -> RefRule | None:
         """An upload names no ref, so the strictest rule holds."""
         place = Place(path, "" if view is None else view.repository_id)
-        rules = [r for r in rules_for(self.directory, _caller(), place) if r.max_repository_bytes]
+        rules = [r for r in rules_for(self.directory, caller(), place) if r.max_repository_bytes]
         return min(rules, key=lambda rule: rule.max_repository_bytes, default=None)
 
     def _too_large(self, file: LfsFile) -> LimitExceeded | None:
@@ -251,7 +252,7 @@ class LfsFiles:
             )
 
     def _check_open(self, path: str, view: RepositoryView | None) -> None:
-        if any(limit.refs == () for limit in _caller().limits):
+        if any(limit.refs == () for limit in caller().limits):
             raise PermissionDenied("this token may change no ref, and so no LFS file or lock")
         self.push_slots.check_open()
         self.check_level()
@@ -259,7 +260,7 @@ class LfsFiles:
             raise ReadOnlyRepository(f"repository {path!r} is read-only")
 
     async def _create(self, path: str) -> RepositoryView:
-        origin = self.origins.new(_caller().user)
+        origin = self.origins.new(caller().user)
         try:
             view = await self.repositories.create(path, origin=origin)
         except AlreadyExists:  # by another request, whose repository this caller may not write
@@ -271,7 +272,12 @@ class LfsFiles:
 
 
 def _no_such_file(path: str, oid: bytes) -> NotFound:
-    return NotFound(f"repository {path!r} has no LFS file {oid.hex()}")
+    return NotFound(
+        f"repository {path!r} has no LFS file {oid.hex()}",
+        next_step="if its commit is from another remote, run `git lfs fetch --all THAT_REMOTE`; "
+        "a clone that has the file uploads it with `git lfs push --all REMOTE`",
+        missing="lfs_file",
+    )
 
 
 async def _pieces(incoming: Incoming) -> AsyncIterator[bytes]:
@@ -285,5 +291,6 @@ def _visit() -> Visit:
     return visit
 
 
-def _caller() -> Identity:
+def caller() -> Identity:
+    """Who sent the request that is being served."""
     return _visit().identity

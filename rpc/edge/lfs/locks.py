@@ -16,13 +16,12 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
-from quorepo.rpc.edge.lfs.files import LfsFiles
+from quorepo.rpc.edge.lfs.files import LfsFiles, caller
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.request.record import current_change
-from quorepo.rpc.edge.request.rights import Identity, Place
-from quorepo.rpc.edge.request.visits import current_visit
+from quorepo.rpc.edge.request.rights import Place
 from quorepo.storage.errors import InvalidArgument, PermissionDenied, RepositoryNotFound
 
 _PATH_BYTES_MAX = 1024
@@ -47,7 +46,7 @@ class LfsLocks:
         """
         _check_path(path)
         view = await self._changeable(repository)
-        command = self.origins.new(_caller().user).command()
+        command = self.origins.new(caller().user).command()
         body = command.lock_lfs_path
         body.repository_id, body.repository_path, body.path = view.repository_id, repository, path
         lock, is_made = await self._propose(view, command)
@@ -72,20 +71,19 @@ class LfsLocks:
             _check_path(path)
         view = await self._changeable(repository)
         # A step, so that the kept answer to another kind of request cannot pass for this one.
-        command = self.origins.new(_caller().user, request_id).step("unlock").command()
+        command = self.origins.new(caller().user, request_id).step("unlock").command()
         body = command.unlock_lfs_path
         body.repository_id, body.repository_path = view.repository_id, repository
         body.lock_id, body.path = _text(lock_id), _text(path)
+        is_admin = self.guard.administers(caller(), Place(repository, view.repository_id))
         # git-lfs also sends `force` for the caller's own lock on a file with uncommitted changes.
-        body.force = force and self.guard.administers(
-            _caller(), Place(repository, view.repository_id)
-        )
+        body.force = force and is_admin
         lock, is_removed = await self._propose(view, command)
         if not is_removed:
-            raise PermissionDenied(
-                in_the_way(lock),
-                next_step="only the owner, or an admin of the repository with --force, unlocks it",
-            )
+            step = "ask the owner or an admin of the repository to unlock it"
+            if is_admin:  # git-lfs sends no --force over SSH
+                step = "as an admin, remove it with `quorepo lfs unlock REPOSITORY PATH --force`"
+            raise PermissionDenied(in_the_way(lock), next_step=step)
         return lock
 
     async def page(
@@ -145,12 +143,6 @@ def in_the_way(lock: LockRow) -> str:
 def locked_at(lock: LockRow) -> str:
     """The time as git-lfs wants it: RFC 3339, in seconds."""
     return datetime.fromtimestamp(lock.locked_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-
-
-def _caller() -> Identity:
-    visit = current_visit()
-    assert visit is not None, "every protocol serves its requests inside a visit"
-    return visit.identity
 
 
 def _check_path(path: str) -> None:

@@ -28,12 +28,7 @@ from quorepo.rpc.edge.request.rights import Identity, Place
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.ssh.lfs_messages import Request, Requests, answer, data, text
 from quorepo.rpc.edge.ssh.ssh_client import SshReply, Streams, pieces
-from quorepo.storage.errors import (
-    InvalidArgument,
-    PermissionDenied,
-    QuorepoError,
-    Unavailable,
-)
+from quorepo.storage.errors import InvalidArgument, QuorepoError, Unavailable
 from quorepo.storage.git.pktline import DELIM, FLUSH
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.names import normalize_path
@@ -240,12 +235,7 @@ class _Transfer:
     async def _unlock(self, request: Request) -> bytes:
         force = request.arguments.get("force") == "true"
         async with self._command.visit("lfs_unlock", is_change=True):
-            try:
-                lock = await self._locks.unlock(self._path, lock_id=request.subject, force=force)
-            except PermissionDenied as error:
-                if "--force" in error.next_step and not force:
-                    error.next_step += "; git-lfs drops --force over SSH: use `quorepo lfs unlock`"
-                raise
+            lock = await self._locks.unlock(self._path, lock_id=request.subject, force=force)
         return answer(200, _told(lock))
 
     async def _list_locks(self, request: Request) -> bytes:

@@ -1,7 +1,8 @@
 """Judges the commits that a change adds to a repository by its LFS locks and files.
 
-Commits that any ref has already are accepted, as in git-lfs's own check. Must not know when it is
-asked (`rpc/edge/writes/transaction_gate.py`).
+Commits that any ref has already are accepted, as in git-lfs's own check. A forced update needs no
+new commit to undo a file, so it is also judged by what it discards. Must not know when it is asked
+(`rpc/edge/writes/transaction_gate.py`).
 """
 
 from __future__ import annotations
@@ -16,12 +17,20 @@ from quorepo.cluster.state.lock_lookups import locks_from, uses_lfs
 from quorepo.cluster.state.undo_lookups import tips_since_prune
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.listener_config import AdvertiseSection
+from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.metrics import EdgeMetrics
-from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.edge.request.rights import Identity, Place
 from quorepo.rpc.edge.writes.reservations import Reservation
-from quorepo.storage.history.lfs_jobs import FindChanges, FindPointers, FindUses, Paths
+from quorepo.storage.history.lfs_jobs import (
+    FindChanges,
+    FindDiscarded,
+    FindPointers,
+    FindUses,
+    Paths,
+)
 from quorepo.storage.history.rule_jobs import NewPack
 from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.limits import StorageLimits
@@ -35,13 +44,21 @@ _ABSENT = (
     "LFS files are missing here: {}; upload them with `git lfs push --all REMOTE BRANCH`, "
     "then push again"
 )
-_WRONG_SIZE = "LFS pointers give another size than their files have: {}; correct these commits"
+_WRONG_SIZE = (
+    "LFS pointers give another size than their files have: {}; `quorepo lfs files` shows the "
+    "sizes: correct the pointers in the commits that add them"
+)
+_LOCKED = "changes locked files: {}; ask the owner to unlock them"
+_DISCARDED = (
+    "discards changes of locked files: {}; keep those commits, or ask the owner or an admin"
+)
 
 
 @dataclasses.dataclass(eq=False, repr=False)
 class LfsChecker:
     """Lives in the edge's event loop."""
 
+    guard: Guard
     reads: Reads
     workers: WorkerPool
     metrics: EdgeMetrics
@@ -55,7 +72,7 @@ class LfsChecker:
     async def refusals(
         self,
         view: RepositoryView,
-        user: str,
+        caller: Identity,
         changes: Sequence[RefChange],
         packs: Sequence[log_pb2.PackAddition],
     ) -> dict[bytes, str]:
@@ -65,15 +82,21 @@ class LfsChecker:
             view.group,
             lambda db: (locks_from(db, view.repository_id), lfs_totals(db, view.repository_id)),
         )
-        checks: dict[str, _Check] = {}
-        if owners := {lock.path.encode(): lock.owner for lock in locks if lock.owner != user}:
-            checks["lfs_lock"] = functools.partial(self._locked, view, new, owners)
+        owners = {lock.path.encode(): lock.owner for lock in locks if lock.owner != caller.user}
+        checks: list[tuple[str, Callable[[Sequence[RefChange]], Awaitable[list[str]]]]] = []
+        if owners:
+            locked = functools.partial(self._locked, view, new, owners)
+            checks.append(("lfs_lock", functools.partial(self._reasons, view, locked)))
+        # An admin must be able to undo and to restore without removing every lock.
+        if owners and not self.guard.administers(caller, Place(view.path, view.repository_id)):
+            checks.append(("lfs_lock", functools.partial(self._discarded, view, new, owners)))
         if totals.counter:  # also after a prune took the last file: a client may count on that one
-            checks["lfs_missing"] = functools.partial(self._missing, view, new)
+            missing = functools.partial(self._missing, view, new)
+            checks.append(("lfs_missing", functools.partial(self._reasons, view, missing)))
         refused: dict[bytes, str] = {}
-        for name, check in checks.items():
+        for name, check in checks:
             left = [change for change in changes if change.new and change.name not in refused]
-            reasons = await self._reasons(view, left, check) if left else []
+            reasons = await check(left) if left else []
             for change, reason in zip(left, reasons, strict=True):
                 if reason:
                     refused[change.name] = reason
@@ -81,7 +104,7 @@ class LfsChecker:
         return refused
 
     async def _reasons(
-        self, view: RepositoryView, changes: Sequence[RefChange], check: _Check
+        self, view: RepositoryView, check: _Check, changes: Sequence[RefChange]
     ) -> list[str]:
         """There may be very many refs, so the old values and the default branch are tried first."""
         refs, tips = view.refs, [change.new or b"" for change in changes]
@@ -107,12 +130,27 @@ class LfsChecker:
         tips: list[bytes],
         accepted: list[bytes],
     ) -> list[str]:
-        def reason(paths: Paths) -> str:
-            named = _listed(paths, lambda path: f" by {owners[path]}")
-            return f"changes locked files: {named}; ask the owner to unlock them"
-
         found = await self._run(view, FindChanges(packs, tips, accepted, [*owners]))
-        return [reason(paths) if paths.count else "" for paths in found]
+        return [_with_owners(_LOCKED, paths, owners) for paths in found]
+
+    async def _discarded(
+        self,
+        view: RepositoryView,
+        packs: list[NewPack],
+        owners: dict[bytes, str],
+        changes: Sequence[RefChange],
+    ) -> list[str]:
+        """A stale change is left to apply, whose answer tells the caller to fetch and repeat."""
+        moves = {
+            change.name: (old, change.new)
+            for change in changes
+            if change.new and change.name.startswith(b"refs/heads/")
+            if (old := view.refs.get(change.name)) and (change.any_old or change.expected == old)
+        }
+        job = FindDiscarded(packs, [*moves.values()], [*owners])
+        discarded = await self._run(view, job) if moves else []
+        found = dict(zip(moves, discarded, strict=True))
+        return [_with_owners(_DISCARDED, found.get(c.name, Paths(0, [])), owners) for c in changes]
 
     async def _missing(
         self, view: RepositoryView, packs: list[NewPack], tips: list[bytes], accepted: list[bytes]
@@ -130,15 +168,24 @@ class LfsChecker:
         reasons = [""] * len(tips)
         for some, words in ((wrong, _WRONG_SIZE), (absent, _ABSENT)):
             if some:
-                job = FindUses(packs, tips, accepted, some, self.advertise.base_url)
+                job = FindUses(packs, tips, accepted, some, await self._own_urls())
                 uses = await self._run(view, job)
                 for place, paths in enumerate(uses):
                     if paths.count:
                         reasons[place] = words.format(_listed(paths))
         return reasons
 
+    async def _own_urls(self) -> list[str]:
+        """The same on every node, so that every node gives one answer."""
+        nodes = await self.reads.in_thread(self.reads.reader(GROUP_DIRECTORY).nodes)
+        return [self.advertise.base_url, *(node.http_url for node in nodes)]
+
     async def _run(self, view: RepositoryView, job: Job[_T]) -> _T:
         return await self.workers.run(job, view.describe(), self.limits.worker_timeout_s)
+
+
+def _with_owners(words: str, paths: Paths, owners: dict[bytes, str]) -> str:
+    return words.format(_listed(paths, lambda path: f" by {owners[path]}")) if paths.count else ""
 
 
 def _listed(paths: Paths, remark: Callable[[bytes], str] = lambda path: "") -> str:

@@ -208,9 +208,9 @@ class Gate:
         async with proposal.walks or contextlib.nullcontext():
             with admitted():  # a push slot, `walks` or api.calls_max bounds these jobs
                 refused = await checks.with_objects(view, target.object_format, new)
-                if view and terms.uses_lfs:
-                    left, user = [c for c in walked if c.name not in refused], proposal.origin.actor
-                    refused |= await self._lfs_checker.refusals(view, user, left, new)
+                if view and terms.uses_lfs and (visit := proposal.origin.visit):
+                    left = [change for change in walked if change.name not in refused]
+                    refused |= await self._lfs_checker.refusals(view, visit.identity, left, new)
                 return refused
 
     async def _ask_callbacks(

@@ -169,10 +169,12 @@ def test_the_command_warns_or_fails_as_it_is_told(client, endpoint, served, path
     failed = run("repo", "import", path, served.url, "--lfs", "require")
     assert failed.exit_code == 1
     assert "1 of 3 LFS files did not come ('a.bin')" in failed.stderr
+    assert "--lfs try" in failed.stderr
     assert leaves_nothing(client, path)
     done = run("repo", "import", path, served.url)
     assert (done.exit_code, done.stdout) == (0, f"imported {path}\n")
     assert "warning: 1 of 3 LFS files did not come" in done.stderr
+    assert "2 LFS files came" in done.stderr
     skipped = run("repo", "import", f"{path}-2", served.url, "--lfs", "skip")
     assert "warning" not in skipped.stderr
     assert client.repositories.size(f"{path}-2").lfs_file_count == 0

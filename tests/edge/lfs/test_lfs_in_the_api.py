@@ -103,7 +103,7 @@ def test_a_file_is_read_in_the_place_of_its_pointer(client, endpoint, store, pat
 def test_a_pointer_opens_no_file_of_another_repository(api, client, store, path):
     Lfs(api.under_test.address, f"{path}-other").upload(b"secret")
     store({"a.bin": pointer(b"secret")})
-    with pytest.raises(errors.NotFound, match="has no LFS file"):
+    with pytest.raises(errors.NotFound, match=r"has no LFS file .*git lfs push --all"):
         client.blobs.file(path, "a.bin", lfs=True)
     with pytest.raises(errors.NotFound, match=r"lacks the LFS file of 'a\.bin'"):
         list(client.repositories.archive(path, lfs=True))

@@ -26,7 +26,7 @@ def api(tmp_path_factory):
 
 class User(Lfs):
     def __init__(self, api, path, role="write"):
-        made = access.add_user(api, role)
+        made = access.add_user(api, role, path if role == "admin" else "/")
         super().__init__(api.under_test.address, path, made.token)
         self.name, self.token, self.url = (
             made.user,
@@ -64,12 +64,13 @@ def test_only_the_owner_or_an_admin_who_forces_unlocks(api, client, path, users)
     assert bob.told("/verify", {}) == {"ours": [], "theirs": [lock]}
     admin, unlock = User(api, path, "admin"), f"/{lock['id']}/unlock"
     for user, force in ((bob, False), (bob, True), (admin, False)):
-        assert alice.name in user.told(unlock, {"force": force}, 403)["message"]
+        words = user.told(unlock, {"force": force}, 403)["message"]
+        assert (alice.name in words, "--force" in words) == (True, user is admin)
     assert admin.told(unlock, {"force": True}) == {"lock": lock}
-    assert alice.locks(unlock, {}).status == 404
+    assert f"no lock '{lock['id']}'" in alice.told(unlock, {}, 404)["message"]
     bob.told(f"/{bob.lock('art/ä.psd')['id']}/unlock", {"force": True})
     pages = client.audit.pages(path, kinds=["change"])
-    records = [r for page in pages for r in page.records if r.action != "create"]
+    records = [r for page in pages for r in page.records if r.action.startswith("lfs_")]
     assert [(r.user, r.action, r.subject, r.detail) for r in records] == [
         (alice.name, "lfs_lock", alice.name, "art/ä.psd"),
         (admin.name, "lfs_unlock", alice.name, "art/ä.psd"),
@@ -160,3 +161,39 @@ def test_no_door_lets_another_user_change_a_locked_file(endpoint, path, users, w
         client.operations.merge(path, "main", "art", author=ADA)
         alice.told(f"/{alice.told()['locks'][0]['id']}/unlock", {})
         client.operations.commit_files(path, "main", removal, message="m", author=ADA)
+
+
+def test_no_merge_or_forced_push_of_another_user_undoes_a_locked_file(api, path, users, work):
+    alice, bob = users
+
+    def refusal(user, refspec):
+        pushed = work.git("push", user.url, refspec, check=False)
+        return pushed.stderr if pushed.returncode else ""
+
+    first = work.commit("first", {"a.psd": "1"})
+    assert refusal(alice, "main") == ""
+    alice.lock("a.psd")
+    work.commit("the owner's", {"a.psd": "2"})
+    assert refusal(alice, "main") == ""
+    work.git("switch", "--create", "bobs", first)
+    free = work.commit("free", {"text": "1"})
+    assert refusal(bob, "bobs") == ""
+    work.git("merge", "--strategy=ours", "--no-edit", "main")
+    assert f"changes locked files: 'a.psd' by {alice.name}" in refusal(bob, "bobs:main")
+    for earlier in (first, free):
+        assert "discards changes of locked files: 'a.psd'" in refusal(bob, f"+{earlier}:main")
+    work.git("reset", "--hard", free)
+    work.git("merge", "--no-edit", "main")
+    assert refusal(bob, "bobs") == refusal(bob, "bobs:main") == ""
+    assert refusal(User(api, path, "admin"), f"+{first}:main") == ""
+    assert refusal(bob, "bobs:main") == ""
+
+
+def test_a_fork_lists_the_files_of_its_source_only_to_an_admin_of_all(api, client, endpoint, path):
+    Lfs(api.under_test.address, path).upload(b"deleted in the source")
+    client.repositories.fork(path, fork := f"{path}-fork")
+    owner = User(api, fork, "admin")
+    owner.upload(b"own")
+    with quorepo.Client(endpoint, token=owner.token) as theirs:
+        assert [file.size for file in theirs.lfs.files(fork)] == [3]
+    assert len(list(client.lfs.files(fork))) == 2

@@ -4,6 +4,7 @@ import asyncio
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 from support.git import refs_of
@@ -94,6 +95,15 @@ def test_from_the_first_file_on_new_pointers_need_their_files(repository, work):
     assert repository.push("main") == ""
     work.commit("wrong", {"c.bin": pointer(b"a").replace(b"size 1", b"size 2")})
     assert "another size than their files have: 'c.bin'" in repository.push("main")
+
+
+def test_a_config_that_names_another_node_does_not_end_the_check(repository, work, monkeypatch):
+    node = SimpleNamespace(http_url="http://n2:7420")
+    monkeypatch.setattr(repository.server.edge.reads.reader(0), "nodes", lambda: [node])
+    repository.add("main", b"here")
+    config = f"[lfs]\nurl = {node.http_url}/{repository.path}.git/info/lfs\n"
+    work.commit("lacks", {".lfsconfig": config, "a.bin": pointer(b"a")})
+    assert "LFS files are missing here: 'a.bin'" in repository.push("main")
 
 
 def test_a_deleted_branch_comes_back_as_it_was_unless_a_prune_took_its_files(api, path, repository):

@@ -21,7 +21,9 @@ from support.peer_certificates import now
 from support.ssh import make_key
 
 from quorepo.cluster.peer.certificates import make_authority
+from quorepo.rpc.cli.demo import demo_folder
 from quorepo.rpc.cli.demo import run_demo as demo_run
+from quorepo.rpc.cli.demo.command import command as demo_command
 from quorepo.rpc.cli.demo.demo_folder import DemoLayout, DemoNode, prepare, provide_certificates
 from quorepo.rpc.cli.demo.guide import guide
 from quorepo.rpc.cli.demo.run_demo import check_ports_free, run_demo
@@ -189,6 +191,13 @@ def test_demo_json_is_private_and_says_how_to_start_each_node_again(tmp_path: Pa
         "metrics": "http://127.0.0.1:9012/metrics",
         "data_dir": str(tmp_path / "d" / "n2"),
     }
+
+
+def test_the_help_names_the_sections_that_can_be_set(tmp_path: Path) -> None:
+    layout = prepare(tmp_path / "d", 1, overrides=["imports.allow_private=true"])
+    assert "[imports]\nallow_private = true" in layout.nodes[0].config.read_text()
+    [option] = (one for one in demo_command.params if one.name == "overrides")
+    assert ", ".join(demo_folder._OVERRIDABLE) in option.help
 
 
 def test_a_taken_port_is_named_before_anything_starts(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from support.jobs import run_job
 from support.lfs_pointers import oid, pointer
 from support.repositories.packing import PackStore, PackWriter, commit, object_id, tree
 
-from quorepo.storage.history.lfs_jobs import FindChanges, FindPointers, FindUses
+from quorepo.storage.history.lfs_jobs import FindChanges, FindDiscarded, FindPointers, FindUses
 from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 
@@ -71,7 +71,7 @@ def test_each_tip_is_told_the_paths_of_its_own_commits(commits):
         commits.add({"moved.bin": pointer(b"0")}, base),
     ]
     wanted = [Pointer(oid(b"%d" % number), len(str(number))) for number in range(13)]
-    found = commits.run(FindUses([], tips, [base], wanted, "https://here"))
+    found = commits.run(FindUses([], tips, [base], wanted, ["https://here", "http://n2:7420"]))
     assert [(one.count, one.first) for one in found] == [
         (12, [name.encode() for name in many][:10]),
         (1, [b"a/twin.bin"]),
@@ -85,13 +85,18 @@ def test_each_tip_is_told_the_paths_of_its_own_commits(commits):
         (b"[lfs]\nurl = https://other/lfs\n", 0),
         (b'[remote "origin"]\nlfsUrl = https://here.too/lfs\n', 0),
         (b"[lfs]\nurl = https://other/lfs\npushurl = https://here/app.git/info/lfs\n", 1),
+        (b"[lfs]\nurl = http://n2:7420/app.git/info/lfs\n", 1),
+        (b"[lfs]\nurl = https://ada@HERE:443/app.git/info/lfs\n", 1),
+        (b"[lfs]\nurl = http://n2:74201/app.git/info/lfs\n", 0),
         (b"[lfs]\nfetchexclude = *\n", 1),
         (b"[lfs\nurl = https://other/lfs\n", 1),
     ],
 )
 def test_pointers_for_another_server_do_not_count(commits, config, count):
     tip = commits.add({".lfsconfig": config, "a.bin": pointer(b"a")})
-    [found] = commits.run(FindUses([], [tip], [], [Pointer(oid(b"a"), 1)], "https://here"))
+    [found] = commits.run(
+        FindUses([], [tip], [], [Pointer(oid(b"a"), 1)], ["https://here", "http://n2:7420"])
+    )
     assert found.count == count
 
 
@@ -119,3 +124,37 @@ def test_a_file_counts_as_changed_where_a_new_commit_differs_from_all_its_parent
     }
     found = commits.run(FindChanges([], [*cases], [owners], [b"art/a", b"new"]))
     assert [one.first for one in found] == [*cases.values()]
+
+
+def test_a_merge_changes_a_file_unless_a_clean_merge_gives_the_same(commits):
+    old, owners = {"art/a": b"1"}, {"art/a": b"2"}
+    base, unrelated = commits.add(old), commits.add({"text": b""})
+    main = commits.add(owners, base)
+    later = commits.add(owners | {"text": b"later"}, main)
+    rival, free = commits.add({"art/a": b"3"}, base), commits.add(old | {"text": b""}, base)
+    refused = [
+        commits.add({"art/a": b"3"}, rival, main),  # "keep mine"
+        commits.add({"art/a": b"3"}, main, rival),
+        commits.add(owners, rival, main),  # nothing tells which side is the owner's
+        commits.add(old, free, main),  # -s ours
+        commits.add(old, main, base),
+        commits.add(old, main, later, free),  # two losers must not excuse each other
+        commits.add({"text": b""}, unrelated, main),
+    ]
+    clean = [
+        commits.add(owners, free, main),
+        commits.add(owners, main, free, later),
+        commits.add(owners, unrelated, main),
+    ]
+    job = FindChanges([], refused + clean, [later, rival, free, unrelated], [b"art/a"])
+    assert [one.count for one in commits.run(job)] == [1] * len(refused) + [0] * len(clean)
+
+
+def test_a_forced_update_discards_what_only_the_old_value_changed(commits):
+    base = commits.add({"a": b"1"})
+    main, gone = commits.add({"a": b"2"}, base), commits.add({}, base)
+    free = commits.add({"a": b"1", "text": b""}, base)
+    discards = [(main, base), (main, free), (main, gone), (gone, base), (main, commits.add({}))]
+    keeps = [(base, main), (free, main), (free, base), (main, main)]
+    found = commits.run(FindDiscarded([], discards + keeps, [b"a"]))
+    assert [one.first for one in found] == [[b"a"]] * len(discards) + [[]] * len(keeps)
