@@ -3,6 +3,7 @@
 import asyncio
 import copy
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -10,12 +11,12 @@ from support.access import add_user, unique
 from support.api import once
 from support.api.api_calls import Call, invoke
 from support.edge import TOKEN
+from support.levels import raise_level
 from support.load.operators import ADA
 from support.waiting import eventually
 
 import quorepo
 from quorepo import errors
-from quorepo.cluster.state.commands import DIRECTORY_GROUP
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.types import FileAction
 
@@ -28,10 +29,8 @@ CALLS = [name for name in once.CASES if not any(word in name for word in LEFT_OU
 
 @pytest.fixture(scope="module")
 def other(api):
-    """The token of a second admin, on a cluster that has reached level 7."""
-    command = api.under_test.edge.origins.new("node:n1").command()
-    command.raise_level.level = 7
-    api.under_test.do(api.under_test.core.propose(DIRECTORY_GROUP, command, 10))
+    """The token of a second admin, on a cluster that has reached this program's level."""
+    raise_level(api.under_test)
     return add_user(api, "admin").token
 
 
@@ -67,7 +66,8 @@ def told(api, token, call):
 
 @pytest.mark.parametrize("name", CALLS)
 def test_every_write_refuses_a_different_request(api, clients, other, app, name):
-    call = once.request_of(name, clients[0], app, None)
+    node = SimpleNamespace(http=f"http://{api.under_test.address}", alive=lambda: True)
+    call = once.request_of(name, clients[0], app, SimpleNamespace(nodes={"n1": node}, token=TOKEN))
     first = told(api, TOKEN, call)
     different = copy.deepcopy(call.request)
     if name.endswith("ReceivePack"):  # the same ref, but another object
