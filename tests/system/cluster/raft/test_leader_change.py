@@ -57,6 +57,7 @@ WITHOUT_REQUEST_ID = {
     "BackupService/BackupNow": "only waits for the archive; see test_archiving_nodes.py",
     "ClusterService/Verify": "joins the pass that runs",
     "ImportService/CancelOperation": "an operation that is over stays as it is",
+    "LfsService/UploadLfsFile": "the content names the file, so a repeat adds nothing",
 }
 READS = {
     *(f"UserService/{name}" for name in ("GetUser", "ListUsers", "ListGroups")),

@@ -374,12 +374,21 @@ def test_a_minted_token_has_one_line_without_the_token(cluster: Cluster) -> None
     assert minted.token not in json.dumps(line)
 
 
+def test_an_lfs_upload_has_one_line_with_the_file(cluster: Cluster, tmp_path: Path) -> None:
+    path, oid = f"lfs/{uuid.uuid4().hex[:8]}", hashlib.sha256(b"content").hexdigest()
+    prepare(cluster.client, path)
+    (tmp_path / "file").write_bytes(b"content")
+    cluster.client.lfs.upload(path, tmp_path / "file", oid_sha256=oid)
+    line = cluster.record(lambda line: (line["action"], line["path"]) == ("UploadLfsFile", path))
+    assert (line["outcome"], line["oid"], line["bytes"]) == ("applied", oid, 7)
+
+
 def test_every_method_that_changes_something_is_tried_here() -> None:
     tried = {name.partition(" ")[0] for name in CASES | ACCESS} | {"AccessService/MintToken"}
     tried |= {f"ClusterService/{name}" for name in (
         "CreateJoinToken", "TransferLeader", "AddNode", "PromoteNode", "RemoveNode", "ReplaceNode",
         "CancelMembershipChange", "CutHistory", "DemoteNode",
-    )} | {"ImportService/CancelOperation"}  # fmt: skip
+    )} | {"ImportService/CancelOperation", "LfsService/UploadLfsFile"}  # fmt: skip
     assert {method.name for method in all_methods() if method.changes} == tried
 
 
