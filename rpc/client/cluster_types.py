@@ -349,9 +349,10 @@ class JoinToken:
     keep_learner: bool = added(False)
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class PackFault:
-    """A pack that was "damaged" or "missing", or a repository that has "diverged"."""
+    """A pack or LFS file that was "damaged" or "missing", or a repository that has "diverged"."""
 
     group: int
     repository_id: str
@@ -359,6 +360,7 @@ class PackFault:
     kind: PackFaultKind
     healed: bool
     problem: str
+    lfs_file: bool = added(False)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ from quorepo.rpc.edge.grpc.conversions import (
 )
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.grpc.read_messages import fitting
 from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.lfs.content import LfsFile
 from quorepo.rpc.edge.lfs.files import LfsFiles
@@ -68,13 +69,15 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
         rows = await self.reads.in_group(
             view.group, lambda db: lfs_files_page(db, view.repository_id, after, size + 1, since_ms)
         )
+        files = [
+            lfs_pb2.LfsFile(
+                oid_sha256=row.oid.hex(), size=row.size, upload_time=timestamp(row.arrived_ms)
+            )
+            for row in rows[:size]
+        ]
+        size = fitting(files)
         return lfs_pb2.ListLfsFilesResponse(
-            files=[
-                lfs_pb2.LfsFile(
-                    oid_sha256=row.oid.hex(), size=row.size, upload_time=timestamp(row.arrived_ms)
-                )
-                for row in rows[:size]
-            ],
+            files=files[:size],
             next_page_token=key.token(rows[size - 1].oid) if len(rows) > size else "",
             revision=revision_message(view),
         )
@@ -106,8 +109,10 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
         rows = await self.reads.in_group(
             view.group, lambda state: locks_from(state, view.repository_id, first, size + 1)
         )
+        locks = list(map(_lock_message, rows[:size]))
+        size = fitting(locks)
         return lfs_pb2.ListLfsLocksResponse(
-            locks=map(_lock_message, rows[:size]),
+            locks=locks[:size],
             next_page_token=key.token(rows[size].path.encode()) if len(rows) > size else "",
             revision=revision_message(view),
         )
