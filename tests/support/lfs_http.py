@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 from support.edge import TOKEN
+from support.levels import raise_level
 from support.raw_http import Answer, request
 from support.waiting import PATIENCE_S
 
@@ -70,6 +71,16 @@ class Lfs:
         answer = self.follow(self.link("download", content))
         assert answer.status == 200, answer.body
         return answer.body
+
+
+def add_files_and_locks(server, path: str, count: int) -> None:
+    """Gives a repository of an edge under test something to list."""
+    raise_level(server)
+    lfs = Lfs(server.address, path)
+    for number in range(count):
+        lfs.upload(b"file %d" % number)
+        lock = json.dumps({"path": f"{number}.bin"})
+        assert lfs.ask("POST", f"/{path}/info/lfs/locks", lock, lfs.headers).status == 201
 
 
 def lfs_at(demo, name: str, path: str) -> Lfs:

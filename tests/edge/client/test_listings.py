@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from support.edge import TOKEN
 from support.grpc_api import Api, serving_api
+from support.lfs_http import add_files_and_locks
 
 import quorepo
 from quorepo import errors
@@ -26,6 +27,8 @@ LISTINGS = {
     "commits.list": (PATH,),
     "commits.tree": (PATH,),
     "diffs.changes": (PATH, "", "main"),
+    "lfs.files": (PATH,),
+    "lfs.locks": (PATH,),
     "refs.containing": (PATH, "main"),
     "refs.list": (PATH,),
     "refs.log": (PATH, "main"),
@@ -51,6 +54,7 @@ def _rows(api: Api) -> None:
         for name in ("a", "b"):
             client.operations.create_branch(PATH, name, "main")
             client.repositories.create(f"listed/{name}")
+    add_files_and_locks(api.under_test, PATH, 3)
 
 
 def listing(client: Any, name: str) -> Any:

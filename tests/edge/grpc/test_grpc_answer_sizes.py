@@ -10,6 +10,7 @@ import pytest
 from support.api.api_methods import ask, good, reads
 from support.git import WorkTree, git
 from support.grpc_api import Api, push_history, serving_api
+from support.lfs_http import add_files_and_locks
 
 from quorepo.rpc.edge.grpc import read_messages
 from quorepo.rpc.edge.grpc.read_messages import COMMIT_MESSAGE_BYTES_MAX
@@ -43,6 +44,7 @@ def api(tmp_path_factory: pytest.TempPathFactory, work: WorkTree) -> Iterator[Ap
             delete = repository_pb2.DeleteRepositoryRequest(path=gone)
             api.call(api.repositories.DeleteRepository, delete)
             api.call(api.repositories.CreateRepository, create)
+        add_files_and_locks(api.under_test, PATH, 3)
         yield api
 
 

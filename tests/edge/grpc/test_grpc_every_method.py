@@ -287,12 +287,13 @@ OF_MANY = {  # each of what they list has its own
     "ListOperations": "operations",
     "ListRepositories": "repositories",
 }
+MAKE_NONE = ("UploadLfsFile", "DeleteLfsLock")  # files and locks are not part of a revision
 
 
 def test_every_answer_carries_the_revision_and_every_read_takes_a_consistency() -> None:
     """By the descriptors, so a new method can't do without."""
     for name, method in METHODS.items():
-        if method.containing_service.name in OF_NONE:
+        if method.containing_service.name in OF_NONE or name in MAKE_NONE:
             assert not carries_revision(method.output_type), name
             continue
         answer: Any = method.output_type

@@ -10,7 +10,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from support.api.api_methods import REVISIONS, ask, good, reads, variants
 from support.edge import TOKEN
 from support.git import WorkTree
-from support.grpc_api import Api, push_history, serving_api
+from support.grpc_api import Api, Refused, push_history, serving_api
 
 from quorepo.rpc.edge.access.users_file import FileUsers, TokenDigest
 from quorepo.v1 import (
@@ -70,6 +70,10 @@ def test_no_read_answers_with_a_hidden_ref_or_takes_its_name(
     request = good(method, PATH)
     if (method.name, token) == ("ListRefLog", READER):
         assert api.refused(api.refs.ListRefLog, request, token).code == "PERMISSION_DENIED"
+        return
+    if method.name == "ListLfsFiles":  # an id opens its file, which only a hidden ref may name
+        with pytest.raises(Refused, match="only an admin of / may list"):
+            ask(api, method, request, token)
         return
     for level in ("linearizable", "local"):
         getattr(request.consistency, level).SetInParent()

@@ -46,7 +46,7 @@ def test_a_push_reads_one_row_of_packs_and_parses_no_other_ref(
         for number in range(2):
             work.commit(f"next {number}")
             work.git("push", "--quiet", many_branches, "main")
-            server.settle()
+            server.do(reads.open(path))
     assert (len(pack_rows), slow) == (2, [])
     for _ in range(2):
         view = server.do(reads.open(path))

@@ -325,6 +325,7 @@ def test_the_link_that_a_fork_is_making_of_an_old_pack_is_no_abandoned_upload(
         sync(file)
         swept.append(sweep_uploads(replica.layout, GROUP, 3600.0))
 
+    monkeypatch.setattr("quorepo.cluster.apply.make_forks", lambda *_: [])  # so pack by pack
     monkeypatch.setattr(quorepo.storage.disk.layout, "fsync_file", sweep_between_link_and_rename)
     replica.commit(log_pb2.ForkRepository(repository_id="f" * 32, source_id=REPOSITORY))
     assert swept == [0, 0]
