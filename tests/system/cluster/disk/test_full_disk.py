@@ -231,7 +231,8 @@ def test_an_lfs_file_that_does_not_fit_is_refused_and_leaves_nothing(disks: Smal
             assert (answer.status, b"storage.reserve_bytes" in answer.read()) == (status, True)
     for name in disks.nodes:
         group = disks.disk(name) / "groups" / str(STORAGE)
-        eventually(lambda g=group: not [*g.glob("lfs/*/*"), *g.glob("quarantine/[us][pt]*.tmp")])
+        for left in ("lfs/*/*", "quarantine/upload-*", "quarantine/stage-*"):
+            eventually(lambda g=group, left=left: not any(g.glob(left)), what=f"no {left}")
 
 
 def _free_bytes_told(demo: Demo, name: str) -> float:
