@@ -379,7 +379,7 @@ def test_an_lfs_upload_has_one_line_with_the_file(cluster: Cluster, tmp_path: Pa
     prepare(cluster.client, path)
     (tmp_path / "file").write_bytes(b"content")
     cluster.client.lfs.upload(path, tmp_path / "file", oid_sha256=oid)
-    line = cluster.record(lambda line: (line["action"], line["path"]) == ("UploadLfsFile", path))
+    line = cluster.record(lambda line: (line["action"], line["path"]) == ("lfs_upload", path))
     assert (line["outcome"], line["oid"], line["bytes"]) == ("applied", oid, 7)
 
 
