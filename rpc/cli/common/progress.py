@@ -28,7 +28,7 @@ def progress(title: str, *, in_bytes: bool = False) -> Iterator[Advance]:
         often as one likes.
     """
     if not sys.stderr.isatty():
-        yield _lines(title, " bytes" if in_bytes else "")
+        yield _lines(title)
         return
     from rich import progress as bars
 
@@ -49,7 +49,7 @@ def progress(title: str, *, in_bytes: bool = False) -> Iterator[Advance]:
         yield advance
 
 
-def _lines(title: str, unit: str) -> Advance:
+def _lines(title: str) -> Advance:
     last_phase, last_at = "", float("-inf")
 
     def advance(phase: str, done: int, total: int) -> None:
@@ -59,7 +59,7 @@ def _lines(title: str, unit: str) -> Advance:
         if phase == last_phase and not finished and now - last_at < _LINE_INTERVAL_S:
             return
         last_phase, last_at = phase, now
-        of = f"{done} of {total} ({100 * done // total} %)" if total else f"{done}{unit}"
+        of = f"{done} of {total} ({100 * done // total} %)" if total else str(done)
         click.echo(f"{title}: {phase}: {of}", err=True)
 
     return advance
