@@ -102,15 +102,20 @@ class DirectConnections:
             listening.close()
         self._listening = []
 
-    def _spawn(self, work: Any) -> None:
+    def _spawn(self, work: Any) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
     async def _accept(self, listening: socket.socket) -> None:
         while True:
+            # Not `sock_accept`: a cancellation right behind it would leave the socket open.
+            await _ready(listening)
             try:
-                accepted, address = await asyncio.get_running_loop().sock_accept(listening)
+                accepted, address = listening.accept()
+            except BlockingIOError:
+                continue
             except OSError as error:  # no descriptor is left, or the caller is gone already
                 log.warning("a peer was not accepted", extra=fields(why=str(error)))
                 await asyncio.sleep(self._timeout_s)
@@ -118,7 +123,11 @@ class DirectConnections:
             if len(self._tasks) > _HANDSHAKES_MAX:
                 accepted.close()
             else:
-                self._spawn(self._admit(accepted, address[0]))
+                self._begin_admission(accepted, address[0])
+
+    def _begin_admission(self, accepted: socket.socket, address: str) -> None:
+        """TLS takes the descriptor over, unless the task is cancelled before it starts."""
+        self._spawn(self._admit(accepted, address)).add_done_callback(lambda _: accepted.close())
 
     async def _admit(self, accepted: socket.socket, address: str) -> None:
         with contextlib.ExitStack() as undo:
@@ -183,17 +192,19 @@ def _prepare(connection: ssl.SSLSocket) -> None:
 
 async def _until_done(connection: ssl.SSLSocket, step: Callable[[], Any]) -> Any:
     """What `step` returns once TLS has all it needs for it."""
-    loop = asyncio.get_running_loop()
     while True:
         try:
             return step()
         except ssl.SSLWantReadError:
-            watch, forget = loop.add_reader, loop.remove_reader
+            await _ready(connection)
         except ssl.SSLWantWriteError:
-            watch, forget = loop.add_writer, loop.remove_writer
-        ready = asyncio.Event()
-        watch(connection.fileno(), ready.set)
-        try:
-            await ready.wait()
-        finally:
-            forget(connection.fileno())
+            await _ready(connection, to_write=True)
+
+
+async def _ready(connection: socket.socket, *, to_write: bool = False) -> None:
+    loop, ready, descriptor = asyncio.get_running_loop(), asyncio.Event(), connection.fileno()
+    (loop.add_writer if to_write else loop.add_reader)(descriptor, ready.set)
+    try:
+        await ready.wait()
+    finally:
+        (loop.remove_writer if to_write else loop.remove_reader)(descriptor)

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
+import socket
 import ssl
+import warnings
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -177,3 +180,19 @@ async def test_port_that_is_taken_is_told(lab: Lab) -> None:
     with pytest.raises(FatalError, match=r"cannot listen.*change listen\.raft") as failure:
         caller("n2").listen("127.0.0.1", node.transport._direct.port)
     assert failure.value.exit_code == FatalError.EXIT_CONFIG
+
+
+@pytest.mark.parametrize("turns", range(6))
+async def test_a_close_right_behind_a_caller_leaves_no_socket_open(turns: int) -> None:
+    receiver = caller("n1")
+    receiver.listen("127.0.0.1", 0)
+    await asyncio.sleep(0)
+    with socket.create_connection(("127.0.0.1", receiver.port)):
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            await receiver.close()
+            await asyncio.sleep(0)
+            gc.collect(1)
+    assert [str(warning.message) for warning in caught] == []
