@@ -17,6 +17,7 @@ from typing import Any, Protocol, Self
 
 from quorepo.cluster.state.commands import is_foreign
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.request.phases import Phases, current_phases
 from quorepo.rpc.edge.request.rights import ANYONE, Action, Identity, Place
 from quorepo.storage.errors import QuorepoError, Unavailable
 
@@ -80,6 +81,7 @@ class Visit:
     __slots__ = (
         *("_close", "_guard", "_proposes", "_reset", "_task", "deadline"),
         *("allowed", "ended_by", "identity", "lacked", "messages", "request_digest", "used"),
+        *("_reset_phases", "phases"),
     )
 
     def __init__(
@@ -91,6 +93,7 @@ class Visit:
         self._task: asyncio.Task[Any] | None = None
         self._proposes = False
         self.identity = identity
+        self.phases = Phases()
         self.deadline = math.inf  # by the loop's clock: a later answer would not reach the caller
         self.messages: tuple[str, ...] = ()  # of callbacks, for the caller's terminal
         # What grants or a signed token allowed: by path and action, the repository that was judged.
@@ -104,6 +107,7 @@ class Visit:
     def __enter__(self) -> Self:
         self._task = asyncio.current_task()
         self._reset = _current.set(self)
+        self._reset_phases = current_phases.set(self.phases)
         self._guard.visits.add(self)
         return self
 
@@ -113,6 +117,7 @@ class Visit:
         self._guard.visits.discard(self)
         self.deadline = math.inf  # an import goes on after its call
         _current.reset(self._reset)
+        current_phases.reset(self._reset_phases)
         if self.ended_by is not None and self._task is not None:
             only_we_cancelled = self._task.uncancel() == 0
             if only_we_cancelled and kind is asyncio.CancelledError:
