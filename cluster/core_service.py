@@ -29,7 +29,7 @@ from quorepo.cluster.packs.gate import pack_header
 from quorepo.cluster.packs.replacements import ReplacementChecks, replacement_of
 from quorepo.cluster.proposals import Answer, ProposalDriver
 from quorepo.cluster.raft.host import RaftHost
-from quorepo.cluster.raft.interface import GroupStatus, Outcome, PackNeed
+from quorepo.cluster.raft.interface import ELECTIONS_KEPT, GroupStatus, Outcome, PackNeed
 from quorepo.cluster.state.commands import check_command
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
@@ -493,6 +493,12 @@ def group_status_message(status: GroupStatus, me: str) -> core_pb2.CoreGroupStat
         replicas=replicas,
         disk_low=next((r.disk_low for r in status.replicas if r.replica_id == me), False),
         removed_replica_ids=status.configuration.removed_replica_ids,
+        elections=[
+            core_pb2.CoreElection(
+                term=one.term, leader=one.leader.partition("@")[0], time_ms=one.time_ms
+            )
+            for one in status.elections
+        ],
     )
 
 
@@ -529,6 +535,7 @@ def merge_peers(status: core_pb2.CoreStatus, peers: Sequence[core_pb2.CoreStatus
         views = {p.replica_id: g for p in peers for g in p.groups if g.group == group.group}
         newest = max(views.values(), key=lambda view: (view.term, bool(view.leader)), default=group)
         _take_leaders_word(group, views)
+        _join_elections(group, views)
         own = next((r for r in group.replicas if r.replica_id == status.replica_id), None)
         if own is not None:
             own.reachable, own.connected = True, True
@@ -549,6 +556,18 @@ def merge_peers(status: core_pb2.CoreStatus, peers: Sequence[core_pb2.CoreStatus
         for replica in group.replicas:
             if replica.votes:
                 replica.role = "leader" if replica.node == group.leader else "voter"
+
+
+def _join_elections(
+    group: core_pb2.CoreGroupStatus, views: dict[str, core_pb2.CoreGroupStatus]
+) -> None:
+    """The earliest report of a term counts, because a node that was away learns of it late."""
+    told = [one for view in (group, *views.values()) for one in view.elections]
+    by_term = {one.term: one for one in sorted(told, key=lambda one: -one.time_ms)}
+    newest = [by_term[term] for term in sorted(by_term, reverse=True)[:ELECTIONS_KEPT]]
+    joined = core_pb2.CoreGroupStatus(elections=newest)  # copies them before they are deleted
+    del group.elections[:]
+    group.MergeFrom(joined)
 
 
 def _take_leaders_word(

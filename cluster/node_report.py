@@ -87,6 +87,7 @@ class NodeReport:
     def _condition(self) -> core_pb2.CoreCondition:
         condition = core_pb2.CoreCondition(
             disk_free_bytes=self.space.free_bytes(),
+            disk_total_bytes=self.space.total_bytes(),
             disk_free_inodes=self.space.free_inodes(),
             disk_lacks=self.space.lack(),
             disk_full=self.space.full(),

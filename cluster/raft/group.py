@@ -45,8 +45,10 @@ from quorepo.cluster.raft.engine import CANDIDATE, LEADER, Engine, Hooks, Node
 from quorepo.cluster.raft.entries import NO_OP, encode_entry
 from quorepo.cluster.raft.group_log import GroupLog
 from quorepo.cluster.raft.interface import (
+    ELECTIONS_KEPT,
     ApplySink,
     DiskSpace,
+    Election,
     GroupStart,
     GroupStatus,
     PackGate,
@@ -169,6 +171,7 @@ class RaftGroup:
         self._more_due_at = engine.now  # like `due_at`, without heartbeats and elections
         self._leader_waits: list[LeaderWait] = []
         self._leadership_seen: tuple[Node | None, int] = (None, engine.current_term)
+        self._won: tuple[Election, ...] = ()
         self._handlers = self._message_handlers()
 
     def _message_handlers(self) -> Mapping[str, Callable[[Node, Message], None]]:
@@ -368,6 +371,9 @@ class RaftGroup:
         leadership = (engine.leader, engine.current_term)
         if leadership != self._leadership_seen:
             self._leadership_seen = leadership
+            if engine.leader and not (self._won and self._won[0].term == engine.current_term):
+                won = Election(engine.current_term, engine.leader.id, engine.clock_ms())
+                self._won = (won, *self._won)[:ELECTIONS_KEPT]
             self.commands.forwards_unanswered()
             self.reads.reads_unanswered()
         if engine.leader is not None and self._leader_waits:
@@ -481,6 +487,7 @@ class RaftGroup:
             configuration=engine.history.current,
             replicas=tuple(replicas),
             first_index=self.log.first_index,
+            elections=self._won,
         )
 
     def status_key(self) -> tuple[object, ...]:

@@ -16,6 +16,7 @@ from pydantic import BaseModel, ConfigDict, Field, model_validator
 from quorepo.internal.v1 import log_pb2, peer_pb2
 
 _ENTRY_BYTES_MAX = 7 * 1024**2  # nodes take messages of 8 MiB from each other (peer/clients.py)
+ELECTIONS_KEPT = 12  # of each group, in memory
 
 EntryKind = Literal["command", "noop", "configuration"]
 Role = Literal["leader", "candidate", "follower", "learner"]
@@ -89,6 +90,15 @@ class LogExtent:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class Election:
+    """The winner of a term, and when the local replica learned of it."""
+
+    term: int
+    leader: str  # replica id
+    time_ms: int
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class GroupStatus:
     """A consistent picture of one group, published by the Raft thread."""
 
@@ -102,6 +112,7 @@ class GroupStatus:
     configuration: log_pb2.Configuration
     replicas: tuple[ReplicaStatus, ...]
     first_index: int = 1  # where the local log begins
+    elections: tuple[Election, ...] = ()  # the last ones since the start, newest first
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

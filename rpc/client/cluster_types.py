@@ -22,6 +22,7 @@ __all__ = [
     "ClusterHistory",
     "ClusterStatus",
     "ConfigurationChange",
+    "Election",
     "GroupPlan",
     "GroupProgress",
     "GroupStatus",
@@ -93,6 +94,7 @@ class NodeCondition:
     clock_offset_ms: int
     superseded_by: int = added(0)  # a later timeline; the cluster takes no writes any more
     lease_problem: str = added("")  # why the node has no lease and refuses writes
+    disk_total_bytes: int = added(0)  # 0: the node runs an older quorepo
 
 
 @with_added_fields
@@ -156,6 +158,16 @@ class ReplicaStatus:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class Election:
+    """The node `leader` won a group's `term`."""
+
+    term: int
+    leader: str
+    time: datetime
+
+
+@with_added_fields
+@dataclasses.dataclass(frozen=True, slots=True)
 class GroupStatus:
     """A Raft group; 0 is the directory. `leader` is a node's name, empty when it is not known."""
 
@@ -164,6 +176,7 @@ class GroupStatus:
     term: int
     commit_index: int
     replicas: tuple[ReplicaStatus, ...]
+    elections: tuple[Election, ...] = added(())  # the last ones, newest first
 
 
 @with_added_fields

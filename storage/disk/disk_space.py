@@ -141,6 +141,7 @@ class DiskReserve:
         self._lock = threading.Lock()
         self._looked_at = float("-inf")
         self._free_bytes = 0
+        self._total_bytes = 0
         self._free_inodes: int | None = None
         self._low: Lack = ""
         self._full: Lack = ""
@@ -153,6 +154,11 @@ class DiskReserve:
         """Bytes that this user may still write."""
         self._look()
         return self._free_bytes
+
+    def total_bytes(self) -> int:
+        """The size of the file system."""
+        self._look()
+        return self._total_bytes
 
     def free_inodes(self) -> int | None:
         """Files that this user may still make; None: the file system makes inodes as it needs
@@ -239,6 +245,7 @@ class DiskReserve:
             self._looked_at = now
             status = self._statvfs(self._path)
             self._free_bytes = status.f_bavail * status.f_frsize
+            self._total_bytes = status.f_blocks * status.f_frsize
             self._free_inodes = status.f_favail if status.f_files else None
             self._low = self._lack(1, self._low)
             self._full = self._lack(2, self._full)

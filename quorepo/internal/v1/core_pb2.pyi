@@ -669,6 +669,7 @@ class CoreGroupStatus(_message.Message):
     REMOVED_REPLICA_IDS_FIELD_NUMBER: _builtins.int
     PACKS_TOTAL_FIELD_NUMBER: _builtins.int
     WAITS_FOR_FIELD_NUMBER: _builtins.int
+    ELECTIONS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     leader: _builtins.str
     """node name, empty when unknown"""
@@ -697,6 +698,10 @@ class CoreGroupStatus(_message.Message):
 
     @_builtins.property
     def removed_replica_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def elections(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoreElection]:
+        """the last ones since this node started, newest first"""
+
     def __init__(
         self,
         *,
@@ -716,14 +721,42 @@ class CoreGroupStatus(_message.Message):
         removed_replica_ids: _abc.Iterable[_builtins.str] | None = ...,
         packs_total: _builtins.int = ...,
         waits_for: _builtins.str = ...,
+        elections: _abc.Iterable[Global___CoreElection] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["catch_up", b"catch_up"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "catch_up", b"catch_up", "commit_index", b"commit_index", "disk_low", b"disk_low", "group", b"group", "last_index", b"last_index", "leader", b"leader", "missing_bytes", b"missing_bytes", "missing_digests", b"missing_digests", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "removed_replica_ids", b"removed_replica_ids", "replicas", b"replicas", "role", b"role", "term", b"term", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "catch_up", b"catch_up", "commit_index", b"commit_index", "disk_low", b"disk_low", "elections", b"elections", "group", b"group", "last_index", b"last_index", "leader", b"leader", "missing_bytes", b"missing_bytes", "missing_digests", b"missing_digests", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "removed_replica_ids", b"removed_replica_ids", "replicas", b"replicas", "role", b"role", "term", b"term", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CoreGroupStatus: _TypeAlias = CoreGroupStatus  # noqa: Y015
+
+@_typing.final
+class CoreElection(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TERM_FIELD_NUMBER: _builtins.int
+    LEADER_FIELD_NUMBER: _builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
+    term: _builtins.int
+    leader: _builtins.str
+    """node name"""
+    time_ms: _builtins.int
+    """when this node knew the winner"""
+    def __init__(
+        self,
+        *,
+        term: _builtins.int = ...,
+        leader: _builtins.str = ...,
+        time_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leader", b"leader", "term", b"term", "time_ms", b"time_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CoreElection: _TypeAlias = CoreElection  # noqa: Y015
 
 @_typing.final
 class CoreCondition(_message.Message):
@@ -740,6 +773,7 @@ class CoreCondition(_message.Message):
     CLOCK_OFFSET_MS_FIELD_NUMBER: _builtins.int
     SUPERSEDED_BY_FIELD_NUMBER: _builtins.int
     LEASE_PROBLEM_FIELD_NUMBER: _builtins.int
+    DISK_TOTAL_BYTES_FIELD_NUMBER: _builtins.int
     disk_free_bytes: _builtins.int
     disk_free_inodes: _builtins.int
     """Files that may still be made; not set: the file system makes inodes as it needs them."""
@@ -757,6 +791,7 @@ class CoreCondition(_message.Message):
     """A later timeline of the archive: the node's cluster takes no writes any more. 0: none is known."""
     lease_problem: _builtins.str
     """Why the node has no lease (backup.lease_s) and refuses writes; empty: it has one, or needs none."""
+    disk_total_bytes: _builtins.int
     def __init__(
         self,
         *,
@@ -769,10 +804,11 @@ class CoreCondition(_message.Message):
         clock_offset_ms: _builtins.int = ...,
         superseded_by: _builtins.int = ...,
         lease_problem: _builtins.str = ...,
+        disk_total_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "lease_problem", b"lease_problem", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lease_problem", b"lease_problem", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015

@@ -21,11 +21,6 @@ from quorepo.rpc.cli.common.output import emit, emit_done, moment, note, print_t
 from quorepo.rpc.cli.node.change_dialog import change_document, refuse_impossible, show_plan
 
 _CODES = {"healthy": 0, "degraded": EXIT_FOUND, "unavailable": EXIT_UNAVAILABLE}
-_SENTENCES = {
-    "healthy": "healthy: everything is served, every node answers",
-    "degraded": "degraded: everything is served, but act before the next failure",
-    "unavailable": "unavailable: pushes or reads are not served",
-}
 
 
 @click.group("cluster", cls=CommandGroup)
@@ -67,7 +62,7 @@ def health(context: click.Context, /, settings: Settings) -> None:
     }
 
     def lines() -> None:
-        say(f"{_SENTENCES[judgement.verdict]} (as {status.answered_by} sees it)")
+        say(f"{judgement.verdict}: {judgement.meaning} (as {status.answered_by} sees it)")
         say(f"served now: {judgement.served}")
         say(f"next failure: {judgement.next_failure}")
         for problem in judgement.problems:

@@ -1,5 +1,5 @@
-"""Judges the cluster every few seconds, as this node sees it: for its metrics, its log, and for
-what it refuses because its own clock is off.
+"""Judges the cluster every few seconds, as this node sees it: for its metrics, its log, the cluster
+page, and for what it refuses because its own clock is off.
 
 Must not know the rules, which are in `judgement.py`.
 """
@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import dataclasses
 import logging
+import time
 from collections.abc import Mapping
 from typing import get_args
 
@@ -35,6 +37,15 @@ log = logging.getLogger(__name__)
 _INTERVAL_S = 5.0
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class Look:
+    """One check. `at_s`: when it ended, in Unix seconds."""
+
+    status: cluster_pb2.GetStatusResponse
+    judgement: Judgement
+    at_s: float
+
+
 class HealthWatch:
     """Runs in the edge's event loop."""
 
@@ -54,6 +65,7 @@ class HealthWatch:
         self._told: object = ("healthy", [])
         self._seen: object = None
         self._cluster_id = ""
+        self._last: Look | None = None
 
     async def run(self) -> None:
         """Runs for ever."""
@@ -64,7 +76,11 @@ class HealthWatch:
                 log.warning("cannot check the cluster's health", extra=fields(error=str(error)))
             await asyncio.sleep(_INTERVAL_S)
 
-    async def look(self) -> None:
+    async def last_look(self) -> Look:
+        """Asks nobody and waits for nobody, except before the first check has ended."""
+        return self._last or await self.look()
+
+    async def look(self) -> Look:
         """Judges the cluster once, for all consumers."""
         status = await self._cluster_status.take()
         judgement = judge(status)
@@ -73,6 +89,8 @@ class HealthWatch:
         self._metrics.backup.status = status.backup
         self._mind_the_clock(status)
         self._tell(judgement)
+        self._last = Look(status, judgement, time.time())
+        return self._last
 
     def _count(self, verdict: Verdict, kinds: Mapping[str, int], cluster_id: str) -> None:
         """Records the number of problems of each kind in the cluster."""

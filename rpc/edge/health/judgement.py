@@ -1,7 +1,7 @@
 """What is wrong with a cluster: what each node serves now, what the next failure costs, what to do.
 
 One pure function of a status of the cluster. `quorepo cluster health`, `status` and `doctor`, the
-answer of /readyz, the metrics and so the alerts all come from here, so that they never disagree.
+cluster page, /readyz, the metrics and so the alerts all come from here, so that they never differ.
 Owns the rules and the words. Must not know how the status was taken or how problems are shown.
 """
 
@@ -38,6 +38,11 @@ KINDS = (
     *("backup_unsound", "backup_unverified"),
     *("removed_member", "drained", "learner"),
 )
+_MEANINGS = {
+    "healthy": "everything is served, every node answers",
+    "degraded": "everything is served, but act before the next failure",
+    "unavailable": "pushes or reads are not served",
+}
 _ORDER: tuple[Severity, ...] = ("critical", "warning", "info")
 _NOT_SERVED = frozenset(
     {"no_group", "no_majority", "no_leader", "out_of_service", "superseded", "no_lease"}
@@ -78,6 +83,13 @@ class Service:
     pushes: bool
     why: str = ""
 
+    @property
+    def what(self) -> str:
+        """For people."""
+        if not self.clones:
+            return "nothing"
+        return "pushes and clones" if self.pushes else "clones only"
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Judgement:
@@ -98,14 +110,17 @@ class Judgement:
         }
 
     @property
+    def meaning(self) -> str:
+        """What the verdict means."""
+        return _MEANINGS[self.verdict]
+
+    @property
     def served(self) -> str:
         """One line that says what each node serves now."""
         alike: dict[str, list[str]] = {}
         for service in self.services:
-            got = "pushes and clones" if service.pushes else "clones only"
-            text = got if service.clones else "nothing"
             why = f" ({service.why})" if service.why else ""
-            alike.setdefault(f"{text} at {{}}{why}", []).append(service.node)
+            alike.setdefault(f"{service.what} at {{}}{why}", []).append(service.node)
         return "; ".join(text.format(", ".join(nodes)) for text, nodes in alike.items())
 
 

@@ -54,6 +54,7 @@ def condition_message(
     own = view.condition
     return cluster_pb2.NodeCondition(
         disk_free_bytes=own.disk_free_bytes,
+        disk_total_bytes=own.disk_total_bytes,
         disk_free_inodes=own.disk_free_inodes if own.HasField("disk_free_inodes") else None,
         disk_lacks=own.disk_lacks,
         disk_full=own.disk_full,
@@ -171,7 +172,14 @@ def group_message(status: core_pb2.CoreGroupStatus) -> cluster_pb2.GroupStatus:
             )
             for replica in sorted(status.replicas, key=lambda replica: replica.node)
         ],
+        elections=map(_election_message, status.elections),
     )
+
+
+def _election_message(election: core_pb2.CoreElection) -> cluster_pb2.Election:
+    message = cluster_pb2.Election(term=election.term, leader=election.leader)
+    message.time.FromMilliseconds(election.time_ms)
+    return message
 
 
 def change_message(
