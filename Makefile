@@ -115,7 +115,7 @@ check: $(VENV)/.dev
 # $(call page,MODULE,FILE). A generator that fails leaves the page as it was.
 page = $(BIN)/python -m quorepo.rpc.$(1) > build/page.md && mv build/page.md docs/$(2)
 
-# Makes all generated files: the stubs, the synchronous client and three pages. Tests compare them.
+# Makes all generated files: the stubs, the synchronous client and four pages. Tests compare them.
 generate: $(VENV)/.dev
 	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m grpc_tools.protoc -I protos \
 	    --python_out=. --mypy_out=. --grpc_python_out=. --mypy_grpc_out=. $(PROTOS)
@@ -124,6 +124,7 @@ generate: $(VENV)/.dev
 	$(call page,api_reference,api-reference.md)
 	$(call page,cli.reference,cli.md)
 	$(call page,config_reference,configuration.md)
+	$(call page,metrics_reference,metrics.md)
 
 clean:
 	rm -rf build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache

@@ -1,7 +1,7 @@
 """The resources that this node's processes use, for /metrics.
 
-The names are those of every Prometheus client, with a label `process`: supervisor, core, edge, and
-workers, which are all those that check and build packs. The edge reads them from /proc, of itself
+The names are those of every Prometheus client, with a label `process`: supervisor, core, edge,
+archiver, and workers, which are all that these start. The edge reads them from /proc, of itself
 and of the others: so no name is declared twice behind one /metrics, and a core that hangs is shown
 too. Must not know what the processes do.
 """
@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,11 +21,13 @@ from prometheus_client.registry import Collector
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-_MAIN_MODULES = {b"quorepo.rpc.node.core_main": "core", b"quorepo.rpc.node.edge_main": "edge"}
+_MAIN_MODULES = {
+    f"quorepo.rpc.node.{name}_main".encode(): name for name in ("core", "edge", "archiver")
+}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Process:
+class Process:
     """One process at one moment (proc(5))."""
 
     cpu_s: float
@@ -35,7 +38,7 @@ class _Process:
     open_files_max: float
 
     @classmethod
-    def read(cls, pid: int) -> _Process:
+    def read(cls, pid: int) -> Process:
         """Raises OSError when it has ended."""
         folder = f"/proc/{pid}"
         values = Path(f"{folder}/stat").read_text().rpartition(")")[2].split()  # from field 3 on
@@ -58,10 +61,13 @@ class ProcessMetrics(Collector):
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(self)
         self._workers_cpu_s = 0.0
+        self._counted: dict[str, tuple[int, float]] = {}  # a part's pid, and its workers' CPU time
+        self._lock = threading.Lock()
 
     def text(self) -> bytes:
         """All of it in Prometheus' text format."""
-        return generate_latest(self._registry)
+        with self._lock:  # two scrapes must not add the same increase
+            return generate_latest(self._registry)
 
     def collect(self) -> Iterator[Metric]:
         """Implements Collector."""
@@ -90,26 +96,36 @@ class ProcessMetrics(Collector):
         files.add_metric(["workers"], sum(worker.open_files for worker in workers))
         yield from (cpu, memory, files, files_max, started)
 
-    def _look(self) -> tuple[dict[str, _Process], list[_Process]]:
+    def _look(self) -> tuple[dict[str, Process], list[Process]]:
         """The processes with a name, and the workers."""
-        supervisor = os.getppid()
-        pids = {"edge": os.getpid()}
-        for pid in _children(supervisor):
-            if _main_module(pid) == "core":
-                pids |= {"supervisor": supervisor, "core": pid}
         named, workers = {}, []
-        for name, pid in pids.items():
-            with contextlib.suppress(OSError):  # it has just ended
-                named[name] = _Process.read(pid)
-        for name in named.keys() & {"core", "edge"}:
-            for pid in _descendants(pids[name]):
+        for name, (pid, *below) in node_pids().items():
+            try:
+                named[name] = parent = Process.read(pid)
+            except OSError:  # it has just ended
+                continue
+            now_s = 0.0 if name == "supervisor" else parent.ended_children_cpu_s
+            for worker_pid in below:
                 with contextlib.suppress(OSError):
-                    workers.append(_Process.read(pid))
-        ended_s = sum(p.ended_children_cpu_s for n, p in named.items() if n != "supervisor")
-        now_s = ended_s + sum(worker.cpu_s + worker.ended_children_cpu_s for worker in workers)
-        # A worker that ends during the look is missed once, and a counter must not go back.
-        self._workers_cpu_s = max(self._workers_cpu_s, now_s)
+                    workers.append(worker := Process.read(worker_pid))
+                    now_s += worker.cpu_s + worker.ended_children_cpu_s
+            counted_pid, counted_s = self._counted.get(name, (pid, 0.0))
+            if counted_pid != pid:  # a restarted process counts its workers from 0 again
+                counted_s = 0.0
+            # A worker that ends during the look is missed once, and a counter must not go back.
+            self._workers_cpu_s += max(0.0, now_s - counted_s)
+            self._counted[name] = (pid, max(now_s, counted_s))
         return named, workers
+
+
+def node_pids() -> dict[str, list[int]]:
+    """For each part of this edge's node: the id of its process, then the ids of its workers."""
+    supervisor = os.getppid()
+    pids = {"edge": [os.getpid(), *_descendants(os.getpid())]}
+    for pid in _children(supervisor):
+        if (name := _main_module(pid)) in ("core", "archiver"):
+            pids |= {"supervisor": [supervisor], name: [pid, *_descendants(pid)]}
+    return pids
 
 
 def _main_module(pid: int) -> str:
