@@ -1,4 +1,4 @@
-"""Finds the ancestors of one commit on demand.
+"""Finds the ancestors of some commits on demand.
 
 A forge asks for many commits whether one branch contains them. Each question resumes the walk where
 the last question stopped. Must not know callers or time limits.
@@ -8,20 +8,21 @@ from __future__ import annotations
 
 import heapq
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from quorepo.storage.git.commit_graph import Commit
 
 
 class Ancestors:
-    """The ancestors of one commit, including itself. Its generations order the walk, highest first:
+    """The ancestors of some commits, and those commits. Generations order the walk, highest first:
     no commit is looked at before all its descendants (git's "corrected commit date",
     git/commit_graph.py)."""
 
-    def __init__(self, tip: bytes, get: Callable[[bytes], Commit]) -> None:
-        commit = get(tip)
-        self._found = {tip}
-        self._queue = [(-commit.generation, tip, commit)]
+    def __init__(self, tips: Iterable[bytes], get: Callable[[bytes], Commit]) -> None:
+        commits = {tip: get(tip) for tip in tips}
+        self._found = set(commits)
+        self._queue = [(-commit.generation, tip, commit) for tip, commit in commits.items()]
+        heapq.heapify(self._queue)
         self._walking = threading.Lock()
 
     def __len__(self) -> int:

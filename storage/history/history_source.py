@@ -93,16 +93,21 @@ class History:
 
     def leads_to(self, descendant: bytes, ancestor: bytes) -> bool:
         """Whether a commit reaches another one, or is it. Raises NotFound, CorruptPack."""
+        return self.any_leads_to(descendant, lambda: [descendant], ancestor)
+
+    def any_leads_to(self, key: bytes, tips: Callable[[], list[bytes]], ancestor: bytes) -> bool:
+        """The same for several commits. The next question with this `key` resumes the walk, so the
+        key must stand for exactly these `tips`."""
         get, known = self.reader.get, self._caches.ancestors
-        ancestors = known.get(descendant) or Ancestors(descendant, get)
-        known[descendant] = ancestors
+        ancestors = known.get(key) or Ancestors(tips(), get)
+        known[key] = ancestors
         try:
             found = ancestors.find(ancestor, get, self.spend)
         finally:
             if sum(map(len, list(known.values()))) > _ANCESTORS_CACHED_MAX:
                 known.clear()
         if found is None:
-            found = Ancestors(descendant, get).find(ancestor, get, self.spend)
+            found = Ancestors(tips(), get).find(ancestor, get, self.spend)
         return bool(found)
 
     def parents_of(self, oid: bytes) -> tuple[bytes, ...]:

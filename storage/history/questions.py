@@ -6,6 +6,7 @@ of a question, named like their keys in [api]; an answer that was cut names that
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Generic, TypeVar
@@ -91,6 +92,25 @@ class IsAncestor(Question[bool]):
 
     def answer(self, history: History) -> bool:
         return merge_base.is_ancestor(history, self.ancestor, self.descendant)
+
+
+class Reached(Question[list[bytes]]):
+    """Those of the commits that any of `tips` reaches. A tip is an object of any type."""
+
+    label = "reached_commits"
+    tips: bytes  # joined, since there may be 100,000
+    commits: list[bytes]
+
+    def answer(self, history: History) -> list[bytes]:
+        history.need_graph()
+        width, key = history.hash_bytes, hashlib.sha256(self.tips).digest()
+
+        def tips() -> list[bytes]:
+            starts = range(0, len(self.tips), width)
+            history.spend(len(starts) // 2)
+            return history.reader.roots(self.tips[at : at + width] for at in starts).commits
+
+        return [oid for oid in self.commits if history.any_leads_to(key, tips, oid)]
 
 
 class Forced(Question[list[bool | None]]):

@@ -22,10 +22,10 @@ from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE, TYPE_NAMES
 REVISION_BYTES_MAX = 4096
 _ABBREVIATION_MIN = 4
 _CANDIDATES_SHOWN_MAX = 16
-_FORK_CANDIDATES_MAX = 256  # of one pack; four digits leave so many of 16 million objects
-# A fork checks all objects that begin with so many digits. With more digits, the time of the check
+_CHECKED_MAX = 256  # of one pack; four digits leave so many of 16 million objects
+# All objects that begin with so many digits are checked. With more digits, the time of the check
 # would tell a caller the id of an unreached object, digit by digit.
-_FORK_DIGITS_MAX = 8
+_CHECKED_DIGITS_MAX = 8
 _TAG_CHAIN_MAX = 64
 _GENERATIONS_MAX = 10_000
 _STEPS = re.compile(rb"[~^]")
@@ -63,7 +63,11 @@ def resolve(history: History, text: bytes, lookup: Lookup, *, may_abbreviate: bo
         raise InvalidArgument(f"a revision must have 1 to {REVISION_BYTES_MAX} bytes")
     steps = _STEPS.search(text)
     end = len(text) if steps is None else steps.start()
-    oid = _named(history, text[:end], lookup, may_abbreviate)
+    return stepped(history, _named(history, text[:end], lookup, may_abbreviate), text, end)
+
+
+def stepped(history: History, oid: bytes, text: bytes, end: int) -> bytes:
+    """Where the steps in `text[end:]` lead from an object. Raises InvalidArgument, NotFound."""
     while end < len(text):
         step = _STEP.match(text, end)
         if step is None:
@@ -71,7 +75,7 @@ def resolve(history: History, text: bytes, lookup: Lookup, *, may_abbreviate: bo
                 f"revision {shown(text)} ends in {shown(text[end:])}, which is no step",
                 next_step="use ~N, ^N, ^{commit}, ^{tree}, ^{blob}, ^{tag} or ^{}",
             )
-        oid = _stepped(history, oid, step, text)
+        oid = _after_step(history, oid, step, text)
         end = step.end()
     return oid
 
@@ -121,21 +125,29 @@ def _named(history: History, name: bytes, lookup: Lookup, may_abbreviate: bool) 
     raise NotFound(f"{shown(name)} is no ref and no object")
 
 
+def candidates(history: History, digits: str) -> set[bytes]:
+    """The stored objects to check when a caller who may not see all of them gives these digits.
+    Compare the digits only after the check."""
+    if len(digits) == 2 * history.hash_bytes:
+        return _stored(history, digits, 1)
+    return _stored(history, digits[:_CHECKED_DIGITS_MAX], _CHECKED_MAX)
+
+
+def _stored(history: History, digits: str, at_most: int) -> set[bytes]:
+    packs = history.objects.packs
+    return {oid for pack in packs for oid in pack.oids_beginning_with(digits, at_most)}
+
+
 def _beginning_with(history: History, digits: str) -> list[bytes]:
     """Ids that begin with these digits, a few of them, in order. Of a fork only reached ones."""
-
-    def stored(start: str, at_most: int) -> set[bytes]:
-        packs = history.objects.packs
-        return {oid for pack in packs for oid in pack.oids_beginning_with(start, at_most)}
-
     if history.reached is None:
-        found = stored(digits, _CANDIDATES_SHOWN_MAX)
+        found = _stored(history, digits, _CANDIDATES_SHOWN_MAX)
     else:
-        found = history.reached(stored(digits[:_FORK_DIGITS_MAX], _FORK_CANDIDATES_MAX))
+        found = history.reached(candidates(history, digits))
     return sorted(oid for oid in found if oid.hex().startswith(digits))[:_CANDIDATES_SHOWN_MAX]
 
 
-def _stepped(history: History, oid: bytes, step: re.Match[bytes], text: bytes) -> bytes:
+def _after_step(history: History, oid: bytes, step: re.Match[bytes], text: bytes) -> bytes:
     generations, type_name, number = step.groups()
     if type_name is not None:
         if type_name == b"object":

@@ -53,7 +53,7 @@ class FindForced(Job[list[bool]]):
         reader = open_with_new(context.repository, self.packs)
         return [
             any(reader.objects.object_type(oid) != COMMIT for oid in (old, new))
-            or not Ancestors(new, reader.get).find(old, reader.get, lambda: None)
+            or not Ancestors([new], reader.get).find(old, reader.get, lambda: None)
             for old, new in self.updates
         ]
 

@@ -24,7 +24,7 @@ def nothing() -> None:
 
 
 def test_a_question_that_was_given_up_goes_on_where_it_stopped() -> None:
-    ancestors, steps = Ancestors(LINE[-1], COMMITS.__getitem__), 0
+    ancestors, steps = Ancestors(LINE[-1:], COMMITS.__getitem__), 0
 
     def spend() -> None:
         nonlocal steps
@@ -44,7 +44,7 @@ def test_a_question_that_was_given_up_goes_on_where_it_stopped() -> None:
 
 
 def test_what_was_found_is_not_looked_for_again() -> None:
-    ancestors = Ancestors(LINE[-1], COMMITS.__getitem__)
+    ancestors = Ancestors(LINE[-1:], COMMITS.__getitem__)
     assert ancestors.find(LINE[10], COMMITS.__getitem__, nothing)
     nowhere: dict[bytes, Commit] = {}
     for oid in LINE[10:]:
@@ -52,7 +52,7 @@ def test_what_was_found_is_not_looked_for_again() -> None:
 
 
 def test_another_thread_is_not_waited_for() -> None:
-    ancestors = Ancestors(LINE[-1], COMMITS.__getitem__)
+    ancestors = Ancestors(LINE[-1:], COMMITS.__getitem__)
     answers = []
 
     def spend() -> None:

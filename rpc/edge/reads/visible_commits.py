@@ -1,0 +1,171 @@
+"""Which commit and which path the `REV/PATH` of a URL names, and whether the visitor may see it.
+
+A visitor who may not write sees only the commits that a fetch would give. A writer can also name by
+its whole id any commit that the API shows, such as an old value in the ref log. Only commits come
+out: trees and files are found by their paths, so they need no check of their own. A refusal does
+not tell whether an object exists. Must not know HTTP.
+
+REV is a whole id, `HEAD`, a ref or the first digits of an id, in this order; `~N` and `^N` may
+follow. Of a tag and a branch with the same name it is the tag, as in git. A text that two refs
+split in different ways (the tag `v1`, the branch `v1/fix`) is refused, for any choice would let
+one ref pose as a folder of the other. A full ref name is never ambiguous.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Iterator
+
+from quorepo.rpc.config.sections import ApiSection
+from quorepo.rpc.edge.reads.history import HistoryReads, head_of
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.storage.errors import InvalidArgument, NotFound
+from quorepo.storage.history import revisions
+from quorepo.storage.history.history_source import History
+from quorepo.storage.history.questions import Reached
+from quorepo.storage.packs.packfile import COMMIT
+
+_HEX = re.compile(rb"[0-9a-fA-F]{4,}")
+_PLACES = (b"refs/", b"refs/tags/", b"refs/heads/")
+_NAME_PARTS_MAX = 64  # of a ref's name; each costs three lookups on the event loop
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Located:
+    """What a `REV/PATH` names. Nobody has looked whether the path exists."""
+
+    commit: bytes
+    path: bytes
+    name: bytes  # REV as it was spelled
+    ref: bytes  # the full name, if REV is a ref or a HEAD that points to one
+    is_fixed: bool  # REV is a whole id
+
+
+def spelling(view: RepositoryView, ref: bytes) -> bytes:
+    """How a link names a ref: by its short name, unless that could mean something else."""
+    short = ref.removeprefix(b"refs/heads/" if ref.startswith(b"refs/heads/") else b"refs/tags/")
+    return short if list(_refs_at_start(view, short)) == [(short, ref)] else ref
+
+
+class VisibleCommits:
+    """Views come from `VisibleRefs.shown_to`."""
+
+    def __init__(self, history: HistoryReads, api: ApiSection) -> None:
+        self._history = history
+        self._api = api
+
+    async def locate(self, view: RepositoryView, text: bytes, *, may_write: bool) -> Located:
+        """Splits `REV/PATH`; an empty text is HEAD. Raises NotFound, InvalidArgument."""
+        text = text or b"HEAD"
+        found = list(_refs_at_start(view, text))
+        if len(found) > 1:
+            one, other = (revisions.shown(ref) for _, ref in found[:2])
+            raise InvalidArgument(
+                f"{revisions.shown(text)} can begin with the ref {one} or with the ref {other}",
+                next_step="write the full name of the ref",
+            )
+        name, ref = found[0] if found else (text.partition(b"/")[0], b"")
+        return await self._located(view, name, ref, text[len(name) :].strip(b"/"), may_write)
+
+    async def named(self, view: RepositoryView, name: bytes, *, may_write: bool) -> Located:
+        """As `locate`, for a text that is only a REV."""
+        name = name or b"HEAD"
+        ref = dict(_refs_at_start(view, name)).get(name, b"")
+        return await self._located(view, name, ref, b"", may_write)
+
+    async def _located(
+        self, view: RepositoryView, name: bytes, ref: bytes, path: bytes, may_write: bool
+    ) -> Located:
+        base = _without_steps(name)
+        steps, is_id = name[len(base) :], _is_id(view, base)
+        if base == b"HEAD":
+            start, ref = head_of(view), view.head
+        elif ref:
+            start = view.refs[ref]
+        elif is_id and may_write:
+            start = bytes.fromhex(base.decode())
+        else:
+            start = await self._fetchable(view, base)
+        if start is None:
+            raise _unknown(base)
+
+        def follow(history: History) -> bytes:
+            if is_id and may_write:
+                try:
+                    history.need(start)
+                except NotFound:
+                    raise _unknown(base) from None
+            # Steps lead only to objects that `start` reaches.
+            history.spend(len(steps))
+            found = revisions.stepped(history, start, name, len(base))
+            return revisions.peel(history, found, COMMIT)[0]
+
+        commit = await self._history.read(view, follow, small=True)
+        return Located(commit, path, name, b"" if steps else ref, is_id and not steps)
+
+    async def _fetchable(self, view: RepositoryView, digits: bytes) -> bytes | None:
+        """The one commit with these first digits that a fetch would give."""
+        if not _HEX.fullmatch(digits) or len(digits) > view.object_format.hex_bytes:
+            return None
+        start = digits.decode().lower()
+
+        def stored(history: History) -> list[bytes]:
+            kind = history.objects.object_type
+            return [oid for oid in revisions.candidates(history, start) if kind(oid) == COMMIT]
+
+        left = await self._history.read(view, stored, small=True)
+        found: list[bytes] = []
+        # HEAD first: it reaches most commits, and its walk outlives pushes to other refs.
+        for tips in (_head, _tips):
+            if left:
+                found += await self._history.ask(
+                    view,
+                    Reached,
+                    lambda _, tips=tips, left=left: Reached(tips(view), left),  # type: ignore[misc]
+                    lambda _, reached: reached,
+                    self._api.read_timeout_s,
+                )
+                left = [oid for oid in left if oid not in found]
+        found = sorted(oid for oid in found if oid.hex().startswith(start))
+        if len(found) > 1:
+            raise revisions.AmbiguousObject(start, [oid.hex() for oid in found])
+        return found[0] if found else None
+
+
+def _head(view: RepositoryView) -> bytes:
+    return view.git_view().head_oid() or b""
+
+
+def _tips(view: RepositoryView) -> bytes:
+    return view.encoded("tips", lambda refs: b"".join(refs.tips()))
+
+
+def _refs_at_start(view: RepositoryView, text: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """(REV, full ref name) for each way in which `text` begins with a ref."""
+    parts = text[: revisions.REVISION_BYTES_MAX].split(b"/")[:_NAME_PARTS_MAX]
+    first = _without_steps(parts[0])
+    if first == b"HEAD" or _is_id(view, first):
+        return
+    places = (b"",) if text.startswith(b"refs/") else _PLACES
+    for count in range(1, len(parts) + 1):
+        name = b"/".join(parts[:count])
+        base = _without_steps(name)
+        if ref := next((place + base for place in places if place + base in view.refs), b""):
+            yield name, ref
+        if base != name:
+            return
+
+
+def _without_steps(name: bytes) -> bytes:
+    return re.split(rb"[~^]", name, maxsplit=1)[0]
+
+
+def _is_id(view: RepositoryView, name: bytes) -> bool:
+    return len(name) == view.object_format.hex_bytes and bool(_HEX.fullmatch(name))
+
+
+def _unknown(name: bytes) -> NotFound:
+    if name == b"HEAD":
+        return NotFound("the default branch does not exist yet")
+    return NotFound(f"this repository has no branch, tag or commit {revisions.shown(name)}")
