@@ -1,0 +1,97 @@
+"""Highlights code with Pygments' lexers. The pages' styles give the classes their colours."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import re
+from typing import Any
+
+from pygments.lexer import Lexer
+from pygments.lexers import find_lexer_class_by_name, find_lexer_class_for_filename
+from pygments.token import Token
+from pygments.util import ClassNotFound
+
+from quorepo.storage.markup.escaping import code_html
+from quorepo.storage.workers.cpu_time import CpuBudget, CpuTimeSpent
+
+CLASSES = {
+    Token.Comment: "t-comment",
+    Token.Comment.Preproc: "t-keyword",
+    Token.Comment.PreprocFile: "t-string",
+    Token.Keyword: "t-keyword",
+    Token.Keyword.Constant: "t-value",
+    Token.Keyword.Type: "t-type",
+    Token.Operator.Word: "t-keyword",
+    Token.String: "t-string",
+    Token.Number: "t-value",
+    Token.Name.Attribute: "t-value",
+    Token.Name.Builtin: "t-value",
+    Token.Name.Constant: "t-value",
+    Token.Name.Variable: "t-type",
+    Token.Name.Class: "t-type",
+    Token.Name.Exception: "t-type",
+    Token.Name.Decorator: "t-name",
+    Token.Name.Function: "t-name",
+    Token.Name.Tag: "t-tag",
+    Token.Generic.Heading: "t-name",
+    Token.Generic.Subheading: "t-name",
+    Token.Generic.Prompt: "t-comment",
+    Token.Generic.Inserted: "t-tag",
+    Token.Generic.Deleted: "t-keyword",
+}
+_INTERPRETER = re.compile(r"#! ?\S*/(?:env +(?:-\S+ +)*)?([a-z]+)")
+_GUESSED_FROM = 1000  # characters, which decide among the languages that share an ending
+
+
+def highlight_file(name: str, lines: list[str], cpu_s: float) -> tuple[list[str], str]:
+    """The HTML of each line, and the language. No lines if they cannot be highlighted in time."""
+    start = "\n".join(lines[:50])[:_GUESSED_FROM]
+    with CpuBudget(cpu_s) as budget:
+        try:
+            kind = budget.call(find_lexer_class_for_filename, name, start)
+            if kind is None and (interpreter := _INTERPRETER.match(start)):
+                kind = _named(interpreter[1])
+            if kind is None or kind.name == "Text only":
+                return [], ""
+            return budget.call(_lines, kind(stripnl=False), lines), kind.name
+        except CpuTimeSpent:
+            return [], ""
+
+
+def highlight_fence(language: str, code: str, budget: CpuBudget) -> str:
+    """The HTML of a block of code, which is plain once the budget is spent."""
+    lines, found = code.removesuffix("\n").split("\n"), []
+    try:
+        if language and (kind := budget.call(_named, language)):
+            found = budget.call(_lines, kind(stripnl=False), lines)
+    except CpuTimeSpent:
+        found = []
+    return "\n".join(found or map(code_html, lines))
+
+
+@functools.lru_cache(maxsize=256)
+def _named(language: str) -> Any:
+    try:
+        return find_lexer_class_by_name(language)
+    except ClassNotFound:
+        return None
+
+
+@functools.cache
+def _class_of(kind: Any) -> str:
+    return "" if kind is None else CLASSES.get(kind) or _class_of(kind.parent)
+
+
+def _lines(lexer: Lexer, lines: list[str]) -> list[str]:
+    """Empty if the lexer changed the text, as a few lexers do."""
+    text = "\n".join(lines) + "\n"
+    pieces, seen = [], []
+    for name, tokens in itertools.groupby(lexer.get_tokens(text), lambda t: _class_of(t[0])):
+        seen.append(value := "".join(token[1] for token in tokens))
+        escaped = code_html(value)
+        if name:
+            parts = escaped.split("\n")
+            escaped = "\n".join(part and f'<span class="{name}">{part}</span>' for part in parts)
+        pieces.append(escaped)
+    return "".join(pieces).split("\n")[:-1] if "".join(seen) == text else []
