@@ -23,7 +23,7 @@ LOWEST_TESTS := $(addprefix tests/unit/, \
     writes/test_git_push.py http/test_smart_http.py ssh/test_git_over_ssh.py ssh/test_ssh_logins.py \
     access/test_signed_tokens.py)
 
-.PHONY: lock demo test test-all test-rest test-lowest clients test-clients promtool seaweedfs check generate clean simulate
+.PHONY: lock demo test test-all test-rest test-lowest clients test-clients promtool seaweedfs browser check generate clean simulate
 
 # $(call install,ENVIRONMENT,LOCK,ARGUMENTS OF PIP). The build backend comes first and from the lock too:
 # for an isolated build pip would take the newest.
@@ -98,6 +98,10 @@ promtool:
 # An S3 server, for tests/stores.
 seaweedfs:
 	tests/stores/install_seaweedfs.sh
+
+# axe-core, and in CI Chromium, for tests/browser.
+browser:
+	tests/browser/install.sh
 
 # Fresh schedules of the simulator on two cores (tests/simulation/README.md). SIMULATE_ARGS="--count 20000".
 simulate: export PYTHONPATH := tests

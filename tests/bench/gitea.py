@@ -34,6 +34,7 @@ DB_TYPE = sqlite3
 INSTALL_LOCK = true
 [repository]
 ENABLE_PUSH_CREATE_USER = true
+DEFAULT_PUSH_CREATE_PRIVATE = false
 [cron.update_checker]
 ENABLED = false
 """
@@ -49,7 +50,7 @@ def _program() -> Path:
 
 
 class Gitea:
-    """A context manager."""
+    """A context manager. It goes on with the data that `directory` has."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -57,7 +58,8 @@ class Gitea:
         self._token = ""
 
     def __enter__(self) -> Gitea:
-        self._directory.mkdir()
+        is_new = not self._directory.exists()
+        self._directory.mkdir(exist_ok=True)
         settings = self._directory / "app.ini"
         settings.write_text(_SETTINGS.format(user=getpass.getuser(), port=self._port))
         gitea = [str(_program()), "--work-path", str(self._directory), "--config", str(settings)]
@@ -70,9 +72,11 @@ class Gitea:
         run("migrate")
         user = "--username", _USER
         account = "--email", "bench@example.org", "--password", secrets.token_hex()
-        run("admin", "user", "create", *user, *account, "--must-change-password=false")
+        if is_new:
+            run("admin", "user", "create", *user, *account, "--must-change-password=false")
         # A password would cost Gitea a slow hash in each request.
-        self._token = run("admin", "user", "generate-access-token", *user, "--raw").split()[-1]
+        token = "--raw", "--token-name", secrets.token_hex(8)
+        self._token = run("admin", "user", "generate-access-token", *user, *token).split()[-1]
         with (self._directory / "log").open("wb") as log:
             self._process = subprocess.Popen(
                 [*gitea, "web"], env=environment, stdout=log, stderr=subprocess.STDOUT
@@ -91,6 +95,14 @@ class Gitea:
     def url(self, name: str) -> str:
         """The first push creates the repository."""
         return f"http://{_USER}:{self._token}@127.0.0.1:{self._port}/{_USER}/{name}.git"
+
+    def page(self, name: str) -> str:
+        """The front page of a repository."""
+        return f"http://127.0.0.1:{self._port}/{_USER}/{name}"
+
+    def folder(self, name: str) -> Path:
+        """The bare repository."""
+        return self._directory / f"data/gitea-repositories/{_USER}/{name}.git"
 
     def _serves(self) -> bool:
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
