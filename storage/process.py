@@ -15,6 +15,7 @@ from collections.abc import Callable
 
 from quorepo.storage.errors import ConfigError, FatalError
 from quorepo.storage.garbage import collect_seldom
+from quorepo.storage.sampler import offer_samples
 
 EXIT_OK = 0
 EXIT_ALREADY_RUNNING = 75  # sysexits.h EX_TEMPFAIL: the same node runs already
@@ -76,6 +77,7 @@ def run_child(name: str, main: Callable[[], int | None]) -> int:
     system lets it, whatever the shell's soft limit is."""
     die_with_parent()
     collect_seldom()
+    offer_samples(name.removeprefix("quorepo "))
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     return run_process(name, main)

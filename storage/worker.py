@@ -29,6 +29,7 @@ from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import LogLevel, configure_logging
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, configure_process_cache, process_cache
 from quorepo.storage.process import die_with_parent
+from quorepo.storage.sampler import offer_samples
 from quorepo.storage.workers.job_frames import framed, read_body, read_frame
 from quorepo.storage.workers.jobs import (
     EXIT_OUT_OF_MEMORY,
@@ -60,6 +61,7 @@ def main() -> int:
     """Serves until standard input ends; returns the exit code."""
     die_with_parent(int(sys.argv[1]))
     collect_seldom()
+    offer_samples("worker")
     configure_logging("worker", level=cast(LogLevel, sys.argv[2]))
     requests, answers = _take_over_pipes()
     first = read_frame(requests)

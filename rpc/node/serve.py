@@ -23,6 +23,7 @@ from quorepo.rpc.node.runtime_dir import runtime_directory
 from quorepo.rpc.node.supervisor import Supervisor, archiver_child, node_children
 from quorepo.storage.errors import FatalError
 from quorepo.storage.process import EXIT_ALREADY_RUNNING, EXIT_OK, run_process
+from quorepo.storage.sampler import FIFO_NAME, FOLDER_VARIABLE, offer_samples
 
 log = logging.getLogger(__name__)
 
@@ -94,6 +95,9 @@ def _serve(config_argument: str) -> int:
                 _say(f"node {name!r} was not started: {error}")
                 return EXIT_ALREADY_RUNNING
         runtime_dir = stack.enter_context(runtime_directory())
+        os.mkfifo(runtime_dir / FIFO_NAME, 0o600)
+        os.environ[FOLDER_VARIABLE] = str(runtime_dir)  # for all processes of the node
+        offer_samples("supervisor")
         changes = stack.enter_context(_shared_file())
         children = node_children(path, runtime_dir, changes.fileno())
         if config.backup.url:

@@ -72,6 +72,7 @@ _ENVIRONMENT: Final = (
     "PATH",
     "PYTHONPATH",
     "QUOREPO_FAILPOINTS",
+    "QUOREPO_RUNTIME_DIR",
     "TMPDIR",
     "TZ",
     "VIRTUAL_ENV",

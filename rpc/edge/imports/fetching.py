@@ -35,7 +35,10 @@ _AUTHORIZATION_CHARACTERS_MAX = 4096
 _LINES_KEPT, _LINE_CHARACTERS_MAX = 20, 2000
 _CHARACTERS_TOLD = 500
 # What the process may see of this one's environment: nothing secret, nothing that steers it.
-_ENVIRONMENT = ("LANG", "LC_ALL", "LD_LIBRARY_PATH", "PATH", "PYTHONPATH", "TZ", "VIRTUAL_ENV")
+_ENVIRONMENT = (
+    *("LANG", "LC_ALL", "LD_LIBRARY_PATH", "PATH", "PYTHONPATH", "TZ", "VIRTUAL_ENV"),
+    "QUOREPO_RUNTIME_DIR",
+)
 
 # Sends the process a request, passes on its progress, and gives its answer.
 Ask = Callable[[dict[str, Any], Callable[[int, int], None]], Awaitable[dict[str, Any]]]

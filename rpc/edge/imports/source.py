@@ -24,6 +24,7 @@ from quorepo.rpc.edge.imports.source_common import Failed, Tally, connections, f
 from quorepo.rpc.edge.imports.source_lfs import download_files
 from quorepo.storage.logs import LogLevel, configure_logging, fields
 from quorepo.storage.process import die_with_parent
+from quorepo.storage.sampler import offer_samples
 from quorepo.storage.workers.job_frames import encode_frame, read_frame
 
 logger = logging.getLogger("quorepo.rpc.edge.imports.source")  # it runs as __main__
@@ -55,6 +56,7 @@ class _PackFile:
 def main() -> int:
     """Serves requests; returns the exit code. Standard output carries frames only."""
     die_with_parent(int(sys.argv[1]))
+    offer_samples("import")
     configure_logging("import", level=cast(LogLevel, sys.argv[2]))
     requests, answers = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
