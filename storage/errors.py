@@ -171,6 +171,12 @@ class Unavailable(Rejected):
     reason = "UNAVAILABLE"
 
 
+class CancelledByAdmin(Rejected):
+    """An admin ended the request before it proposed anything; clients do not repeat it."""
+
+    reason = "CANCELLED_BY_ADMIN"
+
+
 class AppliedBefore(QuorepoError):
     """It happened, when the request was first sent; this time nothing did."""
 

@@ -66,6 +66,7 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                readiness             core, node_reports, own_status, push_slots, stale_reads
                cluster_status        core, node_reports, own_status, peers, readiness, reads
                health_watch          cluster_status, push_slots, readiness
+               activity              guard, imports, peers, questions, reads
 
 The protocols (`http/`, `ssh/`, `grpc/`) call these parts, and no part calls a protocol.
 Three calls go the other way: a visit asks the guard (`Judge` in `request/visits.py`), `reads` tells
@@ -124,6 +125,7 @@ from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
 from quorepo.rpc.edge.grpc.import_service import ImportService
 from quorepo.rpc.edge.grpc.interceptor import Methods
 from quorepo.rpc.edge.grpc.lfs_service import LfsService
+from quorepo.rpc.edge.grpc.observation_service import ObservationService
 from quorepo.rpc.edge.grpc.operation_service import OperationService
 from quorepo.rpc.edge.grpc.ref_log import RefLog
 from quorepo.rpc.edge.grpc.ref_restore import RefRestores
@@ -135,6 +137,7 @@ from quorepo.rpc.edge.grpc.rule_service import RuleService
 from quorepo.rpc.edge.grpc.transfer_service import TransferService
 from quorepo.rpc.edge.grpc.user_service import UserService
 from quorepo.rpc.edge.grpc.views import Views
+from quorepo.rpc.edge.health.activity import Activity
 from quorepo.rpc.edge.health.cluster_status import ClusterStatus
 from quorepo.rpc.edge.health.health_watch import HealthWatch
 from quorepo.rpc.edge.health.node_reports import NodeReports
@@ -166,7 +169,7 @@ from quorepo.rpc.edge.request.origin import Clock, Origins
 from quorepo.rpc.edge.request.slots import FetchSlots, PushSlots
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.request.uploads import remove_abandoned_uploads
-from quorepo.rpc.edge.request.visits import user_served
+from quorepo.rpc.edge.request.visits import cpu_account, user_served
 from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
 from quorepo.rpc.edge.ssh.lfs_session import LfsCommands
 from quorepo.rpc.edge.ssh.ssh_session import GitCommands
@@ -248,7 +251,7 @@ class Edge:
         on_refusal = self.metrics.busy_refusals.labels("workers.queue_max").inc
         self.workers = WorkerPool(
             count, config.limits, queue_max, self.metrics.worker_wait_seconds.observe, user_served,
-            on_refusal,
+            on_refusal, cpu_account,
         )
         self.questions = QuestionWorkers(self.workers, count, queue_max, config.limits, on_refusal)
 
@@ -405,6 +408,9 @@ class Edge:
             self.core, self.node_reports, self.own_status, self.peers, self.readiness, self.reads,
             config.backup, config.cluster, config.node,
         )
+        self.activity = Activity(
+            self.guard, self.imports, self.peers, self.questions, self.reads, config.node
+        )
         self.health_watch = HealthWatch(
             self.cluster_status, self.push_slots, self.readiness, self.metrics, config.node
         )
@@ -504,6 +510,7 @@ class Edge:
             AuditService(
                 self.guard, self.peers, self.reads, self.trail, self.visible_refs, config.node
             ),
+            ObservationService(self.activity, self.guard, self.peers, config.node),
             BackupService(self.core, self.guard, config.backup, config),
             ClusterService(
                 self.cluster_status, self.core, self.directory, self.guard, self.history_cuts,

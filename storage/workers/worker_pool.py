@@ -17,6 +17,7 @@ import logging
 import os
 import shutil
 import sys
+import time
 from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
@@ -94,6 +95,8 @@ class _Worker:
         self.affinity = ""  # the repository of the last job, whose packs it has open
         self.known_packs: PackLists = {}
         self.caller = ""  # that its job is for
+        self.account: Callable[[float], None] | None = None  # gets the CPU seconds of its job
+        self._charged_s = 0.0
         self.is_usable = True
         self.request_id = b""  # that its job is for
         self.last_lines: deque[str] = deque(maxlen=_STDERR_LINES_KEPT)
@@ -127,7 +130,20 @@ class _Worker:
         except BaseException:
             await worker.end()
             raise
+        worker.charge()  # its start is nobody's job
         return worker
+
+    def charge(self) -> None:
+        """Tells `account` the CPU time since the last call.
+
+        The process's clock also tells of a job that still runs, or is about to be killed. Its id is
+        the one that clock_getcpuclockid(3) gives on Linux; Python lacks that call.
+        """
+        with contextlib.suppress(OSError):  # the process has ended
+            used_s = time.clock_gettime(~self.process.pid << 3 | 2)
+            if self.account is not None:
+                self.account(max(0.0, used_s - self._charged_s))
+            self._charged_s = used_s
 
     async def send(self, *messages: object) -> None:
         pieces: list[bytes] = []
@@ -158,6 +174,7 @@ class _Worker:
         """Ends the process at once; a `receive` in progress raises _WorkerDied."""
         self.is_usable = False
         if self.process.returncode is None:
+            self.charge()
             with contextlib.suppress(ProcessLookupError):
                 self.process.kill()
 
@@ -201,11 +218,13 @@ class WorkerPool:
         on_wait: Callable[[float], None] = lambda seconds: None,
         caller: Callable[[], str] = lambda: "",
         on_refusal: Callable[[], None] = lambda: None,
+        account: Callable[[], Callable[[float], None] | None] = lambda: None,
     ) -> None:
         """Up to `size` processes; at most `queue_max` jobs wait for one of them, besides those of
         `admitted` work. `on_wait` hears how many seconds each job waited, and `on_refusal` of each
         job too many. `caller` names the user of the running task. The user with the fewest workers
-        is next, and no user gets all of three or more workers.
+        is next, and no user gets all of three or more workers. `account` gives the function
+        that counts the CPU seconds of the running task's job.
         """
         if size < 1 or queue_max < 0:
             raise ValueError(f"a pool of {size} workers with a queue of {queue_max}")
@@ -214,6 +233,7 @@ class WorkerPool:
         self._limits = limits
         self._on_wait = on_wait
         self._caller = caller
+        self._account = account
         self._idle: list[_Worker] = []
         self._busy: set[_Worker] = set()
         self._line: Line[_Worker] = Line(size - 1 if size > 2 else size, queue_max, on_refusal)
@@ -232,6 +252,11 @@ class WorkerPool:
     def queued(self) -> int:
         """Jobs that wait for a worker."""
         return len(self._line.waiting)
+
+    def charge_running_jobs(self) -> None:
+        """Counts the CPU time that the running jobs have used so far."""
+        for worker in self._busy:
+            worker.charge()
 
     async def start(self, count: int = 1) -> None:
         """Starts the first workers and waits until they are ready. Raises Unavailable when one is
@@ -286,6 +311,7 @@ class WorkerPool:
         self._on_wait(asyncio.get_running_loop().time() - started_s)
         work = current_work()
         worker.request_id = b"" if work is None else work.request_id
+        worker.account = self._account()
         try:
             async with asyncio.timeout_at(deadline_s):
                 return await self._run_on(worker, job, repository, on_progress)
@@ -303,7 +329,8 @@ class WorkerPool:
                 raise self._death(worker, job.name, error.__cause__) from None
             raise
         finally:
-            worker.affinity = affinity
+            worker.charge()
+            worker.affinity, worker.account = affinity, None
             self._release(worker)
 
     async def _run_on(

@@ -29,6 +29,7 @@ from quorepo.rpc.edge.request.rights import (
     highest,
     normalize_scope,
 )
+from quorepo.rpc.edge.request.usage import RecentUsage
 from quorepo.rpc.edge.request.visits import Visit, current_visit
 from quorepo.storage.errors import (
     NotFound,
@@ -57,6 +58,7 @@ class Guard:
         self._metrics = metrics
 
         self.visits: set[Visit] = set()
+        self.usage_by_repository, self.usage_by_user = RecentUsage(), RecentUsage()
 
     async def authorize(self, action: Action, path: str | None = None) -> None:
         """Checks that the current visit may do `action` on a repository; without a path, on `/`.
@@ -65,6 +67,8 @@ class Guard:
         """
         visit = current_visit()
         assert visit is not None, "every protocol serves its requests inside a visit"
+        if path:
+            visit.name_repository(path)
         identity = visit.identity
         if not identity.limits and action in ALLOWED[identity.role]:
             return  # a user of the file, who needs no directory

@@ -17,6 +17,7 @@ from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.rights import Identity, Place, normalize_scope
 from quorepo.rpc.edge.request.visits import Visit
 from quorepo.storage.errors import (
+    CancelledByAdmin,
     InvalidArgument,
     NotFound,
     PermissionDenied,
@@ -32,7 +33,7 @@ _NO_REPOSITORY = {"": ""}
 class AuditedVisit(Visit):
     """A visit that leaves its read or its refusal in the trail."""
 
-    __slots__ = ("_action", "_auditor", "_client", "_is_change", "_is_read_due", "_via", "is_read")
+    __slots__ = ("_auditor", "_is_change", "_is_read_due", "is_read")
 
     def __init__(
         self,
@@ -46,8 +47,8 @@ class AuditedVisit(Visit):
         """`action`: git's service or the API method's action. `change`: None for a read."""
         Visit.__init__(self, auditor.guard, identity)
         self._auditor = auditor
-        self._action, self._via = _ACTIONS.get(action, action), via
-        self._client = client
+        self.action, self.via = _ACTIONS.get(action, action), via
+        self.client = client
         self._is_change, self._is_read_due = change is not None, change is None
         # The API sets it by `audited_as_read`. A fork or a minted token hands a repository on, and
         # its history does not show that. Monitoring, and the audit's own pages, are not counted.
@@ -61,6 +62,9 @@ class AuditedVisit(Visit):
             if self.lacked:
                 for path, action in self.lacked.items():
                     self._refused(path, PermissionDenied.reason, f"lacks the right {action!r}")
+            elif isinstance(error, CancelledByAdmin):
+                self.note_read()  # it may have got a part
+                self._refused(self.repository, error.reason, error.message)
             elif self.ended_by is not None or isinstance(error, PermissionDenied):
                 if self.ended_by is not None:  # it may have got a part
                     self.note_read()
@@ -82,11 +86,11 @@ class AuditedVisit(Visit):
         user, trail = self.identity.user, self._auditor.trail
         entry = Entry(
             user=user,
-            action=self._action,
+            action=self.action,
             path=path,
             repository_id=repository_id,
-            via=self._via,
-            client=self._client,
+            via=self.via,
+            client=self.client,
         )
         (trail.reads if user else trail.public_reads).count(entry, self.identity.minted_by or user)
 
@@ -127,13 +131,13 @@ class AuditedVisit(Visit):
         place = self._auditor.place(path)
         entry = Entry(
             user=user,
-            action=self._action,
+            action=self.action,
             path=place.path,
             repository_id=place.repository_id,
             reason=reason,
             detail=_text(detail),
-            via=self._via,
-            client=self._client,
+            via=self.via,
+            client=self.client,
             **more,
         )
         self._auditor.trail.refusals.count(entry, self.identity.minted_by or user)

@@ -15,6 +15,7 @@ from quorepo.v1 import (
     callback_pb2,
     cluster_pb2,
     import_pb2,
+    observation_pb2,
     operation_pb2,
     ref_pb2,
     repository_pb2,
@@ -49,6 +50,8 @@ def describe(change: Change, message: Any) -> None:
     if isinstance(message, import_pb2.CancelOperationRequest):
         change.details["operation"] = _text(message.name)
         change.details["request"] = _text(message.name.rpartition("/")[2])  # that it cancels
+    if isinstance(message, observation_pb2.CancelRequestRequest):
+        change.details["running"] = _text(message.id)
     if "force" in has and message.force:
         change.forced = True
     if any(key in has and getattr(message, key) for key in ("dry_run", "advertise")):
@@ -108,6 +111,10 @@ def answered(change: Change, response: Any) -> None:
         response, repository_pb2.UndeleteRepositoryResponse | repository_pb2.PurgeRepositoryResponse
     ):
         change.path = response.path  # a request may leave it to the tombstone
+    elif isinstance(response, observation_pb2.CancelRequestResponse):
+        change.path, change.details["subject"] = response.request.repository, response.request.user
+        if not response.cancelled:
+            change.settle("unchanged")
     elif isinstance(response, cluster_pb2.RevokeJoinTokenResponse):
         change.details["token"] = response.token.id[:TOKEN_ID_CHARACTERS]
     elif isinstance(response, cluster_pb2.TransferLeaderResponse):

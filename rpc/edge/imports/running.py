@@ -32,7 +32,7 @@ from quorepo.rpc.edge.request.origin import Clock, Origin, Origins
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.rights import Identity, Place
 from quorepo.rpc.edge.request.uploads import Upload
-from quorepo.rpc.edge.request.visits import user_served
+from quorepo.rpc.edge.request.visits import Visit, count_received, current_visit, user_served
 from quorepo.rpc.edge.writes.new_repositories import Content, Made, NewRepositories
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import (
@@ -73,11 +73,18 @@ class Operation:
     request_digest: bytes = b""  # of the request that began it
     share_of: str = dataclasses.field(default_factory=user_served)
     task: asyncio.Task[None] | None = None
+    visit: Visit | None = dataclasses.field(default_factory=current_visit)  # that began it
 
     @property
     def over(self) -> bool:
         """Nothing about it changes any more."""
         return self.state != "running"
+
+    def stop(self, reason: QuorepoError | None = None) -> None:
+        """Cancels the import unless it is over or proposed already."""
+        if self.task is not None and not self.over and not self.proposed:
+            self.error = reason
+            self.task.cancel()
 
 
 class Imports:
@@ -213,11 +220,14 @@ class Imports:
         self._forget()
         return [o for o in self._operations.values() if self._is_shown(o, identity)]
 
+    def under_way(self) -> list[Operation]:
+        """Those that run, whoever began them."""
+        return [o for o in self._operations.values() if not o.over]
+
     async def cancel(self, name: str, identity: Identity, why: str = "") -> Operation:
         """Stops an operation unless it is over or proposed already, and gives what became of it."""
         operation = await self.get(name, identity, why)
-        if operation.task is not None and not operation.over and not operation.proposed:
-            operation.task.cancel()
+        operation.stop()
         await self.wait(operation, None)
         return operation
 
@@ -255,7 +265,9 @@ class Imports:
         except asyncio.CancelledError:
             if operation.proposed:  # only when this process ends
                 operation.error = OutcomeUnknown("the node was stopped while a majority agreed")
-            self._end(operation, "failed" if operation.proposed else "cancelled")
+            elif operation.error is not None and (record := current_change()) is not None:
+                record.failed(operation.error)
+            self._end(operation, "failed" if operation.error else "cancelled")
         except QuorepoError as error:
             self._metrics.errors.labels(error.reason).inc()
             operation.error = error
@@ -276,6 +288,7 @@ class Imports:
                 origin.visit.require("create", Place(operation.path))
             self._disk.check_new()
             received.inc(count - operation.bytes_done)
+            count_received(count - operation.bytes_done)
             operation.bytes_done, operation.objects = count, objects
 
         def on_lfs_bytes(count: int) -> None:

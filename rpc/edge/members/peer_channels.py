@@ -6,7 +6,7 @@ means.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, TypeVar
 
 import grpc
 import grpc.aio
@@ -24,6 +24,23 @@ _OPTIONS = [
     ("grpc.min_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 500),
 ]
+
+_PROBLEMS = {
+    grpc.StatusCode.UNIMPLEMENTED: "runs an older release, which lacks this call",
+    grpc.StatusCode.UNAVAILABLE: "is not reachable, or does not serve",
+    grpc.StatusCode.DEADLINE_EXCEEDED: "did not answer in time",
+    grpc.StatusCode.UNAUTHENTICATED: "does not accept your credential",
+}
+
+_Answer = TypeVar("_Answer", bound=Message)
+
+
+class NoAnswer(Exception):
+    """Another node's error, or its silence. The text continues a sentence that names the node."""
+
+    def __init__(self, code: grpc.StatusCode, details: str) -> None:
+        super().__init__(_PROBLEMS.get(code) or f"refuses: {details}")
+        self.code, self.details = code, details
 
 
 class PeerChannels:
@@ -53,26 +70,41 @@ class PeerChannels:
         context: grpc.aio.ServicerContext[Any, Any],
         timeout_s: float,
     ) -> Any:
-        """The answer of another node to the same caller; None: it has none, whatever the reason.
+        """The answer of another node to the same caller; None: it has none, whatever the reason."""
+        try:
+            return await self.ask(
+                address, method, request, kind, authorization_of(context), timeout_s
+            )
+        except NoAnswer:
+            return None
+
+    async def ask(
+        self,
+        address: str,
+        method: str,
+        request: Message,
+        kind: type[_Answer],
+        authorization: str,
+        timeout_s: float,
+    ) -> _Answer:
+        """The answer of another node to the same caller. Raises NoAnswer.
 
         The caller's token goes along. It never leaves the machine without TLS, and a call that was
         passed on is not passed on again.
         """
         if self._credentials is None and not stays_here(address):
-            return None
-        metadata: list[tuple[str, str | bytes]] = [(PASSED_ON, "1")]
-        for key, value in context.invocation_metadata() or ():
-            if key == "authorization":
-                metadata.append((key, value))
+            raise NoAnswer(grpc.StatusCode.FAILED_PRECONDITION, "no token travels without grpc.tls")
+        metadata = [(PASSED_ON, "1"), ("authorization", authorization)]
         call: Any = self._channel(address).unary_unary(
             method,
             request_serializer=type(request).SerializeToString,
             response_deserializer=kind.FromString,
         )
         try:
-            return await call(request, timeout=timeout_s, metadata=metadata)
-        except grpc.aio.AioRpcError:
-            return None
+            answer: _Answer = await call(request, timeout=timeout_s, metadata=metadata)
+        except grpc.aio.AioRpcError as error:
+            raise NoAnswer(error.code(), error.details() or "") from None
+        return answer
 
     async def close(self) -> None:
         """Closes all channels."""
@@ -87,6 +119,12 @@ class PeerChannels:
                 else grpc.aio.secure_channel(address, self._credentials, options=_OPTIONS)
             )
         return self._channels[address]
+
+
+def authorization_of(context: grpc.aio.ServicerContext[Any, Any]) -> str:
+    """The credential that a call came with; empty: none."""
+    value = dict(context.invocation_metadata() or ()).get("authorization")
+    return value if isinstance(value, str) else ""
 
 
 def was_passed_on(context: grpc.aio.ServicerContext[Any, Any]) -> bool:

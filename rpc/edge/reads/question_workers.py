@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from quorepo.rpc.config.sections import ApiSection
-from quorepo.rpc.edge.request.visits import user_served
+from quorepo.rpc.edge.request.visits import cpu_account, user_served
 from quorepo.storage.errors import DeadlineExceeded, LimitExceeded, QuorepoError
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.workers.shares import Places
@@ -37,6 +37,7 @@ class QuestionWorkers:
         """`workers` are the node's, `count` of them; at most `queue_max` questions wait."""
         self._workers = workers
         self._limits = limits
+        self._own_pools: set[WorkerPool] = set()
         what = "questions wait for a worker"
         self._places = Places(
             max(1, count - 1), queue_max, what, _OWN_PROCESSES, _PATIENCE_S, on_refusal
@@ -49,12 +50,19 @@ class QuestionWorkers:
             if not is_extra:
                 yield self._workers
                 return
-            own = WorkerPool(1, self._limits, 1)
+            own = WorkerPool(1, self._limits, 1, account=cpu_account)
+            self._own_pools.add(own)
             try:
                 await own.start()
                 yield own
             finally:
+                self._own_pools.discard(own)
                 await own.close()
+
+    def charge_running_jobs(self) -> None:
+        """Counts the CPU time that the jobs of all the node's workers have used so far."""
+        for pool in (self._workers, *self._own_pools):
+            pool.charge_running_jobs()
 
 
 def took_too_long(api: ApiSection, what: str, timeout_s: float, limit: str) -> QuorepoError:

@@ -11,7 +11,9 @@ import asyncio
 import contextlib
 import contextvars
 import hashlib
+import itertools
 import math
+import secrets
 from collections.abc import Callable
 from typing import Any, Protocol, Self
 
@@ -19,10 +21,17 @@ from quorepo.cluster.state.commands import is_foreign
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.request.phases import Phases, current_phases
 from quorepo.rpc.edge.request.rights import ANYONE, Action, Identity, Place
-from quorepo.storage.errors import QuorepoError, Unavailable
+from quorepo.rpc.edge.request.usage import RecentUsage, Used
+from quorepo.storage.errors import CancelledByAdmin, QuorepoError, Unavailable
 
 _DIGEST_BYTES = 16
 _DIGEST_LEVEL = 7
+_NAME_CHARACTERS_MAX = 300
+_LAST_WORDS_S = 10.0  # how long a cancelled request may take to tell its client
+_ONE_REQUEST = Used(requests=1)
+
+# The random start keeps a number from before a restart from naming another request.
+_numbers = itertools.count(secrets.randbits(32))
 
 _current: contextvars.ContextVar[Visit | None] = contextvars.ContextVar("visit", default=None)
 
@@ -38,6 +47,38 @@ def user_served() -> str:
     return "" if visit is None else visit.identity.minted_by or visit.identity.user or ANYONE
 
 
+def count_received(size_bytes: int) -> None:
+    """Counts bytes from the client of the running task."""
+    if (visit := _current.get()) is not None:
+        visit.use(Used(0, 0.0, size_bytes, 0))
+
+
+def count_sent(size_bytes: int) -> None:
+    """Counts bytes to the client of the running task."""
+    if (visit := _current.get()) is not None:
+        visit.use(Used(0, 0.0, 0, size_bytes))
+
+
+def cpu_account() -> Callable[[float], None] | None:
+    """Counts seconds of CPU for the running task's request, also when another task calls it."""
+    visit = _current.get()
+    return None if visit is None else visit.use_cpu
+
+
+def error_to_tell(caught: QuorepoError | asyncio.CancelledError) -> QuorepoError:
+    """The error for an answer in git's protocol, the only place where git shows a message.
+
+    An admin's cancel becomes its error, and the request gets a little time to send that. Raises any
+    other CancelledError again.
+    """
+    if isinstance(caught, QuorepoError):
+        return caught
+    visit = _current.get()
+    if visit is None or (reason := visit.pause_cancel()) is None:
+        raise caught
+    return reason
+
+
 def note_repository(path: str, repository_id: str) -> None:
     """The running task is about to use this repository. Raises what `Guard.require` raises.
 
@@ -47,6 +88,7 @@ def note_repository(path: str, repository_id: str) -> None:
     if visit is None:
         return
     visit.used[path] = repository_id
+    visit.name_repository(path)
     if path in visit.allowed:
         for action, judged_id in visit.allowed[path].items():
             if judged_id != repository_id:
@@ -58,6 +100,8 @@ class Judge(Protocol):
     """The guard as a visit calls it. These are the only calls from below up to `access/`."""
 
     visits: set[Visit]  # the running visits, which the guard reviews
+    usage_by_repository: RecentUsage
+    usage_by_user: RecentUsage
 
     def again(self, identity: Identity) -> Identity:
         """Judges the caller's credential by what this node knows now."""
@@ -79,8 +123,9 @@ class Visit:
     """A context manager. When the visit is ended, its block raises the reason."""
 
     __slots__ = (
-        *("_close", "_guard", "_proposes", "_reset", "_task", "deadline"),
+        *("_close", "_guard", "_last_words", "_reset", "_task", "deadline"),
         *("allowed", "ended_by", "identity", "lacked", "messages", "request_digest", "used"),
+        *("action", "client", "has_proposed", "number", "repository", "usage", "via"),
         *("_reset_phases", "phases"),
     )
 
@@ -91,7 +136,12 @@ class Visit:
         self._guard = guard
         self._close = close
         self._task: asyncio.Task[Any] | None = None
-        self._proposes = False
+        self._last_words: asyncio.TimerHandle | None = None
+        self.has_proposed = False
+        # For the list of running requests, which leaves out a visit without an action.
+        self.number = next(_numbers)
+        self.action = self.via = self.client = self.repository = ""
+        self.usage = Used()
         self.identity = identity
         self.phases = Phases()
         self.deadline = math.inf  # by the loop's clock: a later answer would not reach the caller
@@ -109,6 +159,7 @@ class Visit:
         self._reset = _current.set(self)
         self._reset_phases = current_phases.set(self.phases)
         self._guard.visits.add(self)
+        self.use(_ONE_REQUEST)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:
@@ -119,9 +170,29 @@ class Visit:
         _current.reset(self._reset)
         current_phases.reset(self._reset_phases)
         if self.ended_by is not None and self._task is not None:
+            if self._last_words is not None:
+                self._last_words.cancel()
             only_we_cancelled = self._task.uncancel() == 0
             if only_we_cancelled and kind is asyncio.CancelledError:
                 raise self.ended_by from None
+
+    def use(self, amounts: Used) -> None:
+        """Counts amounts for this request, its user and its repository."""
+        self.usage.add(amounts)
+        self._guard.usage_by_user.add(self.identity.user or ANYONE, amounts)
+        if self.repository:
+            self._guard.usage_by_repository.add(self.repository, amounts)
+
+    def use_cpu(self, seconds: float) -> None:
+        """Counts the CPU time of a worker."""
+        self.use(Used(0, seconds))
+
+    def name_repository(self, path: str) -> None:
+        """The first repository that a request names gets all that the request uses."""
+        if not self.repository:
+            name = path[:_NAME_CHARACTERS_MAX].removesuffix(".git")
+            self.repository = name.encode("utf-8", "backslashreplace").decode()
+            self._guard.usage_by_repository.add(self.repository, self.usage)
 
     def require(self, action: Action, place: Place) -> None:
         """Judges credential and right anew. Raises what `Guard.require` and `Logins` raise."""
@@ -157,14 +228,14 @@ class Visit:
         """
         if self.ended_by is not None:
             raise self.ended_by
-        self._proposes = True
+        self.has_proposed = True
         with contextlib.suppress(Unavailable):  # a node without state knows no level
             if self._guard.cluster_level() >= _DIGEST_LEVEL:
                 command.request_digest, command.level = self.request_digest, _DIGEST_LEVEL
 
     def end(self, reason: QuorepoError) -> bool:
         """Interrupts the request or closes the connection. Returns whether it did."""
-        if self._proposes or self.ended_by is not None:
+        if self.has_proposed or self.ended_by is not None:
             return False
         self.ended_by = reason
         if self._close is not None:
@@ -172,3 +243,21 @@ class Visit:
         elif self._task is not None:
             self._task.cancel()
         return True
+
+    def pause_cancel(self) -> CancelledByAdmin | None:
+        """The reason, if only an admin's cancel has just interrupted the running task.
+
+        The task is interrupted again soon, because a client may neither send nor read.
+        """
+        task, reason = self._task, self.ended_by
+        if task is None or task is not asyncio.current_task() or task.cancelling() != 1:
+            return None
+        if not isinstance(reason, CancelledByAdmin) or self._last_words is not None:
+            return None
+
+        def interrupt() -> None:
+            task.uncancel()  # `__exit__` takes back one cancel
+            task.cancel()
+
+        self._last_words = task.get_loop().call_later(_LAST_WORDS_S, interrupt)
+        return reason

@@ -1,0 +1,81 @@
+"""ObservationService of quorepo.v1. The node that is asked passes a call on to the nodes that it
+concerns, which answer for themselves alone."""
+
+from __future__ import annotations
+
+import grpc
+
+from quorepo.rpc.config.sections import NodeSection
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.health.activity import Activity, node_of
+from quorepo.rpc.edge.members.peer_channels import (
+    NoAnswer,
+    PeerChannels,
+    authorization_of,
+    was_passed_on,
+)
+from quorepo.storage.errors import NotFound, OutcomeUnknown, Rejected
+from quorepo.v1 import observation_pb2 as pb
+from quorepo.v1 import observation_pb2_grpc
+
+_CANCEL = "/quorepo.v1.ObservationService/CancelRequest"
+_CANCEL_TIMEOUT_S = 3.0
+_REFUSALS = (
+    grpc.StatusCode.UNIMPLEMENTED,
+    grpc.StatusCode.UNAUTHENTICATED,
+    grpc.StatusCode.PERMISSION_DENIED,
+    grpc.StatusCode.FAILED_PRECONDITION,
+)
+
+
+class ObservationService(observation_pb2_grpc.ObservationServiceServicer):
+    """See protos/quorepo/v1/observation.proto."""
+
+    def __init__(
+        self, activity: Activity, guard: Guard, peers: PeerChannels, node: NodeSection
+    ) -> None:
+        self._activity = activity
+        self._guard = guard
+        self._peers = peers
+        self._node = node
+
+    async def GetActivity(
+        self, request: pb.GetActivityRequest, context: Context
+    ) -> pb.GetActivityResponse:
+        """A node that does not answer is listed with the reason."""
+        await self._guard.authorize("admin")
+        if was_passed_on(context):
+            return self._activity.of_node()
+        return await self._activity.of_cluster(authorization_of(context))
+
+    async def CancelRequest(
+        self, request: pb.CancelRequestRequest, context: Context
+    ) -> pb.CancelRequestResponse:
+        """Returns without waiting for the request's client to get the message."""
+        await self._guard.authorize("admin")
+        name = node_of(request.id)
+        if name != self._node.name and not was_passed_on(context):
+            for node in await self._activity.other_nodes():
+                if node.name == name:
+                    return await self._cancel_at(name, node.grpc_address, request, context)
+        return self._activity.cancel(request.id, caller().user)
+
+    async def _cancel_at(
+        self, node: str, address: str, request: pb.CancelRequestRequest, context: Context
+    ) -> pb.CancelRequestResponse:
+        try:
+            return await self._peers.ask(
+                address, _CANCEL, request, pb.CancelRequestResponse, authorization_of(context),
+                _CANCEL_TIMEOUT_S,
+            )  # fmt: skip
+        except NoAnswer as why:
+            if why.code == grpc.StatusCode.NOT_FOUND:
+                raise NotFound(why.details) from None
+            if why.code in _REFUSALS:
+                raise Rejected(f"nothing was cancelled, because node {node} {why}") from None
+            raise OutcomeUnknown(
+                f"node {node} {why}, so the request may or may not be cancelled",
+                next_step="look for it with: quorepo top",
+            ) from None

@@ -1,0 +1,187 @@
+"""The running requests and the busiest repositories and users, of this node and of all nodes.
+
+Owns the id of a request, and which request may be cancelled. Checks no right, and must not know any
+protocol of clients.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections.abc import Iterable, Mapping
+
+from quorepo.cluster.state.rows import NodeRow
+from quorepo.rpc.common.methods import all_methods
+from quorepo.rpc.config.sections import NodeSection
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.imports.running import Imports, Operation
+from quorepo.rpc.edge.members.peer_channels import NoAnswer, PeerChannels
+from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, Reads
+from quorepo.rpc.edge.request.rights import ANYONE
+from quorepo.rpc.edge.request.usage import WINDOW_S, Used, busiest, summed
+from quorepo.rpc.edge.request.visits import Visit
+from quorepo.storage.errors import CancelledByAdmin, InvalidArgument, NotFound, Unavailable
+from quorepo.v1 import observation_pb2 as pb
+
+# A page has no token. It shows its visitor's sign-in to the other nodes, for this one call.
+SIGN_IN_SCHEME = "Sign-in "
+GET_ACTIVITY = "GetActivity"
+_METHOD = f"/quorepo.v1.ObservationService/{GET_ACTIVITY}"
+_PEER_TIMEOUT_S = 1.5
+_REQUESTS_MAX = 500  # of one node
+_BUSIEST = 20
+_BUSIEST_OF_NODE = 100  # a name that leads the sum need not lead on any node
+
+
+class Activity:
+    """Works without a leader."""
+
+    def __init__(
+        self,
+        guard: Guard,
+        imports: Imports,
+        peers: PeerChannels,
+        questions: QuestionWorkers,
+        reads: Reads,
+        node: NodeSection,
+    ) -> None:
+        self._guard = guard
+        self._imports = imports
+        self._peers = peers
+        self._questions = questions
+        self._reads = reads
+        self._node = node
+        methods = all_methods()
+        self._endless = {method.action for method in methods if method.endless}
+        # Some of these, such as TransferLeader, act without proposing anything.
+        self._on_cluster = {m.action for m in methods if m.changes and not m.changes_repository}
+
+    def of_node(self) -> pb.GetActivityResponse:
+        """This node's part."""
+        self._questions.charge_running_jobs()
+        running = self._running()
+        listed = heapq.nsmallest(
+            _REQUESTS_MAX,
+            running,
+            key=lambda visit: (visit.action in self._endless, visit.phases.started),
+        )
+        return pb.GetActivityResponse(
+            requests=[self._message(visit, running[visit]) for visit in listed],
+            repositories=_usage(self._guard.usage_by_repository.sums(), _BUSIEST_OF_NODE),
+            users=_usage(self._guard.usage_by_user.sums(), _BUSIEST_OF_NODE),
+            nodes=[pb.ActivityNode(name=self._node.name, requests=len(running))],
+            window_s=WINDOW_S,
+        )
+
+    async def of_cluster(self, authorization: str) -> pb.GetActivityResponse:
+        """The parts of all nodes. Each other node judges `authorization` itself."""
+        others = await self.other_nodes()
+        parts = await asyncio.gather(*(self._part_of(node, authorization) for node in others))
+        parts.append(self.of_node())
+        requests = [request for part in parts for request in part.requests]
+        requests.sort(key=lambda request: (request.action in self._endless, -request.age_s))
+        return pb.GetActivityResponse(
+            requests=requests,
+            repositories=_joined(part.repositories for part in parts),
+            users=_joined(part.users for part in parts),
+            nodes=sorted((node for part in parts for node in part.nodes), key=lambda n: n.name),
+            window_s=WINDOW_S,
+        )
+
+    async def other_nodes(self) -> list[NodeRow]:
+        """By this node's own state."""
+        try:
+            nodes = await self._reads.in_thread(self._reads.reader(GROUP_DIRECTORY).nodes)
+        except Unavailable:  # no state yet: the node is forming its cluster
+            return []
+        return [node for node in nodes if node.name != self._node.name]
+
+    def cancel(self, request_id: str, admin: str) -> pb.CancelRequestResponse:
+        """Ends a request of this node, if that is certain to leave no change. Raises NotFound."""
+        running = self._running()
+        visit = next((each for each in running if self._id(each) == request_id), None)
+        if visit is None:
+            raise NotFound(
+                f"request {request_id!r} does not run, so nothing was cancelled",
+                next_step="list the running requests with: quorepo top",
+            )
+        operation = running[visit]
+        request = self._message(visit, operation)
+        if request.cancellable:
+            reason = CancelledByAdmin(
+                f"the admin {admin!r} cancelled this request; nothing was changed",
+                next_step="ask that admin before you repeat it",
+            )
+            if operation is None:
+                visit.end(reason)
+            else:
+                operation.stop(reason)
+        return pb.CancelRequestResponse(cancelled=request.cancellable, request=request)
+
+    def _running(self) -> dict[Visit, Operation | None]:
+        """An import outlasts its call, and goes on using that call's visit. A visit without an
+        action is a connection."""
+        running: dict[Visit, Operation | None] = {
+            visit: None for visit in self._guard.visits if visit.action not in ("", GET_ACTIVITY)
+        }
+        return running | {each.visit: each for each in self._imports.under_way() if each.visit}
+
+    def _id(self, visit: Visit) -> str:
+        return f"{self._node.name}/{visit.number:x}"
+
+    def _message(self, visit: Visit, operation: Operation | None) -> pb.RunningRequest:
+        proposed = visit.has_proposed if operation is None else operation.proposed
+        return pb.RunningRequest(
+            id=self._id(visit),
+            node=self._node.name,
+            user=visit.identity.user or ANYONE,
+            repository=visit.repository,
+            action=visit.action,
+            via=visit.via,
+            client=visit.client,
+            phase=visit.phases.current if operation is None else operation.phase,
+            age_s=visit.phases.age_s(),
+            cpu_s=visit.usage.cpu_s,
+            received_bytes=visit.usage.received_bytes,
+            sent_bytes=visit.usage.sent_bytes,
+            cancellable=not proposed and visit.action not in self._on_cluster,
+        )
+
+    async def _part_of(self, node: NodeRow, authorization: str) -> pb.GetActivityResponse:
+        try:
+            return await self._peers.ask(
+                node.grpc_address, _METHOD, pb.GetActivityRequest(), pb.GetActivityResponse,
+                authorization, _PEER_TIMEOUT_S,
+            )  # fmt: skip
+        except NoAnswer as why:
+            return pb.GetActivityResponse(nodes=[pb.ActivityNode(name=node.name, problem=str(why))])
+
+
+def node_of(request_id: str) -> str:
+    """The node that runs a request. Raises InvalidArgument."""
+    node, _, number = request_id.partition("/")
+    if not (node and number) or len(request_id) > 100:
+        raise InvalidArgument(
+            f"{request_id[:100]!r} is no id of a request, which looks like 'n1/3f9a0c17'",
+            next_step="list the running requests with: quorepo top",
+        )
+    return node
+
+
+def _joined(parts: Iterable[Iterable[pb.Usage]]) -> list[pb.Usage]:
+    return _usage(summed((each.name, each) for part in parts for each in part), _BUSIEST)
+
+
+def _usage(sums: Mapping[str, Used], count: int) -> list[pb.Usage]:
+    rows = [
+        pb.Usage(
+            name=name,
+            requests=used.requests,
+            cpu_s=used.cpu_s,
+            received_bytes=used.received_bytes,
+            sent_bytes=used.sent_bytes,
+        )
+        for name, used in busiest(sums, count).items()
+    ]
+    return sorted(rows, key=lambda row: (-row.cpu_s, row.name))

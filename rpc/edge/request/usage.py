@@ -1,0 +1,101 @@
+"""What the requests of each repository, or of each user, have used in the last minutes.
+
+Owns the window of time and the bound on memory. Must not know what a name means.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import heapq
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from typing import Protocol
+
+WINDOW_S = 300
+_PERIOD_S = 30  # the window moves in such steps
+_NAMES_MAX = 600  # of one period
+_NAMES_KEPT = 100  # by each measure, when a period is full
+
+
+class Amounts(Protocol):
+    """A `Used`, or its message in the API."""
+
+    requests: int
+    cpu_s: float
+    received_bytes: int
+    sent_bytes: int
+
+
+@dataclasses.dataclass(slots=True)
+class Used:
+    """Sums of one request, repository or user."""
+
+    requests: int = 0
+    cpu_s: float = 0.0
+    received_bytes: int = 0
+    sent_bytes: int = 0
+
+    def add(self, other: Amounts) -> None:
+        """Adds the other's amounts to these."""
+        self.requests += other.requests
+        self.cpu_s += other.cpu_s
+        self.received_bytes += other.received_bytes
+        self.sent_bytes += other.sent_bytes
+
+
+_MEASURES: tuple[Callable[[Used], float], ...] = (
+    lambda used: used.cpu_s,
+    lambda used: used.received_bytes + used.sent_bytes,
+    lambda used: used.requests,
+)
+
+
+class RecentUsage:
+    """Sums by name. A period that is full forgets its least busy names, so sums may be too low."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._periods: deque[tuple[float, dict[str, Used]]] = deque(maxlen=WINDOW_S // _PERIOD_S)
+        self._current: dict[str, Used] = {}
+        self._current_ends = float("-inf")
+
+    def add(self, name: str, amounts: Amounts) -> None:
+        """Counts amounts for a name, now."""
+        if (now := self._clock()) >= self._current_ends:
+            self._current, self._current_ends = {}, now + _PERIOD_S
+            self._periods.append((now, self._current))
+        current = self._current
+        if (used := current.get(name)) is None:
+            if len(current) >= _NAMES_MAX:
+                kept = busiest(current, _NAMES_KEPT)
+                current.clear()
+                current.update(kept)
+            used = current[name] = Used()
+        used.add(amounts)
+
+    def sums(self) -> dict[str, Used]:
+        """Of the periods that began within the window."""
+        since = self._clock() - WINDOW_S
+        return summed(
+            each for began, period in self._periods if began >= since for each in period.items()
+        )
+
+
+def summed(parts: Iterable[tuple[str, Amounts]]) -> dict[str, Used]:
+    """The sum of each name's parts."""
+    sums: dict[str, Used] = {}
+    for name, amounts in parts:
+        if name not in sums:
+            sums[name] = Used()
+        sums[name].add(amounts)
+    return sums
+
+
+def busiest(sums: Mapping[str, Used], count: int) -> dict[str, Used]:
+    """The first `count` names by each measure."""
+    kept: dict[str, Used] = {}
+    for measure in _MEASURES:
+        values = dict(zip(sums, map(measure, sums.values()), strict=True))
+        kept |= {name: sums[name] for name in heapq.nlargest(count, sums, key=values.__getitem__)}
+    return kept
