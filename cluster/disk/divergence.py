@@ -4,8 +4,8 @@ Every replica applies the same log, so a repository at one revision has one roll
 table of refs everywhere. If a majority of the members agrees on a value that this node does not
 have, something other than the log changed this node's state. The node goes out of service like a
 wrong disk (`wrong_disk.py`), since its answers, and its results as a leader, would be wrong. Only
-replicas at that revision are judged, and only a majority can judge a replica. LFS files change
-without a revision, and are compared by their own counter.
+replicas at that revision are judged, and only a majority can judge a replica. LFS files and locks
+change without a revision, and are compared by their own counters.
 
 Owns the comparison; must not know its callers or how answers travel.
 """
@@ -20,6 +20,7 @@ import itertools
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
 from quorepo.cluster.state.lfs_lookups import lfs_fingerprint
+from quorepo.cluster.state.lock_lookups import locks_fingerprint
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.layout import GroupLayout
@@ -75,6 +76,7 @@ def _fingerprint(
     for name, oid in snapshot.refs:
         digest.update(len(name).to_bytes(4, "big") + name + oid)
     lfs_counter, lfs_digest = reader.read(lambda state: lfs_fingerprint(state, repository_id))
+    locks_index, locks_digest = reader.read(lambda state: locks_fingerprint(state, repository_id))
     yield core_pb2.CoreFingerprint(
         group=group,
         repository_id=repository_id,
@@ -83,6 +85,8 @@ def _fingerprint(
         digest=digest.digest(),
         lfs_counter=lfs_counter,
         lfs_digest=lfs_digest,
+        locks_index=locks_index,
+        locks_digest=locks_digest,
     )
 
 
@@ -99,6 +103,8 @@ def diverged(
             digests = {f"revision {one.counter}": one.digest}
             if one.lfs_counter:
                 digests[f"change {one.lfs_counter} of its LFS files"] = one.lfs_digest
+            if one.locks_digest:
+                digests[f"log entry {one.locks_index} of its LFS locks"] = one.locks_digest
             for counter, digest in digests.items():
                 revision = (one.group, one.repository_id, one.incarnation, counter)
                 seen[revision].setdefault(digest, set()).add(node.node)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 from sqlite3 import Connection
 from typing import NamedTuple
 
 from quorepo.cluster.state.lfs_schema import has_lfs_tables
+from quorepo.cluster.state.recovery_schema import group_cut
 
 _ROWS = "SELECT lock_id, path, owner, locked_ms FROM lfs_locks WHERE repository_id = ?"
 
@@ -38,6 +41,22 @@ def locks_from(
         return []
     query = f"{_ROWS} AND path >= ? ORDER BY path LIMIT ?"
     return list(map(LockRow._make, connection.execute(query, (repository_id, first_path, limit))))
+
+
+def locks_fingerprint(connection: Connection, repository_id: str) -> tuple[int, bytes]:
+    """A log index since which the repository's locks have not changed, and a digest that is equal
+    on all replicas that give this index; empty in an older state.
+
+    The index is that of the last change. If the history has lost that change, it is the cut's.
+    """
+    if not has_lfs_tables(connection):
+        return 0, b""
+    query = "SELECT max(log_index) FROM access_history WHERE scope = ?"
+    index = connection.execute(query, (repository_id,)).fetchone()[0] or group_cut(connection)[0]
+    digest = hashlib.sha256()
+    for row in connection.execute(f"{_ROWS} ORDER BY path", (repository_id,)):
+        digest.update(json.dumps(row).encode())
+    return index, digest.digest()
 
 
 def uses_lfs(connection: Connection, repository_id: str) -> bool:

@@ -72,6 +72,10 @@ class Lfs:
         assert answer.status == 200, answer.body
         return answer.body
 
+    def lock(self, file: str) -> Answer:
+        body = json.dumps({"path": file})
+        return self.ask("POST", f"/{self.path}/info/lfs/locks", body, self.headers)
+
 
 def add_files_and_locks(server, path: str, count: int) -> None:
     """Gives a repository of an edge under test something to list."""
@@ -79,8 +83,7 @@ def add_files_and_locks(server, path: str, count: int) -> None:
     lfs = Lfs(server.address, path)
     for number in range(count):
         lfs.upload(b"file %d" % number)
-        lock = json.dumps({"path": f"{number}.bin"})
-        assert lfs.ask("POST", f"/{path}/info/lfs/locks", lock, lfs.headers).status == 201
+        assert lfs.lock(f"{number}.bin").status == 201
 
 
 def lfs_at(demo, name: str, path: str) -> Lfs:

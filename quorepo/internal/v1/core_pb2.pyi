@@ -1253,6 +1253,8 @@ class CoreFingerprint(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     LFS_COUNTER_FIELD_NUMBER: _builtins.int
     LFS_DIGEST_FIELD_NUMBER: _builtins.int
+    LOCKS_INDEX_FIELD_NUMBER: _builtins.int
+    LOCKS_DIGEST_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     repository_id: _builtins.str
     incarnation: _builtins.int
@@ -1263,6 +1265,10 @@ class CoreFingerprint(_message.Message):
     """LFS files change without a revision"""
     lfs_digest: _builtins.bytes
     """over the rows of those files; empty: there never was one"""
+    locks_index: _builtins.int
+    """since this log entry the LFS locks have not changed"""
+    locks_digest: _builtins.bytes
+    """empty: the state has no table of locks, or the node is older than 0.5.0"""
     def __init__(
         self,
         *,
@@ -1273,10 +1279,12 @@ class CoreFingerprint(_message.Message):
         digest: _builtins.bytes = ...,
         lfs_counter: _builtins.int = ...,
         lfs_digest: _builtins.bytes = ...,
+        locks_index: _builtins.int = ...,
+        locks_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "digest", b"digest", "group", b"group", "incarnation", b"incarnation", "lfs_counter", b"lfs_counter", "lfs_digest", b"lfs_digest", "repository_id", b"repository_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "digest", b"digest", "group", b"group", "incarnation", b"incarnation", "lfs_counter", b"lfs_counter", "lfs_digest", b"lfs_digest", "locks_digest", b"locks_digest", "locks_index", b"locks_index", "repository_id", b"repository_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

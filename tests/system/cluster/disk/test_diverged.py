@@ -9,6 +9,7 @@ import sqlite3
 import pytest
 from support.demo import Demo
 from support.git import WorkTree, git
+from support.lfs_http import lfs_at
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system
@@ -38,10 +39,15 @@ def test_edited_row_is_found_and_the_replica_stops_serving(
     work.commit("first")
     work.git("push", "--quiet", demo.url("n1", PATH), "main")
     eventually(lambda: serves(demo, "n3"), timeout_s=60, what="n3 has it")
+    lfs = lfs_at(demo, "n3", PATH)
+    lfs.upload(b"file")
+    assert lfs.lock("a.bin").status == 201
     assert demo.cli("cluster", "verify", node="n1").returncode == 0  # no false alarm
     edit_state(
         demo,
         "n3",
+        "UPDATE lfs_files SET arrived_ms = 1",
+        "DELETE FROM lfs_locks",
         "UPDATE refs SET name = x'726566732f68656164732f6576696c'",
         "UPDATE repositories SET checksum = zeroblob(32)",
     )
@@ -49,7 +55,9 @@ def test_edited_row_is_found_and_the_replica_stops_serving(
     found = demo.cli("cluster", "verify", "-o", "json", node="n1", check=False)
     assert found.returncode == 6
     faults = {n["node"]: n["faults"] for n in json.loads(found.stdout)["nodes"]}
-    assert [fault["kind"] for fault in faults["n3"]] == ["diverged"], found.stdout
+    assert [fault["kind"] for fault in faults["n3"]] == ["diverged"] * 3, found.stdout
+    assert "of its LFS files" in found.stdout
+    assert "of its LFS locks" in found.stdout
     assert not faults["n1"]
     assert not faults["n2"]
     marker = demo.nodes["n3"].data_dir / "wrong-disk"

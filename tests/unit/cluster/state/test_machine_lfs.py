@@ -13,6 +13,7 @@ from quorepo.cluster.state.lfs_lookups import (
     lfs_totals,
 )
 from quorepo.cluster.state.lfs_schema import has_lfs_tables
+from quorepo.cluster.state.lock_lookups import locks_fingerprint
 from quorepo.cluster.state.purge_lookups import sharing_repositories
 from quorepo.cluster.state.stored_files import must_hold, stored_files, stored_page, stored_totals
 from quorepo.internal.v1 import log_pb2
@@ -64,6 +65,35 @@ def test_the_fingerprint_shows_a_row_that_the_log_did_not_write(machine: Machine
     machine.connection.execute("UPDATE lfs_files SET oid = ?", (oid_of(b"two"),))
     changed = lfs_fingerprint(machine.connection, REPOSITORY)
     assert (changed[0], changed[1] != digest) == (counter, True)
+
+
+def test_an_index_stands_for_one_set_of_locks_also_after_a_cut(machine: Machine) -> None:
+    """Else a replica that is behind would pass for one that has diverged."""
+    state, seen = machine.connection, {}
+    cut = log_pb2.CutHistory(before_ms=machine.log.now_ms + 100 * DAY_MS)
+    lock = log_pb2.LockLfsPath(repository_id=REPOSITORY, path="a.bin")
+    unlock = log_pb2.UnlockLfsPath(repository_id=REPOSITORY, path="a.bin")
+    for command in (
+        adding(b"one"),
+        lock,
+        cut,
+        cut,
+        unlock,
+        cut,
+        cut,
+        lock,
+        adding(b"two"),
+        cut,
+        cut,
+    ):
+        machine.log.now_ms += 2 * DAY_MS
+        machine.apply(command)
+        index, digest = locks_fingerprint(state, REPOSITORY)
+        assert seen.setdefault(index, digest) == digest
+    assert state.execute("SELECT * FROM access_history").fetchall() == []
+    state.execute("UPDATE lfs_locks SET owner = 'another'")
+    changed = locks_fingerprint(state, REPOSITORY)
+    assert (changed[0], changed[1] != digest) == (index, True)
 
 
 def test_what_could_make_apply_fail_is_refused(machine: Machine) -> None:
