@@ -24,6 +24,12 @@ def deleted_at_path(connection: Connection, path: str) -> list[str]:
     return [each for each in found if each not in purged] or found[-1:]
 
 
+def was_deleted_since(connection: Connection, path: str, since_ms: int) -> bool:
+    """Whether a repository at this path was deleted at that log time or later."""
+    query = "SELECT 1 FROM repositories WHERE deleted_ms >= ? AND deleted_path = ?"
+    return connection.execute(query, (since_ms, path)).fetchone() is not None
+
+
 def sharing_repositories(
     connection: Connection, repository_id: str
 ) -> list[tuple[str, str | None]]:

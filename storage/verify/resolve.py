@@ -236,7 +236,8 @@ class PackResolver:
                 if done % _PROGRESS_EVERY_OBJECTS == 0:
                     self._tell("Resolving deltas", done, total)
         if done != total:
-            raise CorruptPack(f"pack has {total - done} unresolved deltas")
+            left = str(total - done)
+            raise CorruptPack(f"pack has {left} unresolved deltas", unresolved_deltas=left)
 
     def _apply(
         self, number: int, type_num: int, base: bytes, delta: bytes, base_name: int | bytes

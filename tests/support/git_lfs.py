@@ -47,11 +47,12 @@ class LfsTree(WorkTree):
         version: str = NEW,
         *,
         url: str | None = None,
+        object_format: str = "sha1",
         environment: Mapping[str, str] | None = None,
     ) -> None:
         self.environment = {**with_git_lfs(version), **(environment or {})}
         if url is None:
-            super().__init__(path)
+            super().__init__(path, object_format=object_format)
             (path / ".gitattributes").write_text("*.bin filter=lfs diff=lfs merge=lfs -text\n")
         else:
             self.path = path

@@ -22,6 +22,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
+from quorepo.cluster.state.purge_lookups import was_deleted_since
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.sections import PushSection
@@ -87,11 +88,16 @@ log = logging.getLogger(__name__)
 
 _UNPACKER_ERROR = "unpacker error"  # git's words for refs whose pack was refused
 _SHALLOW = "shallow update not allowed"  # git's words, receive-pack.c update()
+_DELETED = (
+    "repository {path!r} was deleted a moment ago, and this push builds on its objects; undelete "
+    "it, or push again to send all objects"
+)
 _CLOCK_OFF = (
     "the clock of this node is off by hours, and the cluster takes nothing that it dates; nothing "
     "was changed; use another node, and tell its operator: quorepo cluster health"
 )
 _WARNINGS_MAX = 20
+_PACKING_MS_MAX = 600_000  # that a client may take between the advertisement and its push
 _NAMED_MAX = 10  # refs in a sentence
 _CHECKED_AT_ONCE_MAX = 100  # refs; of more it takes long enough for others to notice
 _PACK_REFUSALS = (CorruptPack, InvalidArgument, LimitExceeded, StorageFull)
@@ -310,6 +316,9 @@ class _Push:
                 if not piece:
                     parser.close()
                 self._incoming.push_back(parser.feed(piece))
+        except InvalidArgument as error:
+            _advise_on_format(error, target)
+            raise
         finally:
             self._capabilities = parser.capabilities
         self._changes = [RefChange(c.name, c.new, c.old) for c in parser.commands]
@@ -376,6 +385,8 @@ class _Push:
             if self._is_shallow and "missing" in error.metadata:
                 # The pack is not at fault: the history that it continues is missing here.
                 self._outcome.settle(Ng(_SHALLOW))
+            elif await self._lost_its_base(target, error):
+                self._outcome.settle(Ng(_DELETED.format(path=self._path)))
             else:
                 self._refuse_pack(f"{error}{self._way_out(error)}")
         except QuorepoError as error:
@@ -386,6 +397,15 @@ class _Push:
             raise
         except Exception as error:  # whatever it is, the client gets a report  # noqa: BLE001
             self._failed(error)
+
+    async def _lost_its_base(self, target: Target, error: QuorepoError) -> bool:
+        """The client leaves out what the advertisement had, and a deletion may have come since."""
+        if not error.metadata.keys() & {"missing", "unresolved_deltas"}:
+            return False
+        since_ms = self._origin.first_seen_ms - _PACKING_MS_MAX
+        return await self._pushes.reads.in_group(
+            target.group, lambda state: was_deleted_since(state, self._path, since_ms)
+        )
 
     def _refuse_early(self, target: Target) -> None:
         view = target.view
@@ -595,6 +615,18 @@ class _Push:
         self._record.decided(self._changes, refused)
         if self._error is not None:
             self._record.failed(self._error)
+
+
+def _advise_on_format(error: InvalidArgument, target: Target) -> None:
+    """An upload of git-lfs creates the repository before git names its object format."""
+    is_empty = target.view is not None and not target.view.refs
+    if is_empty and error.metadata.get("client_format") == ObjectFormat.SHA256.value:
+        path = shlex.quote(target.path)
+        error.next_step = (
+            "the repository has no refs, and the first upload of git-lfs creates one with sha1; "
+            f"if your push created it, run `quorepo repo delete {path}` and "
+            f"`quorepo repo create {path} --object-format sha256`, then push again"
+        )
 
 
 def _size(size_bytes: int) -> str:

@@ -2,14 +2,11 @@
 
 import contextlib
 import http.client
-import json
 import os
-import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from support.edge import edge_config, running_edge
-from support.git import WorkTree
 from support.levels import raise_level
 from support.lfs_http import Lfs, message, named
 from support.waiting import eventually
@@ -215,23 +212,6 @@ def test_links_follow_the_request_without_a_public_url(lfs):
     assert start(Host="git.example", X_Forwarded_Proto="https") == "https://git.example"
     assert start(X_Forwarded_Host="a.example, b", X_Forwarded_Proto="ftp") == "http://a.example"
     assert start(Forwarded='proto=https;host="a.example:8443"') == "https://a.example:8443"
-
-
-def test_a_push_is_told_that_an_upload_made_its_repository_for_sha1(server, lfs, tmp_path):
-    work = WorkTree(tmp_path / "work", object_format="sha256")
-    work.commit("first")
-    hook = work.path / ".git/hooks/pre-push"  # where git-lfs uploads
-    batch = json.dumps({"operation": "upload", "objects": [named(b"a")]})
-    asked = ("POST", f"/{lfs.path}/info/lfs/objects/batch", batch, lfs.headers)
-    hook.parent.mkdir(exist_ok=True)
-    hook.write_text(
-        f"#!{sys.executable}\nimport http.client\n"
-        f"to = http.client.HTTPConnection({lfs.address!r})\n"
-        f"to.request(*{asked})\nto.getresponse()\n"
-    )
-    hook.chmod(0o700)
-    refused = work.git("push", server.url(lfs.path), "main", check=False)
-    assert "quorepo repo create --object-format" in refused.stderr
 
 
 def test_without_a_signing_key_git_lfs_sends_its_own_credential(server, lfs, monkeypatch):

@@ -9,6 +9,7 @@ from support.edge import EdgeUnderTest
 from support.git import WorkTree, clone, git, refs_of
 
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.writes.push import _Push
 
 
 def test_a_push_creates_the_repository_and_a_clone_gives_it_back(
@@ -259,6 +260,35 @@ def test_a_prune_makes_a_push_without_a_pack_verify_again_too(
     server.core.results += [log_pb2.Result(rejection=reverify)] * 2
     work.git("push", server.url(path), f"{oid}:refs/heads/again")
     assert refs_of(server.url(path))["refs/heads/again"] == oid
+
+
+@pytest.mark.parametrize("is_thin", [False, True])
+@pytest.mark.parametrize("moment", ["_find", "_receive_and_commit"])
+def test_a_push_that_builds_on_a_repository_deleted_since_the_advertisement_is_told_so(
+    server: EdgeUnderTest,
+    work: WorkTree,
+    path: str,
+    monkeypatch: pytest.MonkeyPatch,
+    moment: str,
+    is_thin: bool,
+) -> None:
+    text = "".join(f"line {number}\n" for number in range(1000))
+    work.commit("first", {"text": text})
+    work.git("push", server.url(path), "main")
+    oid = work.commit("second", {"text": f"{text}more\n" if is_thin else "other"})
+    step, edge = getattr(_Push, moment), server.edge
+
+    async def after_the_deletion(*arguments: object) -> object:
+        monkeypatch.undo()
+        await edge.repositories.delete(path, origin=edge.origins.new("admin"))
+        return await step(*arguments)
+
+    monkeypatch.setattr(_Push, moment, after_the_deletion)
+    told = work.git("push", server.url(path), "main:topic", check=False).stderr
+    assert f"main -> topic (repository '{path}' was deleted" in told
+    assert "unpack" not in told
+    work.git("push", server.url(path), "main:topic")
+    assert refs_of(server.url(path))["refs/heads/topic"] == oid
 
 
 def test_a_deleted_repository_is_created_anew_by_a_push(
