@@ -48,6 +48,7 @@ def pytest_addoption(parser):
     )  # fmt: skip
     parser.addoption("--times", metavar="FILE", help="append the seconds that tests take")
     parser.addoption("--forks", type=int, default=200_000, help="the size of test_many_forks.py")
+    parser.addoption("--lfs-mib", type=int, default=5120, help="the size of the largest LFS upload")
 
 
 def pytest_configure(config):

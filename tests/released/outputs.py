@@ -131,10 +131,15 @@ SINCE_LEVEL_7 = """
 node demote n3 --dry-run
 api GetRepository '{{"path": "{prefix}/a"}}'
 """
+SINCE_LEVEL_8 = """
+lfs files team/lfs
+lfs locks team/lfs
+lfs unlock team/lfs {prefix}.bin
+"""
 
 
 def commands_of(level: int) -> str:
-    later = {6: SINCE_LEVEL_6, 7: SINCE_LEVEL_7}
+    later = {6: SINCE_LEVEL_6, 7: SINCE_LEVEL_7, 8: SINCE_LEVEL_8}
     return COMMANDS + "".join(lines.lstrip() for since, lines in later.items() if level >= since)
 
 

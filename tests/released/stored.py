@@ -6,6 +6,7 @@ import random
 from pathlib import Path
 
 from support.git import WorkTree, refs_of
+from support.lfs_http import lfs_at
 
 import quorepo
 from quorepo.types import CommitResult, Event, FileAction, RefUpdate, Revision, Signature
@@ -15,6 +16,8 @@ ADA = Signature("Ada", "ada@example.org")
 LARGE_BYTES = 400_000  # more than travels in a log entry
 SMALL, LARGE, FORK, SHA256 = "team/small", "team/large", "team/fork", "team/sha256"
 ASKED, BACK, GONE = "team/asked", "team/back", "team/gone"
+LFS = "team/lfs"
+LFS_FILES = (b"", b"small", random.Random(0).randbytes(1_000_000))
 COMMIT_ID = "018f0000-0000-4000-8000-000000000001"
 REFS_ID = "018f0000-0000-4000-8000-000000000002"
 
@@ -49,6 +52,16 @@ class Stored:
             self.user_token = client.users.add("ada").token
             client.access.grant("ada", "write", SMALL)
             client.rules.set(SMALL, "b0", no_delete=True)
+
+    def add_lfs(self) -> None:
+        """Files and locks; each run of `outputs.py` removes the lock of its name. Needs level 8."""
+        lfs = lfs_at(self._demo, "n1", LFS)
+        for content in LFS_FILES:
+            lfs.upload(content)
+        for name in ("kept", "before", "after0", "after1"):
+            assert lfs.lock(f"{name}.bin").status == 201
+        with self._demo.client("n1") as client:
+            (self.lock,) = (one for one in client.lfs.locks(LFS) if one.path == "kept.bin")
 
     def _push_small(self, client: quorepo.Client) -> None:
         """Packs that travelled in the log: merged ones, and one that came later."""

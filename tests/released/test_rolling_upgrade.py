@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import itertools
+import os
 import random
 from pathlib import Path
 
 import pytest
 from support.git import WorkTree, clone, refs_in
+from support.lfs_http import lfs_at, message
 from support.load.pusher import RepeatingPusher
 from support.nodes.membership import lead, restart_log, wipe
 from support.waiting import PATIENCE_S, eventually
 
-from quorepo.cluster.state.levels import LEVEL
+from quorepo.cluster.state.levels import LEVEL, SINCE
 from quorepo.cluster.state.path_schema import PATH_FORMAT
 from quorepo.storage.errors import FatalError
 from quorepo.types import FileAction, Signature
@@ -21,7 +23,7 @@ from released.program import OURS, Program, Release
 
 pytestmark = pytest.mark.system
 
-PATH = "team/app"
+PATH, ART = "team/app", "team/art"
 ADA = Signature("Ada", "ada@example.org")
 LARGE_BYTES = 300_000  # more than travels in a log entry: the pack is copied between the nodes
 
@@ -84,6 +86,28 @@ def return_with_a_new_disk(demo: MixedDemo, name: str, program: Program, leader:
     assert 'msg="snapshot installed" group=1 ' in restart_log(demo, name)
 
 
+def use_lfs(demo: MixedDemo, *nodes: str) -> None:
+    """At each node a lock, and a small and a streamed file that every node then serves."""
+    for name in nodes:
+        contents = [os.urandom(size) for size in (10, 1_000_000)]
+        for content in contents:
+            lfs_at(demo, name, ART).upload(content)
+        assert lfs_at(demo, name, ART).lock(contents[0].hex()).status == 201
+        for other in demo.nodes:
+            assert list(map(lfs_at(demo, other, ART).download, contents)) == contents
+
+
+def check_lfs_is_refused(demo: MixedDemo, name: str) -> None:
+    for answer in (
+        lfs_at(demo, name, ART).batch("upload", b"a"),
+        lfs_at(demo, name, PATH).lock("a"),
+    ):
+        status, why = message(answer)
+        assert (status, "before 0.4.0" in why, "upgrade all nodes" in why) == (409, True, True), why
+    with demo.client(name) as client:
+        assert not client.repositories.exists(ART)
+
+
 def test_nodes_of_both_programs_work_together_until_the_last_is_upgraded(
     released: Program, release: Release, tmp_path: Path
 ) -> None:
@@ -111,6 +135,11 @@ def test_nodes_of_both_programs_work_together_until_the_last_is_upgraded(
             users.work_at("n1", "n2")
             kill_the_leader(demo, "n2", pusher)
             return_with_a_new_disk(demo, "n2", released, leader="n1")
+            if release.level < SINCE["add_lfs_files"]:
+                check_lfs_is_refused(demo, "n1")
+            else:
+                use_lfs(demo, "n1", "n2")
+                demo.cli("cluster", "verify", node="n1")  # n2 tells less, and has not diverged
 
             demo.switch("n2", OURS)
             pusher.wait_for_another()
@@ -129,3 +158,6 @@ def test_nodes_of_both_programs_work_together_until_the_last_is_upgraded(
             is_migrated = release.state_format < PATH_FORMAT
             why = f"has the newer state format {PATH_FORMAT}" if is_migrated else f"level {LEVEL}"
             assert why in restart_log(demo, "n3")
+            demo.start_node("n3", OURS)
+            demo.wait_ready(*demo.nodes)
+        use_lfs(demo, "n2")

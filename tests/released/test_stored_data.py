@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from support.demo import Demo
 from support.git import WorkTree, clone, git, refs_in, refs_of
+from support.lfs_http import lfs_at
 from support.load.pusher import RepeatingPusher
 from support.ssh import make_key, needs_openssh, with_key
 
@@ -21,7 +22,17 @@ from quorepo.types import Event, NodeStatus
 from released.comparison import lost, shape
 from released.mixed import MixedDemo
 from released.program import OURS, ROOT, Program, Release
-from released.stored import ASKED, GONE, LARGE, SMALL, Stored, asked_again, events_of
+from released.stored import (
+    ASKED,
+    GONE,
+    LARGE,
+    LFS,
+    LFS_FILES,
+    SMALL,
+    Stored,
+    asked_again,
+    events_of,
+)
 
 pytestmark = pytest.mark.system
 
@@ -60,6 +71,8 @@ def upgraded(
         stored = Stored(demo, folder)
         if release.level >= 6:
             stored.add_access()
+        if release.level >= 8:
+            stored.add_lfs()
         outputs = outputs_of(released, release, demo, "before")
         metrics = names_of_metrics(demo)
         demo.cli("node", "drain", "n3", node="n1")
@@ -118,16 +131,27 @@ def check_access(demo: Demo, stored: Stored) -> None:
             client.operations.delete_branch(SMALL, "b0")
 
 
-def test_users_and_the_archive_are_there(upgraded: Upgraded, tmp_path: Path) -> None:
+def check_lfs(demo: Demo, stored: Stored) -> None:
+    for name, node in demo.nodes.items():
+        assert tuple(map(lfs_at(demo, name, LFS).download, LFS_FILES)) == LFS_FILES
+        with quorepo.Client(node.grpc, token=demo.token) as client:
+            assert stored.lock in client.lfs.locks(LFS)
+
+
+def test_users_lfs_and_the_archive_are_there(upgraded: Upgraded, tmp_path: Path) -> None:
     """The release began the archive, and our nodes continued it."""
     demo = upgraded.demo
     demo.cli("cluster", "verify")
+    if upgraded.release.level >= 8:
+        check_lfs(demo, upgraded.stored)
     if upgraded.release.level >= 6:
         check_access(demo, upgraded.stored)
         demo.cli("backup", "now")
         archive = demo.directory.with_name("archive").as_uri()
         with Demo(tmp_path / "restored", "--restore-from", archive, nodes=1) as restored:
             check_access(restored, upgraded.stored)
+            if upgraded.release.level >= 8:
+                check_lfs(restored, upgraded.stored)
             for number, (path, refs) in enumerate(upgraded.stored.refs.items()):
                 assert refs_of(restored.url("n1", path)) == refs
                 clone(restored.url("n1", path), tmp_path / str(number), "--mirror")

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import http.client
 import json
 import os
+import re
 import signal
+import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -14,6 +18,7 @@ import pytest
 from support.demo import Demo
 from support.git import WorkTree, clone
 from support.lfs_http import lfs_at, named
+from support.load.pusher import RepeatingPusher, longest_gap_s
 from support.nodes.membership import restart_log, wait_until_killed
 from support.nodes.replicas import repository_id_of
 from support.waiting import eventually
@@ -74,6 +79,23 @@ def begin_upload(demo: Demo, name: str, path: str, content: bytes) -> http.clien
     return connection
 
 
+def stalled_streams(demo: Demo) -> int:
+    """How often an upload has waited for a node, and then gone on without it."""
+    logs = demo.directory.parent.rglob("*.log")
+    told = re.compile(b"takes no more of an LFS file|LFS file not streamed")
+    return sum(len(told.findall(log.read_bytes())) for log in logs)
+
+
+def peaks_mib(demo: Demo) -> dict[str, int]:
+    """The most memory that each core and each edge has had."""
+    peaks = {}
+    for name in demo.nodes:
+        for module in ("core", "edge"):
+            status = Path(f"/proc/{demo.child_pid(name, module)}/status").read_text()
+            peaks[f"{name} {module}"] = int(status.partition("VmHWM:")[2].split()[0]) // 1024
+    return peaks
+
+
 def test_a_file_that_equals_a_pack_is_another_thing_to_verify_fork_and_purge(
     cluster: Demo, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
@@ -132,7 +154,7 @@ def test_a_wrong_hash_leaves_nothing_on_any_node(cluster: Demo, path: str, size:
 
 def test_a_voter_that_hangs_does_not_stop_an_upload(reused_cluster: Demo, path: str) -> None:
     demo, content = reused_cluster, os.urandom(2 * MIB)
-    leader, hung = demo.leader(STORAGE), demo.follower(STORAGE)
+    leader, hung, stalled = demo.leader(STORAGE), demo.follower(STORAGE), stalled_streams(demo)
     with contextlib.closing(begin_upload(demo, leader, path, content)) as connection:
         os.kill(core := demo.child_pid(hung, "core"), signal.SIGSTOP)
         try:
@@ -142,6 +164,23 @@ def test_a_voter_that_hangs_does_not_stop_an_upload(reused_cluster: Demo, path: 
         finally:
             os.kill(core, signal.SIGCONT)
     wait_until_served(demo, hung, path, content)
+    assert stalled_streams(demo) > stalled
+
+
+def test_no_upload_waits_for_a_learner_that_hangs(reused_cluster: Demo, path: str) -> None:
+    demo, contents = reused_cluster, [os.urandom(size) for size in (1000, 2 * MIB)]
+    leader, learner, stalled = demo.leader(STORAGE), demo.follower(STORAGE), stalled_streams(demo)
+    demo.cli("node", "demote", learner, "--yes", node=leader)
+    os.kill(core := demo.child_pid(learner, "core"), signal.SIGSTOP)
+    try:
+        for content in contents:
+            lfs_at(demo, leader, path).upload(content)
+            assert holders(demo, content) == set(demo.nodes) - {learner}
+    finally:
+        os.kill(core, signal.SIGCONT)
+    assert stalled_streams(demo) == stalled
+    wait_until_served(demo, learner, path, *contents)
+    demo.cli("node", "promote", learner, "--yes", node=leader)
 
 
 def test_nodes_catch_up_and_the_leader_may_die_between_upload_and_entry(
@@ -199,3 +238,40 @@ def test_a_node_that_is_killed_while_it_stores_a_file_has_it_later(
         lfs_at(demo, other, path).upload(content)
     demo.restart(victim)
     wait_until_served(demo, victim, path, content)
+
+
+@pytest.mark.slow
+def test_beside_a_huge_upload_pushes_go_on_and_no_memory_grows(
+    own_cluster: Demo, work: WorkTree, path: str, pytestconfig: pytest.Config
+) -> None:
+    demo, lfs, block = own_cluster, lfs_at(own_cluster, "n1", path), os.urandom(MIB - 8)
+
+    def blocks() -> Iterator[bytes]:
+        return (number.to_bytes(8) + block for number in range(pytestconfig.getoption("lfs_mib")))
+
+    digest = hashlib.sha256()
+    for piece in blocks():
+        digest.update(piece)
+    file = {"oid": digest.hexdigest(), "size": pytestconfig.getoption("lfs_mib") * MIB}
+    lfs.upload(os.urandom(32 * MIB))  # fills the buffers that every large file needs
+    pusher = RepeatingPusher(demo.url("n1", path), work, "p")
+    pusher.start()
+    try:
+        pusher.wait_for_another()
+        before, began = peaks_mib(demo), time.monotonic()
+        with contextlib.closing(lfs.begin(lfs.link("upload", file), file["size"])) as upload:
+            for piece in blocks():
+                upload.send(piece)
+            assert upload.getresponse().status == 200
+        upload_s = time.monotonic() - began
+        for name in demo.nodes:  # each has applied the entry, so it has the file
+            assert lfs_at(demo, name, path).codes("download", file) == ["link"]
+        pusher.wait_for_another()
+    finally:
+        pusher.finish()
+    gap_s = longest_gap_s([pusher])
+    grown = {process: peak - before[process] for process, peak in peaks_mib(demo).items()}
+    print(f"upload {upload_s:.1f} s, longest gap {gap_s:.2f} s, grown by MiB {grown}")
+    assert pusher.failures == []
+    assert gap_s < min(upload_s / 2, 5)
+    assert max(grown.values()) < 64
