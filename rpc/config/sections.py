@@ -477,6 +477,12 @@ class LogSection(Section):
     format: LogFormat = Field(
         "text", description="`text`: `key=value`. `json`: one object a line, with the same keys."
     )
+    slow_s: float = Field(
+        2.0,
+        ge=0,
+        description="The line of a request that takes at least so long has the seconds of each "
+        "phase (docs/observing.md).",
+    )
 
 
 def start_logging(process: str, node: str, section: LogSection) -> None:

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -56,10 +55,11 @@ class EdgeMetrics:
         self.push_phase_seconds = self._histogram(
             "quorepo_push_phase_seconds",
             "Time of one push in a phase: wait (only if no slot was free), receive, check, verify,"
-            " replicate, commit, total.",
+            " replicate, commit, total. Inside of these, only if they occur: queue (for a worker),"
+            " callback.",
             "phase",
         )
-        self._push_phase = functools.cache(self.push_phase_seconds.labels)
+        self.push_phase = _observers(self.push_phase_seconds)
         self.fetches = self._counter(
             "quorepo_fetches",
             "Packs sent: clone (no haves) or fetch, by result: ok, failed, cancelled.",
@@ -302,6 +302,7 @@ class EdgeMetrics:
             " commit; once per attempt.",
             "phase",
         )
+        self.operation_phase = _observers(self.operation_phase_seconds)
         self.watchers = self._gauge("quorepo_watchers", "Calls of Watch being served.")
         self.watch_events = self._counter("quorepo_watch_events", "Events sent to watchers.")
         self.watch_lag_entries = self._gauge(
@@ -332,6 +333,18 @@ class EdgeMetrics:
             "quorepo_upkeep_retries",
             "Consolidations and prunes that another change of the packs overtook.",
             "kind",
+        )
+        self.fetch_phase = _observers(
+            self._histogram(
+                "quorepo_fetch_phase_seconds",
+                "Time of one request of a fetch in a phase: negotiate, pack (only if one is built),"
+                " send. Inside of these, only if it occurs: queue (for a worker).",
+                "phase",
+            )
+        )
+        self.trace_problems = self._counter(
+            "quorepo_trace_problems",
+            "Warnings of OpenTelemetry: a failing receiver, dropped spans, a wrong variable.",
         )
         self.upkeep_seconds = self._counter(
             "quorepo_upkeep_seconds",
@@ -364,30 +377,18 @@ class EdgeMetrics:
     def _histogram(self, name: str, meaning: str, *labels: str) -> Histogram:
         return Histogram(name, meaning, labels, buckets=_LATENCY_BUCKETS, registry=self.registry)
 
-    def phase(self, phase: str) -> contextlib.AbstractContextManager[None]:
+    def phase(self, phase: str) -> contextlib.AbstractContextManager[object]:
         """Times one phase of a push, also when it ends in an error."""
-        return _Timing(self._push_phase(phase))
-
-    def operation_phase(self, phase: str) -> contextlib.AbstractContextManager[None]:
-        """Times one phase of an operation, also when it ends in an error."""
-        return _Timing(self.operation_phase_seconds.labels(phase))
+        return self.push_phase_seconds.labels(phase).time()
 
     def text(self) -> bytes:
         """All of it in Prometheus' text format."""
         return generate_latest(self.registry)
 
 
-class _Timing:
-    """A class, because each push has six phases and a generator costs several times as much."""
-
-    def __init__(self, histogram: Histogram) -> None:
-        self._histogram = histogram
-
-    def __enter__(self) -> None:
-        self._started = time.perf_counter()
-
-    def __exit__(self, *_exception: object) -> None:
-        self._histogram.observe(time.perf_counter() - self._started)
+def _observers(histogram: Histogram) -> Callable[[str], Callable[[float], None]]:
+    """Gives the `observe` of a label. It is remembered, because `labels` costs more than it."""
+    return functools.cache(lambda label: histogram.labels(label).observe)
 
 
 class BackupMetrics(Collector):

@@ -166,8 +166,11 @@ from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.failures import Failures, exit_at_once
 from quorepo.rpc.edge.request.origin import Clock, Origins
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.slots import FetchSlots, PushSlots
 from quorepo.rpc.edge.request.tasks import Tasks
+from quorepo.rpc.edge.request.timings import Timings
+from quorepo.rpc.edge.request.traces import open_traces
 from quorepo.rpc.edge.request.uploads import remove_abandoned_uploads
 from quorepo.rpc.edge.request.visits import cpu_account, user_served
 from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
@@ -251,7 +254,7 @@ class Edge:
         on_refusal = self.metrics.busy_refusals.labels("workers.queue_max").inc
         self.workers = WorkerPool(
             count, config.limits, queue_max, self.metrics.worker_wait_seconds.observe, user_served,
-            on_refusal, cpu_account,
+            on_refusal, cpu_account, lambda: Phase("queue"),
         )
         self.questions = QuestionWorkers(self.workers, count, queue_max, config.limits, on_refusal)
 
@@ -289,7 +292,9 @@ class Edge:
         self.trail = Trail(
             config.node.data_dir / "audit", config.audit.bytes_max, self.disk, self.clock.now_ms
         )
-        self.auditor = Auditor(self.directory, self.guard, self.trail)
+        self.traces = open_traces(config.node.name, self.metrics.trace_problems.inc)
+        self.timings = Timings(config.log.slow_s, self.traces)
+        self.auditor = Auditor(self.directory, self.guard, self.timings, self.trail)
         self.refused_logins = RefusedLogins(on_each=self.auditor.login_refused)
 
     def _wire_fetches(self, config: NodeConfig) -> None:
@@ -624,6 +629,8 @@ async def open_edge(
             core = CoreClient(core, config.proposals)
             stack.push_async_callback(core.close)
         edge = Edge(config, core, file_users, on_fatal, changes)
+        if edge.traces is not None:
+            stack.push_async_callback(edge.traces.close)
         edge.fetch_files.clear()
         for group in _GROUPS:
             remove_abandoned_uploads(edge.reads.layout(group))

@@ -219,12 +219,14 @@ class WorkerPool:
         caller: Callable[[], str] = lambda: "",
         on_refusal: Callable[[], None] = lambda: None,
         account: Callable[[], Callable[[float], None] | None] = lambda: None,
+        waiting: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
     ) -> None:
         """Up to `size` processes; at most `queue_max` jobs wait for one of them, besides those of
         `admitted` work. `on_wait` hears how many seconds each job waited, and `on_refusal` of each
         job too many. `caller` names the user of the running task. The user with the fewest workers
         is next, and no user gets all of three or more workers. `account` gives the function
         that counts the CPU seconds of the running task's job.
+        A job that finds no free worker waits in a block of `waiting`.
         """
         if size < 1 or queue_max < 0:
             raise ValueError(f"a pool of {size} workers with a queue of {queue_max}")
@@ -233,6 +235,7 @@ class WorkerPool:
         self._limits = limits
         self._on_wait = on_wait
         self._caller = caller
+        self._waiting = waiting
         self._account = account
         self._idle: list[_Worker] = []
         self._busy: set[_Worker] = set()
@@ -381,7 +384,10 @@ class WorkerPool:
             self._started += 1
             self._spawn(self._add_worker())  # the job takes whichever worker is free first
         try:
-            return await waiter.given
+            if waiter.given.done():
+                return waiter.given.result()
+            with self._waiting():
+                return await waiter.given
         except asyncio.CancelledError:
             given = waiter.given
             if given.done() and not given.cancelled() and given.exception() is None:

@@ -15,6 +15,8 @@ from quorepo.rpc.edge.audit.trail import Trail
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.rights import Identity, Place, normalize_scope
+from quorepo.rpc.edge.request.timings import Timings, read_outcome
+from quorepo.rpc.edge.request.traces import Ended
 from quorepo.rpc.edge.request.visits import Visit
 from quorepo.storage.errors import (
     CancelledByAdmin,
@@ -24,6 +26,7 @@ from quorepo.storage.errors import (
     Unauthenticated,
     Unavailable,
 )
+from quorepo.storage.logs import request_text
 
 _TEXT_CHARACTERS_MAX = 300
 _ACTIONS = {"git-upload-pack": "fetch", "git-receive-pack": "push", "git-upload-archive": "archive"}
@@ -31,7 +34,7 @@ _NO_REPOSITORY = {"": ""}
 
 
 class AuditedVisit(Visit):
-    """A visit that leaves its read or its refusal in the trail."""
+    """A visit that leaves its read or its refusal in the trail, and tells its timing."""
 
     __slots__ = ("_auditor", "_is_change", "_is_read_due", "is_read")
 
@@ -54,7 +57,7 @@ class AuditedVisit(Visit):
         # its history does not show that. Monitoring, and the audit's own pages, are not counted.
         self.is_read = change is None
         if change is not None:
-            change.on_end = self._changed
+            change.on_end, change.before_line = self._changed, self._tell_timing
 
     def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:
         if not self._is_change:
@@ -73,6 +76,7 @@ class AuditedVisit(Visit):
                 self._refused(next(iter(self.used), ""), reason.reason, detail)
             elif self.used or kind is None:
                 self.note_read()
+            self._tell_timing(None, error or self.failure)
         Visit.__exit__(self, kind, *exception)
 
     def note_read(self) -> None:
@@ -81,6 +85,18 @@ class AuditedVisit(Visit):
             self._is_read_due = False
             for path, repository_id in (self.used or _NO_REPOSITORY).items():
                 self._read(path, repository_id)
+
+    def _tell_timing(self, change: Change | None, error: object = None) -> None:
+        """A change ends with its record, which may outlast the visit; a read ends with `error`."""
+        if not self._auditor.timings.want(self.phases):
+            return
+        if change is None:
+            what = (self.repository, "", *read_outcome(error))
+        else:
+            what = (change.path, request_text(change.request_id), change.outcome, change.reason)
+        path, *rest = what
+        ended = Ended(self.action, self.identity.user, self.via, self.client, _text(path), *rest)
+        self._auditor.timings.tell(ended, self.phases, change)
 
     def _read(self, path: str, repository_id: str) -> None:
         user, trail = self.identity.user, self._auditor.trail
@@ -149,6 +165,7 @@ class Auditor:
 
     directory: Directory
     guard: Guard
+    timings: Timings
     trail: Trail
 
     def visit(

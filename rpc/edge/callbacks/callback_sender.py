@@ -29,6 +29,7 @@ from quorepo.rpc.config.sections import CallbacksSection
 from quorepo.rpc.edge.callbacks.records import Callback
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.origin import Clock
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.logs import fields
 
@@ -93,24 +94,30 @@ class Sender:
     ) -> _Answer:
         """Raises CallbackFailed, or plain Unavailable if the callback was not asked at all."""
         metrics, path = self._metrics, callback.path(repository)
-        async with self._turn(callback, kind, path):
-            now_s = self._clock.now_ms() // 1000
-            about = {"kind": kind, "time": now_s, "path": path, "repository": repository or None}
-            body = json.dumps({**about, **question}).encode()
-            try:
-                with metrics.callback_seconds.labels(kind).time():
-                    async with asyncio.timeout(callback.timeout_s):
-                        content = await self._post(callback, body)
-                answer = expected.model_validate_json(content, context=callback)
-            except (_Unusable, aiohttp.ClientError, OSError, ValueError) as error:
-                why = _reason(error, callback, expected)
-                metrics.callbacks.labels(kind, "failed").inc()
-                told = fields(path=path, kind=kind, why=why, cause=_cause(error))
-                log.warning("callback failed", extra=told)
-                raise CallbackFailed(
-                    f"the callback of {path!r} failed: {why}",
-                    next_step="try again, or tell an admin of that path",
-                ) from None
+        with Phase("callback"):
+            async with self._turn(callback, kind, path):
+                now_s = self._clock.now_ms() // 1000
+                about = {
+                    "kind": kind,
+                    "time": now_s,
+                    "path": path,
+                    "repository": repository or None,
+                }
+                body = json.dumps({**about, **question}).encode()
+                try:
+                    with metrics.callback_seconds.labels(kind).time():
+                        async with asyncio.timeout(callback.timeout_s):
+                            content = await self._post(callback, body)
+                    answer = expected.model_validate_json(content, context=callback)
+                except (_Unusable, aiohttp.ClientError, OSError, ValueError) as error:
+                    why = _reason(error, callback, expected)
+                    metrics.callbacks.labels(kind, "failed").inc()
+                    told = fields(path=path, kind=kind, why=why, cause=_cause(error))
+                    log.warning("callback failed", extra=told)
+                    raise CallbackFailed(
+                        f"the callback of {path!r} failed: {why}",
+                        next_step="try again, or tell an admin of that path",
+                    ) from None
         metrics.callbacks.labels(kind, "yes" if answer.allow else "no").inc()
         return answer
 

@@ -24,6 +24,7 @@ from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
 from quorepo.rpc.config.sections import ProposalsSection
 from quorepo.rpc.edge.core_client.batches import ProposalBatches
 from quorepo.rpc.edge.core_client.rejections import MembersTooOld, NeededAgain, check_result
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.storage.certainty import Certainty
 from quorepo.storage.errors import (
@@ -161,6 +162,12 @@ class CoreClient:
             OutcomeUnknown: it may have been applied, or may be later.
             QuorepoError: the command was rejected, see `check_result`.
         """
+        with Phase("commit"):
+            return await self._propose(group, command, timeout_s)
+
+    async def _propose(
+        self, group: int, command: log_pb2.Command, timeout_s: float
+    ) -> log_pb2.Result:
         change = current_change()
         if change is not None and command.WhichOneof("kind") not in _MERE_STEPS:
             change.is_proposed = True
@@ -275,7 +282,8 @@ class CoreClient:
             )
             return answer
 
-        response = await self._until_answered(call, timeout_s)
+        with Phase("replicate"):
+            response = await self._until_answered(call, timeout_s)
         if response.no_room:
             raise StorageFull(response.refusal.reason, next_step=response.refusal.next_step)
         if response.HasField("refusal"):

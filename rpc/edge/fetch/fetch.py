@@ -44,9 +44,11 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.failures import Failures
+from quorepo.rpc.edge.request.phases import Phase, spent_s
 from quorepo.rpc.edge.request.reply import Liveness, Reply
 from quorepo.rpc.edge.request.slots import FetchSlots
 from quorepo.rpc.edge.request.uploads import Incoming
+from quorepo.rpc.edge.request.visits import note_failure
 from quorepo.rpc.edge.shared_calls import Tell
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import DamagedPack, InvalidArgument, NotFound, QuorepoError, Unavailable
@@ -186,7 +188,9 @@ class Fetches:
             request = known.request if known else await self._parse(view, version, body)
             if isinstance(request, LsRefsRequest):
                 view = await reads.open(path)
-                await reply.write_last(await self._ls_refs(request, view))
+                refs = await self._ls_refs(request, view)
+                with Phase("send"):
+                    await reply.write_last(refs)
                 return view
             if isinstance(request, ObjectInfoRequest):
                 await reply.write(await self._object_info(request, view))
@@ -203,6 +207,7 @@ class Fetches:
                 request = resolve_wanted_refs(request, view.resolve)
                 asked = None
         except QuorepoError as error:
+            note_failure(error)
             self.metrics.errors.labels(error.reason).inc()
             if not await incoming.drain(self.limits.fetch_request_bytes_max):
                 reply.close_after()
@@ -248,7 +253,8 @@ class Fetches:
     async def _ls_refs(self, request: LsRefsRequest, view: RepositoryView) -> bytes:
         self.metrics.advertisements.labels("ls-refs").inc()
 
-        return await self.reads.in_thread(lambda: ls_refs(request, view.git_view()))
+        with Phase("refs"):
+            return await self.reads.in_thread(lambda: ls_refs(request, view.git_view()))
 
     async def _object_info(self, request: ObjectInfoRequest, view: RepositoryView) -> bytes:
         with self.fetch_slots.take():
@@ -288,7 +294,7 @@ class _Fetch:
     async def run(self, known: SmallReply | None) -> RepositoryView:
         """Answers, and counts how it ended; gives the repository as the answer shows it. `known`:
         what was sent for the same request before."""
-        started = time.monotonic()
+        started, queued_s = time.monotonic(), spent_s("queue")  # SSH has several requests
         kind = "fetch" if self._request.haves else "clone"
         result, sent_bytes = "cancelled", 0
         try:
@@ -298,14 +304,18 @@ class _Fetch:
             raise
         except QuorepoError as error:
             result = "failed"
+            note_failure(error)
             self._fetches.metrics.errors.labels(error.reason).inc()
             await self._tell(str(error))
         except Exception as error:  # the client gets an answer  # noqa: BLE001
             result = "failed"
+            note_failure(error)
             await self._tell(
                 self._fetches.failures.report(log, "fetch failed", self._view.path, error)
             )
         finally:
+            if queued_s := spent_s("queue") - queued_s:
+                self._fetches.metrics.fetch_phase("queue")(queued_s)
             if self._answering:
                 seconds = time.monotonic() - started
                 self._fetches.metrics.fetches.labels(kind, result).inc()
@@ -324,9 +334,13 @@ class _Fetch:
                 )
         return self._view
 
+    def _phase(self, name: str) -> Phase:
+        return Phase(name, self._fetches.metrics.fetch_phase(name))
+
     async def _send_small(self, reply: SmallReply, source: str) -> int:
         self._answering = True
-        await self._reply.write_last(reply.data)
+        with self._phase("send"):
+            await self._reply.write_last(reply.data)
         self._fetches.metrics.answers.labels(source).inc()
         self._fetches.metrics.answer_bytes.labels(source).inc(reply.pack_bytes)
         return reply.pack_bytes
@@ -337,7 +351,8 @@ class _Fetch:
         if not request.wants and not request.haves:
             await self._reply.write(fetch_preamble(request, Negotiation()))
             return 0
-        seen, negotiation = await self._negotiate()
+        with self._phase("negotiate"):
+            seen, negotiation = await self._negotiate()
         preamble = await self._off_loop(lambda: fetch_preamble(request, negotiation))
         if not sends_pack(request, negotiation):
             await self._reply.write_last(preamble)
@@ -370,7 +385,8 @@ class _Fetch:
                 pass
         self._answering = True
         if answer is None:
-            answer = await self._build(key, negotiation)
+            with self._phase("pack"):
+                answer = await self._build(key, negotiation)
         preamble = self._take_preamble()
         with cache.using(answer):
             try:
@@ -381,7 +397,8 @@ class _Fetch:
                     )
                     return await self._send_small(reply, source)
                 self._fetches.metrics.answers.labels(source).inc()
-                await send_pack(self._reply, request, answer, preamble)
+                with self._phase("send"):
+                    await send_pack(self._reply, request, answer, preamble)
                 self._fetches.metrics.answer_bytes.labels(source).inc(answer.pack_bytes)
             except DamagedPack:
                 self._preamble = preamble

@@ -14,6 +14,7 @@ import copy
 import dataclasses
 import logging
 import math
+import time
 from collections.abc import AsyncIterator, Mapping
 from typing import Any, NoReturn, Self
 
@@ -36,6 +37,7 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S, Reads
 from quorepo.rpc.edge.request.failures import Failures
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.slots import PushSlots
@@ -59,6 +61,7 @@ _OPEN_SERVICES = frozenset(
         "grpc.reflection.v1alpha.ServerReflection",
     }
 )
+_WAITING_METHODS = frozenset({"Watch", "WaitOperation"})  # they take long on purpose
 _WRITE_TIMEOUT_S = 60.0  # a client that reads nothing for so long loses its stream
 _HEADER_TIMEOUT_S = 10.0
 
@@ -244,7 +247,8 @@ class Methods(grpc.GenericRpcHandler):
     ) -> AuditedVisit:
         if self._stopping.is_set():
             raise Unavailable("this node is stopping", next_step="use another node")
-        authorization = dict(context.invocation_metadata() or ()).get("authorization")
+        arrived, metadata = time.perf_counter(), dict(context.invocation_metadata() or ())
+        authorization = metadata.get("authorization")
         text = authorization if isinstance(authorization, str) else None
         try:
             identity = await self._logins.by_header(text, lambda: named_repository(request))
@@ -262,6 +266,9 @@ class Methods(grpc.GenericRpcHandler):
             self._push_slots.check_open()
         client = address_of(context.peer())
         visit = self._auditor.visit(identity, facts.action, "grpc", client, change)
+        visit.phases.arrived(arrived, metadata.get("traceparent"))
+        if facts.name in _WAITING_METHODS:
+            visit.phases.enter("idle", time.perf_counter())
         visit.is_read = facts.audited_as_read
         if change is not None:
             visit.deadline = asyncio.get_running_loop().time() + time_left_s(context, math.inf)
@@ -371,8 +378,9 @@ async def _all_decoded(requests: AsyncIterator[Any], change: Change | None) -> A
 
 async def _write(context: Context, response: Any) -> None:
     try:
-        async with asyncio.timeout(_WRITE_TIMEOUT_S):
-            await context.write(response)
+        with Phase("send"):
+            async with asyncio.timeout(_WRITE_TIMEOUT_S):
+                await context.write(response)
     except TimeoutError:
         raise Unavailable(f"nothing was read for {_WRITE_TIMEOUT_S:g} s, stream closed") from None
 

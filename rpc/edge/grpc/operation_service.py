@@ -40,6 +40,7 @@ from quorepo.rpc.edge.reads.objects import parse_oid
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Clock, Origins
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.uploads import Incoming, Upload
 from quorepo.rpc.edge.writes.server_commits import Built, Done, Operations
 from quorepo.rpc.edge.writes.verification import pack_addition
@@ -162,7 +163,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
                 async with Upload(view.layout, self._disk) as spool:
                     limits = self._limits
                     incoming = Incoming(stream.content(view.object_format), limits.request_idle_s)
-                    with self._metrics.operation_phase("receive"):
+                    with Phase("receive", self._metrics.operation_phase("receive")):
                         await spool.receive(incoming, limits.push_bytes_max, _HELD_BYTES_MAX)
 
                     async def build(view: RepositoryView) -> Built:

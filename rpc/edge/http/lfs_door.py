@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TypeVar
 
@@ -71,7 +72,7 @@ class LfsDoor:
         """
         asked, client = request.match_info["path"], request.remote or ""
         header = request.headers.get("Authorization", "")
-        change = None
+        arrived, change = time.perf_counter(), None
         if is_change:
             change = Change(action, "http", client, request.headers.get("User-Agent", ""))
             change.path, request[RECORD] = asked.removesuffix(".git"), change
@@ -80,7 +81,8 @@ class LfsDoor:
                 identity = await self._caller(header, asked, operation)
                 if change is not None:
                     change.identity = identity
-                with self.auditor.visit(identity, action, "http", client, change):
+                with self.auditor.visit(identity, action, "http", client, change) as visit:
+                    visit.phases.arrived(arrived, request.headers.get("traceparent"))
                     path = normalize_path(asked)
                     await self.guard.authorize("write" if operation == "upload" else "read", path)
                     yield path, identity

@@ -11,6 +11,7 @@ possible.
 from __future__ import annotations
 
 import contextlib
+import time
 import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
@@ -34,6 +35,7 @@ from quorepo.rpc.edge.reads.advertisement import (
     push_client,
 )
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import Change, current_change
 from quorepo.rpc.edge.request.reply import Bytes
 from quorepo.rpc.edge.request.rights import Action, Identity
@@ -195,9 +197,10 @@ class SmartHttp:
                     response.content_length = file.size_bytes
                     await response.prepare(request)
                     sent = self._metrics.bytes_sent.labels("bundle")
-                    async for piece in file.pieces():
-                        await response.write(piece)
-                        sent.inc(len(piece))
+                    with Phase("send"):
+                        async for piece in file.pieces():
+                            await response.write(piece)
+                            sent.inc(len(piece))
         except QuorepoError:
             if response.prepared and request.transport is not None:
                 request.transport.abort()  # the error would pass for a part of the bundle
@@ -276,12 +279,14 @@ class SmartHttp:
         """
         asked = request.match_info["path"]
         header, change = request.headers.get("Authorization"), current_change()
+        arrived, client = time.perf_counter(), request.remote or ""
         try:
             log_in = self._logins.for_fetch if service == UPLOAD_PACK else self._logins.by_header
             identity = await log_in(header, asked)
             if change is not None:
                 change.identity, change.path = identity, asked
-            with self._auditor.visit(identity, service, "http", request.remote or "", change):
+            with self._auditor.visit(identity, service, "http", client, change) as visit:
+                visit.phases.arrived(arrived, request.headers.get("traceparent"))
                 path = normalize_path(asked)
                 await self._guard.authorize(_ACTIONS[service], path)
                 yield path, identity
@@ -289,7 +294,7 @@ class SmartHttp:
             # Every git begins by asking without a credential.
             if isinstance(error, Unauthenticated) and (header or request.method != "GET"):
                 why = "wrong credential" if header else "no credential"
-                self._refused_logins.tell("http", request.remote or "", asked, why)
+                self._refused_logins.tell("http", client, asked, why)
             if request.writer.output_size and request.transport is not None:
                 request.transport.abort()  # a second answer would pass for a part of the first
             raise

@@ -24,6 +24,7 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.origin import Origins
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.rights import Identity, Place
 from quorepo.rpc.edge.request.slots import PushSlots
@@ -153,7 +154,8 @@ class LfsFiles:
         if (refusal := self._too_large(file)) is not None:
             raise refusal
         origin = self.origins.new(actor)
-        await self.lfs_uploads.add(view.group, view.repository_id, *file, pieces, origin)
+        with Phase("store"):
+            await self.lfs_uploads.add(view.group, view.repository_id, *file, pieces, origin)
 
     async def _judged_at_the_end(
         self, view: RepositoryView, incoming: Incoming
@@ -182,7 +184,7 @@ class LfsFiles:
             file = file or await self._opened(await self.stale_reads.open(path), oid)
             if file is None:
                 raise _no_such_file(path, oid)
-            with contextlib.closing(file):
+            with contextlib.closing(file), Phase("send"):
                 yield file
 
     @contextlib.asynccontextmanager

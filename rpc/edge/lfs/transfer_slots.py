@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 
 from quorepo.rpc.edge.lfs.tokens import Operation
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.visits import user_served
 from quorepo.rpc.edge.writes.push_outcome import is_fault
 from quorepo.storage.errors import QuorepoError, Unavailable
@@ -40,7 +41,8 @@ class TransferSlots:
         result = "failed"
         try:
             async with contextlib.AsyncExitStack() as stack:
-                await self._wait(stack, self._places[operation])
+                with Phase("wait"):
+                    await self._wait(stack, self._places[operation])
                 with self._metrics.in_flight.labels("lfs").track_inprogress():
                     yield
             result = "ok"

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.storage.git.advertise import PushClient, RefsView
 
 UPLOAD_PACK = "git-upload-pack"
@@ -35,7 +36,8 @@ async def encoded_refs(
     view remembers the result under `key`."""
     if view.has_encoded(key) or (view.stored is not None and len(view.refs) <= _JOINED_AT_ONCE_MAX):
         return view.encoded(key, encode)
-    return await reads.in_thread(lambda: view.encoded(key, encode))
+    with Phase("refs"):
+        return await reads.in_thread(lambda: view.encoded(key, encode))
 
 
 def push_client(user_agent: str) -> PushClient:

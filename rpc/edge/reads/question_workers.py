@@ -13,7 +13,8 @@ from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from quorepo.rpc.config.sections import ApiSection
-from quorepo.rpc.edge.request.visits import cpu_account, user_served
+from quorepo.rpc.edge.request.phases import Phase
+from quorepo.rpc.edge.request.visits import user_served
 from quorepo.storage.errors import DeadlineExceeded, LimitExceeded, QuorepoError
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.workers.shares import Places
@@ -46,18 +47,15 @@ class QuestionWorkers:
     @contextlib.asynccontextmanager
     async def one(self) -> AsyncIterator[WorkerPool]:
         """Waits for a worker for one question. Raises Unavailable if too many wait already."""
-        async with self._places.place(user_served()) as is_extra:
-            if not is_extra:
-                yield self._workers
-                return
-            own = WorkerPool(1, self._limits, 1, account=cpu_account)
-            self._own_pools.add(own)
-            try:
-                await own.start()
-                yield own
-            finally:
-                self._own_pools.discard(own)
-                await own.close()
+        async with contextlib.AsyncExitStack() as stack:
+            workers = self._workers
+            with Phase("queue"):
+                if await stack.enter_async_context(self._places.place(user_served())):
+                    workers = WorkerPool(1, self._limits, 1)
+                    stack.push_async_callback(workers.close)
+                    await workers.start()
+            with Phase("work"):
+                yield workers
 
     def charge_running_jobs(self) -> None:
         """Counts the CPU time that the jobs of all the node's workers have used so far."""

@@ -27,6 +27,7 @@ from quorepo.rpc.edge.reads.nonblocking_reads import NonblockingReads
 from quorepo.rpc.edge.reads.ref_tables import PeeledCache, RefTables, StoredTable, to_peel
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.view_cache import ViewCache
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.request.visits import current_visit, note_repository
 from quorepo.rpc.edge.shared_rounds import Rounds
@@ -146,7 +147,8 @@ class Reads:
             Unavailable: no leader that a majority confirms within `timeout_s`, or no core.
         """
         try:
-            await self._rounds.ask(None, timeout_s)
+            with Phase("confirm"):
+                await self._rounds.ask(None, timeout_s)
         except BehindFullDisk:
             raise
         except (Unavailable, TimeoutError) as error:

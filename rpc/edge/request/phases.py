@@ -1,33 +1,42 @@
 """Where the time of one request goes: its current phase, and the phases before.
 
 At any moment a request is in exactly one phase, the innermost that is open, so the phases add up to
-the whole time. Must not know any protocol, nor who reads the phases.
+the whole time. docs/observing.md lists their names. Must not know any protocol, nor who reads the
+phases.
 """
 
 from __future__ import annotations
 
 import contextvars
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from time import perf_counter
 
 OTHER = "other"  # no phase is open
 _STEPS_MAX = 64  # a stream changes its phase without end
 
-current_phases: contextvars.ContextVar[Phases | None]
-current_phases = contextvars.ContextVar("phases", default=None)
+# The requests that the running task works for: one, or several that share the work.
+current_phases: contextvars.ContextVar[Sequence[Phases]]
+current_phases = contextvars.ContextVar("phases", default=())
 
 
 class Phases:
     """The phases of one request; lives in the event loop. Times are by `time.perf_counter`."""
 
-    __slots__ = ("_open", "_seconds", "_since", "current", "started", "steps")
+    __slots__ = ("_open", "_since", "current", "spent", "started", "steps", "traceparent")
 
     def __init__(self) -> None:
         self.started = self._since = perf_counter()
         self.current = OTHER
         self.steps: list[tuple[str, float, float]] = []  # the first ones: name, start, end
-        self._seconds: dict[str, float] = {}
+        self.spent: dict[str, float] = {}  # seconds, without the current step
+        self.traceparent: object = None  # as the caller sent it
         self._open = [OTHER]
+
+    def arrived(self, at: float, traceparent: object = None) -> None:
+        """The request arrived earlier, and the time until this object was made was its login."""
+        self.spent["login"] = self.started - at
+        self.steps.append(("login", at, self.started))
+        self.started, self.traceparent = at, traceparent
 
     def age_s(self) -> float:
         """The time since the request arrived."""
@@ -35,7 +44,7 @@ class Phases:
 
     def seconds(self) -> dict[str, float]:
         """The time in each phase until now, in the order of first entry, with `OTHER` last."""
-        seconds = dict(self._seconds)
+        seconds = dict(self.spent)
         seconds[self.current] = seconds.get(self.current, 0.0) + perf_counter() - self._since
         seconds[OTHER] = seconds.pop(OTHER, 0.0)
         return seconds
@@ -55,8 +64,10 @@ class Phases:
 
     def _turn(self, now: float) -> None:
         name, since = self.current, self._since
-        self._seconds[name] = self._seconds.get(name, 0.0) + now - since
-        if name is not OTHER and len(self.steps) < _STEPS_MAX:
+        if name == self._open[-1]:
+            return
+        self.spent[name] = self.spent.get(name, 0.0) + now - since
+        if name != OTHER and len(self.steps) < _STEPS_MAX:
             self.steps.append((name, since, now))
         self.current, self._since = self._open[-1], now
 
@@ -67,22 +78,28 @@ class Phase:
     A class, because each push has several phases and a generator costs several times as much.
     """
 
-    __slots__ = ("_name", "_observe", "_phases", "_started")
+    __slots__ = ("_name", "_observe", "_requests", "_started")
 
     def __init__(self, name: str, observe: Callable[[float], None] | None = None) -> None:
         """`observe` gets the seconds of the block, inner phases included, also after an error."""
         self._name = name
         self._observe = observe
-        self._phases = current_phases.get()
 
     def __enter__(self) -> None:
-        self._started = perf_counter()
-        if self._phases is not None:
-            self._phases.enter(self._name, self._started)
+        self._started = now = perf_counter()
+        self._requests = current_phases.get()
+        for phases in self._requests:
+            phases.enter(self._name, now)
 
     def __exit__(self, *_exception: object) -> None:
         now = perf_counter()
-        if self._phases is not None:
-            self._phases.leave(self._name, now)
+        for phases in self._requests:
+            phases.leave(self._name, now)
         if self._observe is not None:
             self._observe(now - self._started)
+
+
+def spent_s(name: str) -> float:
+    """The time that the running task's request has spent in a phase that it has left."""
+    requests = current_phases.get()
+    return requests[0].spent.get(name, 0.0) if requests else 0.0

@@ -108,6 +108,7 @@ class Change(Work):
         "_token",
         "action",
         "agent",
+        "before_line",
         "client",
         "details",
         "forced",
@@ -146,6 +147,7 @@ class Change(Work):
         self.is_read = False  # it turned out to change nothing: only a refusal is told
         self.has_parts = False  # that have lines of their own
         self.is_proposed = False  # what it wants may be, or come, in the log
+        self.before_line: Callable[[Change], None] | None = None  # adds the phases
         self.on_end: Callable[[Change], None] | None = None  # tells the audit
         self._started = time.monotonic()
         self._held = 1
@@ -274,6 +276,8 @@ class Change(Work):
         if self._held or self._is_ended:
             return
         self._is_ended = True
+        if self.before_line is not None:
+            self.before_line(self)
         if self.has_line and log.isEnabledFor(logging.INFO):
             log.info("change", extra={"fields": self.line()})
         if self.on_end is not None:

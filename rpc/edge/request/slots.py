@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Iterator
 
 from quorepo.rpc.config.sections import PushSection
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.visits import current_visit, user_served
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.workers.shares import Line, Shares, Waiter, admitted
@@ -135,7 +136,7 @@ class PushSlots:
         if not self._waiting.take(waiter.caller):
             raise self._busy("push.waiting_max", f"{self._waiting.taken} pushes wait already")
         try:
-            with self._metrics.phase("wait"):
+            with Phase("wait", self._metrics.push_phase("wait")):
                 await self._until_given(waiter)
         finally:
             self._waiting.give_back(waiter.caller)

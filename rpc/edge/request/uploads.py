@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from time import monotonic
 
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import LimitExceeded, StorageFull, Unavailable
@@ -89,7 +90,8 @@ class Incoming:
         """Waits without a limit for the next piece or the end. Use it only where the wait blocks no
         other request."""
         if not self._pushed_back:
-            piece = await anext(self._chunks, b"")
+            with Phase("client"):
+                piece = await anext(self._chunks, b"")
             self.received_bytes += len(piece)
             self._on_bytes(len(piece))
             self.push_back(piece)
@@ -109,8 +111,9 @@ class Incoming:
     async def _next(self) -> bytes:
         began = monotonic()
         try:
-            async with asyncio.timeout(self._idle_timeout_s):
-                piece = await anext(self._chunks, b"")
+            with Phase("receive"):
+                async with asyncio.timeout(self._idle_timeout_s):
+                    piece = await anext(self._chunks, b"")
             self._waited_s += monotonic() - began
             return piece
         except TimeoutError as error:

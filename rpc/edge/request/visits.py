@@ -79,6 +79,12 @@ def error_to_tell(caught: QuorepoError | asyncio.CancelledError) -> QuorepoError
     return reason
 
 
+def note_failure(error: Exception) -> None:
+    """The running task tells its caller of this error in the answer, and does not raise it."""
+    if (visit := _current.get()) is not None:
+        visit.failure = error
+
+
 def note_repository(path: str, repository_id: str) -> None:
     """The running task is about to use this repository. Raises what `Guard.require` raises.
 
@@ -126,7 +132,7 @@ class Visit:
         *("_close", "_guard", "_last_words", "_reset", "_task", "deadline"),
         *("allowed", "ended_by", "identity", "lacked", "messages", "request_digest", "used"),
         *("action", "client", "has_proposed", "number", "repository", "usage", "via"),
-        *("_reset_phases", "phases"),
+        *("_reset_phases", "failure", "phases"),
     )
 
     def __init__(
@@ -144,6 +150,7 @@ class Visit:
         self.usage = Used()
         self.identity = identity
         self.phases = Phases()
+        self.failure: Exception | None = None  # of a read: told in the answer, and not raised
         self.deadline = math.inf  # by the loop's clock: a later answer would not reach the caller
         self.messages: tuple[str, ...] = ()  # of callbacks, for the caller's terminal
         # What grants or a signed token allowed: by path and action, the repository that was judged.
@@ -157,7 +164,7 @@ class Visit:
     def __enter__(self) -> Self:
         self._task = asyncio.current_task()
         self._reset = _current.set(self)
-        self._reset_phases = current_phases.set(self.phases)
+        self._reset_phases = current_phases.set((self.phases,))
         self._guard.visits.add(self)
         self.use(_ONE_REQUEST)
         return self

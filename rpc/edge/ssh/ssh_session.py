@@ -22,7 +22,7 @@ from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.reply import Reply
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.edge.request.visits import current_visit
+from quorepo.rpc.edge.request.visits import current_visit, note_failure
 from quorepo.rpc.edge.ssh.fetches import serve_stateful
 from quorepo.rpc.edge.ssh.ssh_client import Client, SshReply, Streams, whole
 from quorepo.rpc.edge.ssh.upload_archive import send_archive
@@ -115,6 +115,7 @@ class GitCommand:
                     await self._push(path, client, reply)
         except QuorepoError as error:
             self._commands.guard.tell_new_path(self._identity, error)
+            note_failure(error)
             if (change := current_change()) is not None:
                 change.failed(error)
             metrics.errors.labels(error.reason).inc()

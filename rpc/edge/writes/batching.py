@@ -12,6 +12,8 @@ import dataclasses
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Generic, TypeVar
 
+from quorepo.rpc.edge.request.phases import current_phases
+
 # The next batch starts beside a batch that takes longer, so slow work holds nobody up for long.
 PATIENCE_S = 0.25
 
@@ -95,6 +97,8 @@ class Batches(Generic[_Item, _Answer]):
                 first.answer.set_result(None)
 
     async def _run(self, group: Sequence[_Member[_Item, _Answer]]) -> None:
+        # A phase of the shared work, such as the wait for a worker, is a phase of every caller.
+        current_phases.set([p for member in group for p in member.context.get(current_phases, ())])
         try:
             answers = await self._together([member.item for member in group])
             for member, answer in zip(group, answers, strict=True):

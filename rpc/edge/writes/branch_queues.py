@@ -13,6 +13,7 @@ import contextlib
 import math
 from collections.abc import AsyncIterator, Hashable
 
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.visits import user_served
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.workers.shares import has_room
@@ -64,7 +65,8 @@ class BranchQueues:
             line.waiting[place] = user
         try:
             if line.holder is not place:
-                await self._wait(line, place, timeout_s)
+                with Phase("wait"):
+                    await self._wait(line, place, timeout_s)
             timer = loop.call_later(self._turn_s, self._end, thing, line, place, user)
             try:
                 yield

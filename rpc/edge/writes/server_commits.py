@@ -27,6 +27,7 @@ from quorepo.rpc.edge.reads.question_workers import QuestionWorkers, took_too_lo
 from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.edge.request.tasks import Tasks
@@ -194,7 +195,8 @@ class Operations:
             if result is not None:
                 return Done(json.loads(result.answer or b"{}"), result, RefChange(ref, None, None))
         async with self._queues.turn(branch, left_s(math.inf)):
-            await self._backoff.before(branch, left_s(math.inf))
+            with Phase("wait"):
+                await self._backoff.before(branch, left_s(math.inf))
             return await self._race(path, ref, origin, build, True, confirmed, left_s)
 
     async def _race(
@@ -205,7 +207,7 @@ class Operations:
         early = await self._begin(path, origin, build)
         attempt = 0
         while True:
-            with self._metrics.operation_phase("look"):
+            with Phase("look", self._metrics.operation_phase("look")):
                 await self._confirm(confirmed if attempt == 0 else None, left_s)
                 view = await self._reads.open(path, consistency="local")
                 attempt, result = await self._recorded(origin, attempt, view, again)
@@ -274,7 +276,7 @@ class Operations:
         left_s: LeftS,
     ) -> log_pb2.TransactionResult:  # fmt: skip
         place = Reservation(view.path, view.repository_id, view.group)
-        with self._metrics.operation_phase("replicate"):
+        with Phase("replicate", self._metrics.operation_phase("replicate")):
             for pack in beside_the_log(built.packs):
                 await self._transactions.replicate(place, pack, left_s(math.inf))
 
@@ -283,7 +285,7 @@ class Operations:
                 "objects were pruned meanwhile", next_step="repeat it with the same request id"
             )
 
-        with self._metrics.operation_phase("commit"):
+        with Phase("commit", self._metrics.operation_phase("commit")):
             return await self._transactions.commit(
                 Verified(Target(view.path, view, view.object_format), built.packs),
                 [change],
@@ -300,7 +302,7 @@ class Operations:
     ) -> Made | Conflicts:
         """Makes objects, in a worker unless they are small. Only a worker's job needs a slot."""
         self._push_slots.check_open()
-        with self._metrics.operation_phase("build"):
+        with Phase("build", self._metrics.operation_phase("build")):
             if isinstance(operation, CommitFiles | MakeTag):
                 with contextlib.suppress(TooMuchWork):
                     return self._make_at_once(view, ref, operation)

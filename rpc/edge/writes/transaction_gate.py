@@ -23,6 +23,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.rights import Place
 from quorepo.rpc.edge.request.visits import Visit
@@ -125,7 +126,8 @@ class Gate:
             if await self._is_answered(proposal):  # apply answers a repeat without reading it
                 return Verdict(changes, {change.name: REFUSED_BEFORE for change in changes})
             pinned, examined = _pin(proposal, terms, view)
-            refused = await self._examine(proposal, terms, view, examined)
+            with Phase("rules"):
+                refused = await self._examine(proposal, terms, view, examined)
             left = [change for change in examined if change.name not in refused]
             if terms.callbacks and left and (len(left) == len(changes) or not proposal.atomic):
                 refused |= await self._ask_callbacks(proposal, terms, view, left)

@@ -21,6 +21,7 @@ from quorepo.rpc.edge.core_client.rejections import RepositoryDeleted, Reverify
 from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import REFS_MAX, RefChange, current_change
 from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
 from quorepo.rpc.edge.writes.push_checks import (
@@ -135,9 +136,10 @@ class Transactions:
     ) -> None:
         """Copies a verified pack to a majority. Raises Unavailable, StorageFull."""
         timeout_s = _REPLICATE_TIMEOUT_S + pack.pack_bytes / _REPLICATE_BYTES_PER_S
-        await self._core.replicate_pack(
-            place.group, place.repository_id, pack, min(timeout_s, timeout_s_max)
-        )
+        with Phase("replicate"):
+            await self._core.replicate_pack(
+                place.group, place.repository_id, pack, min(timeout_s, timeout_s_max)
+            )
 
     async def commit(
         self,
@@ -230,7 +232,8 @@ class Transactions:
             verdict = await self._gate.judge(proposal)
             command = _command(proposal, verdict)
             command.transaction.MergeFrom(extras)
-            applied = await self._entry_sharing.propose(place.group, command, timeout_s)
+            with Phase("commit"):
+                applied = await self._entry_sharing.propose(place.group, command, timeout_s)
             result = applied.transaction
             if not _missed_a_pin(changes, result):
                 break

@@ -1,0 +1,91 @@
+"""Tells where the time of a request went: in the log if it was slow, in a trace, to a pusher.
+
+Owns what counts as slow. Must not know any protocol.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+
+from quorepo.rpc.edge.request.phases import Phases
+from quorepo.rpc.edge.request.record import Change, outcome_of
+from quorepo.rpc.edge.request.traces import Ended, Traces
+from quorepo.storage.errors import QuorepoError
+from quorepo.storage.logs import request_text
+
+log = logging.getLogger("quorepo.rpc.slow")  # users filter by this name (docs/logs.md)
+
+_CLIENT_PHASES = ("client", "receive", "send")
+_LINES_PER_MINUTE_MAX = 60  # on an overloaded node every read is slow
+
+
+class Seconds(dict[str, float]):
+    """Seconds by phase: an object in JSON, `NAME:SECONDS …` in text."""
+
+    def __str__(self) -> str:
+        return " ".join(f"{name}:{seconds:.4f}" for name, seconds in self.items())
+
+
+class Timings:
+    """One per edge; lives in its event loop."""
+
+    def __init__(self, slow_s: float, traces: Traces | None) -> None:
+        self._slow_s = slow_s
+        self._traces = traces
+        self._minute_ends = 0.0
+        self._lines = self._left_out = 0
+
+    def want(self, phases: Phases) -> bool:
+        """Whether `tell` may have anything to do for a request that ends now."""
+        return self._traces is not None or phases.age_s() >= self._slow_s
+
+    def tell(self, request: Ended, phases: Phases, change: Change | None) -> None:
+        """Takes a request that has ended. The line of its `change` must not be written yet."""
+        seconds = phases.seconds()
+        trace_id = "" if self._traces is None else self._traces.add(request, phases)
+        whole_s = counted_s = sum(seconds.values())
+        record = change if change is not None and change.has_line else None
+        if record is None and request.action != "fetch":
+            # A download or a stream is merely long. Writes and fetches are logged in any case.
+            counted_s -= sum(seconds.get(name, 0.0) for name in _CLIENT_PHASES)
+        if counted_s < self._slow_s or "idle" in seconds:
+            return
+        told: dict[str, object] = {"phases": Seconds({n: round(s, 4) for n, s in seconds.items()})}
+        if trace_id:
+            told["trace"] = trace_id
+        if record is not None:
+            record.details.update(told)
+        elif self._has_room():
+            about = {name: value for name, value in request._asdict().items() if value}
+            told = {**about, "seconds": round(whole_s, 4), **told}
+            if self._left_out:
+                told["left_out"], self._left_out = self._left_out, 0
+            log.info("slow request", extra={"fields": told})
+
+    def _has_room(self) -> bool:
+        if (now := time.monotonic()) >= self._minute_ends:
+            self._minute_ends, self._lines = now + 60, 0
+        self._lines += 1
+        if self._lines > _LINES_PER_MINUTE_MAX:
+            self._left_out += 1
+        return self._lines <= _LINES_PER_MINUTE_MAX
+
+
+def read_outcome(error: object) -> tuple[str, str]:
+    """The outcome and the reason of a read that ended with this exception, or with None."""
+    if error is None:
+        return "ok", ""
+    if isinstance(error, QuorepoError):
+        return "refused" if outcome_of(error) == "refused" else "failed", error.reason
+    if isinstance(error, Exception) and not isinstance(error, ConnectionError):
+        return "failed", QuorepoError.reason
+    return "cancelled", ""
+
+
+def timing_table(phases: Phases, request_id: bytes) -> str:
+    """The answer to `git push -o timing`."""
+    seconds = phases.seconds()
+    rows = [*seconds.items(), ("total", sum(seconds.values()))]
+    lines = [f"  {name:<10}{spent_s:9.3f} s\n" for name, spent_s in rows]
+    return f"timing of request {request_text(request_id)}:\n{''.join(lines)}"
