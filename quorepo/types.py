@@ -7,6 +7,7 @@ from quorepo.rpc.client import (
     cluster_types,
     lfs_types,
     literals,
+    observation_types,
     types,
     undo_types,
 )
@@ -16,6 +17,7 @@ from quorepo.rpc.client.backup_types import *  # noqa: F403
 from quorepo.rpc.client.cluster_types import *  # noqa: F403
 from quorepo.rpc.client.lfs_types import *  # noqa: F403
 from quorepo.rpc.client.literals import *  # noqa: F403
+from quorepo.rpc.client.observation_types import *  # noqa: F403
 from quorepo.rpc.client.types import *  # noqa: F403
 from quorepo.rpc.client.undo_types import *  # noqa: F403
 
@@ -27,5 +29,6 @@ __all__ = [
     *cluster_types.__all__,
     *lfs_types.__all__,
     *literals.__all__,
+    *observation_types.__all__,
     *undo_types.__all__,
 ]

@@ -20,6 +20,7 @@ from quorepo.rpc.client.asynchronous.diffs import Diffs
 from quorepo.rpc.client.asynchronous.events import Events
 from quorepo.rpc.client.asynchronous.imports import Imports
 from quorepo.rpc.client.asynchronous.lfs import Lfs
+from quorepo.rpc.client.asynchronous.observation import Observation
 from quorepo.rpc.client.asynchronous.operations import Operations
 from quorepo.rpc.client.asynchronous.refs import Refs
 from quorepo.rpc.client.asynchronous.repositories import Repositories
@@ -38,7 +39,7 @@ class Client:
 
     Attributes:
         repositories, refs, commits, tags, blobs, lfs, diffs, operations, imports, transfers,
-        events, users, access, rules, callbacks, audit, backup, cluster: the calls.
+        events, users, access, rules, callbacks, audit, backup, cluster, observation: the calls.
     """
 
     def __init__(
@@ -102,6 +103,7 @@ class Client:
         self.audit = Audit(calls)
         self.backup = Backup(calls)
         self.cluster = Cluster(calls)
+        self.observation = Observation(calls)
 
     def call(
         self,

@@ -24,6 +24,7 @@ from quorepo.rpc.client.synchronous.diffs import Diffs
 from quorepo.rpc.client.synchronous.events import Events
 from quorepo.rpc.client.synchronous.imports import Imports
 from quorepo.rpc.client.synchronous.lfs import Lfs
+from quorepo.rpc.client.synchronous.observation import Observation
 from quorepo.rpc.client.synchronous.operations import Operations
 from quorepo.rpc.client.synchronous.refs import Refs
 from quorepo.rpc.client.synchronous.repositories import Repositories
@@ -39,7 +40,7 @@ class Client:
 
     Attributes:
         repositories, refs, commits, tags, blobs, lfs, diffs, operations, imports, transfers,
-        events, users, access, rules, callbacks, audit, backup, cluster: the calls.
+        events, users, access, rules, callbacks, audit, backup, cluster, observation: the calls.
     """
 
     def __init__(
@@ -103,6 +104,7 @@ class Client:
         self.audit = Audit(calls)
         self.backup = Backup(calls)
         self.cluster = Cluster(calls)
+        self.observation = Observation(calls)
 
     def call(
         self,

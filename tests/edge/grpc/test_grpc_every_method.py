@@ -37,7 +37,7 @@ BAD_OIDS = ["zz", "1" * 39, "é" * 40, "x" * 100_000]
 PEOPLE = ("author", "committer", "tagger")
 # Their calls concern no revision of a repository, and have tests of their own.
 OF_NONE = {f"{name}Service" for name in ("Cluster", "User", "Access", "Rule", "Callback", "Audit")}
-OF_NONE.add("BackupService")
+OF_NONE |= {"BackupService", "ObservationService"}
 NOTHING_IS_CHANGED = ("MergeCheck", "UploadPack")
 
 

@@ -57,11 +57,13 @@ WITHOUT_REQUEST_ID = {
     "BackupService/BackupNow": "only waits for the archive; see test_archiving_nodes.py",
     "ClusterService/Verify": "joins the pass that runs",
     "ImportService/CancelOperation": "an operation that is over stays as it is",
+    "ObservationService/CancelRequest": "a request ends once, and nothing is stored",
     "LfsService/UploadLfsFile": "the content names the file, so a repeat adds nothing",
 }
 READS = {
     *(f"UserService/{name}" for name in ("GetUser", "ListUsers", "ListGroups")),
     "RuleService/ListRules",
+    "ObservationService/GetActivity",
     "BackupService/GetBackupStatus",
     "CallbackService/ListCallbacks",
     *(f"AccessService/{name}" for name in ("ListGrants", "CheckAccess", "ListIssuers")),

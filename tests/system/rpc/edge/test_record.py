@@ -389,6 +389,7 @@ def test_every_method_that_changes_something_is_tried_here() -> None:
         "CreateJoinToken", "TransferLeader", "AddNode", "PromoteNode", "RemoveNode", "ReplaceNode",
         "CancelMembershipChange", "CutHistory", "DemoteNode",
     )} | {"ImportService/CancelOperation", "LfsService/UploadLfsFile"}  # fmt: skip
+    tried.add("ObservationService/CancelRequest")  # in tests/edge/health/test_activity.py
     assert {method.name for method in all_methods() if method.changes} == tried
 
 

@@ -24,6 +24,7 @@ CLASSES = {
 # Where a class has another name than its messages.
 MESSAGES = {
     "AccessCheck": "CheckAccessResponse",
+    "Activity": "GetActivityResponse",
     "AddedIssuer": "AddIssuerResponse",
     "AuditPage": "ListAuditRecordsResponse",
     "AuditRef": "AuditRecord.Ref",
@@ -31,6 +32,7 @@ MESSAGES = {
     "BlameHunk": "BlameResponse.Hunk",
     "Blob": "GetBlobResponse",
     "BranchResult": "CreateBranchResponse DeleteBranchResponse DeleteTagResponse RebaseResponse",
+    "Cancellation": "CancelRequestResponse",
     "ClusterHistory": "ListMembershipChangesResponse",
     "ClusterStatus": "GetStatusResponse",
     "CommitResult": "CommitFilesResponse CherryPickResponse RevertResponse",

@@ -1,0 +1,193 @@
+"""`quorepo top`: the running requests, and the busiest repositories and users."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import threading
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+import click
+
+from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.failures import EXIT_REFUSED, EXIT_UNAVAILABLE, Failure
+from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.output import console, draw, emit, emit_done, note, table, visible
+from quorepo.rpc.cli.common.unit_options import Duration
+
+if TYPE_CHECKING:
+    from rich.console import RenderableType
+
+    from quorepo.rpc.client.observation_types import Activity, RunningRequest, Usage
+
+_MEASURES: dict[str, Callable[[Usage], float]] = {
+    "cpu": lambda usage: usage.cpu_s,
+    "bytes": lambda usage: usage.received_bytes + usage.sent_bytes,
+    "requests": lambda usage: usage.requests,
+}
+_BUSIEST = 20  # so many of the answer are sure to be the first by each measure
+_FRAME_LINES = 16  # of a screen: titles, heads and margins of three tables, and the last line
+
+
+@click.command("top")
+@click.option(
+    "--by",
+    "measure",
+    type=click.Choice(list(_MEASURES)),
+    default="cpu",
+    show_default=True,
+    help="The order of the busiest repositories and users.",
+)
+@click.option("--once", is_flag=True, help="Print the tables once, also in a terminal.")
+@click.option(
+    "--interval",
+    "interval_s",
+    type=Duration(min_s=0.1),
+    default="2s",
+    show_default=True,
+    help="The time between refreshes.",
+)
+@click.option("--cancel", metavar="ID", help="End this request instead.")
+@common_options
+def command(
+    measure: str, once: bool, interval_s: float, cancel: str | None, settings: Settings
+) -> None:
+    """Shows the running requests of all nodes, and the busiest repositories and users.
+
+    A terminal is refreshed until Ctrl-C; a pipe and -o json get one snapshot. Needs the role admin
+    on /, and works without a majority. --cancel does not interrupt a request that may have changed
+    something already, and ends with 5 then.
+
+    \b
+    Examples:
+      quorepo top
+      quorepo top --by bytes --once
+      quorepo top --cancel n2/3f9a0c17
+    """
+    if cancel is not None:
+        _cancel(cancel, settings)
+    elif settings.output == "table" and not once and console().is_terminal:
+        with contextlib.suppress(KeyboardInterrupt):  # the usual end
+            _watch(measure, interval_s, settings)
+    else:
+        activity = _ask(measure, settings)
+        emit(dataclasses.asdict(activity), settings.output, lambda: draw(_tables(activity)))
+        for warning in _warnings(activity):
+            note(warning)
+
+
+def _cancel(request_id: str, settings: Settings) -> None:
+    with api_client(settings) as client:
+        done = client.observation.cancel(request_id)
+    request = done.request
+    what = f"{request.id} ({request.action} by {_cell(request.user)})"
+    if not done.cancelled:
+        raise Failure(
+            f"request {what} may have changed something already, so it runs to its end",
+            conclusion="nothing was cancelled",
+            next_step="find its outcome with: quorepo audit --since 10m",
+            exit_code=EXIT_REFUSED,
+        )
+    emit_done(dataclasses.asdict(done), settings.output, f"cancelled {what}; it changed nothing")
+
+
+def _ask(measure: str, settings: Settings) -> Activity:
+    def first(rows: Sequence[Usage]) -> tuple[Usage, ...]:
+        return tuple(sorted(rows, key=_MEASURES[measure], reverse=True)[:_BUSIEST])
+
+    with api_client(settings) as client:
+        activity = client.observation.activity()
+    return dataclasses.replace(
+        activity, repositories=first(activity.repositories), users=first(activity.users)
+    )
+
+
+def _watch(measure: str, interval_s: float, settings: Settings) -> None:
+    """Asks again if no node answers. Raises any other Failure, which waiting does not mend."""
+    from rich.console import Group
+    from rich.live import Live
+    from rich.text import Text
+
+    screen, pause = console(), threading.Event()
+    with Live(console=screen, screen=True, auto_refresh=False) as live:
+        while True:
+            try:
+                activity = _ask(measure, settings)
+                lines = _warnings(activity)
+                tables = _tables(_cut(activity, screen.height - _FRAME_LINES - len(lines)))
+            except Failure as failure:
+                if failure.exit_code != EXIT_UNAVAILABLE:
+                    raise
+                lines, tables = [f"{failure.message}; asking again"], ""
+            lines.insert(0, "Ctrl-C ends; quorepo top --cancel ID ends a request")
+            live.update(Group(Text(visible("\n".join(lines))), tables), refresh=True)
+            pause.wait(interval_s)
+
+
+def _cut(activity: Activity, rows: int) -> Activity:
+    """The requests get half of the rows, or more if the other tables leave them."""
+    each = max(2, rows // 4)
+    repositories, users = activity.repositories[:each], activity.users[:each]
+    requests = activity.requests[: max(2, rows - len(repositories) - len(users))]
+    return dataclasses.replace(activity, requests=requests, repositories=repositories, users=users)
+
+
+def _tables(activity: Activity) -> RenderableType:
+    from rich.console import Group
+
+    running, shown = sum(node.requests for node in activity.nodes), len(activity.requests)
+    title = f"Running requests: {running}" + (f", {shown} shown" if shown < running else "")
+    columns = ("id", "user", "repository", "action", "via", "phase", "age", "cpu", "bytes")
+    tables = [table(title, columns, [_row(request) for request in activity.requests])]
+    for kind, rows in (("repository", activity.repositories), ("user", activity.users)):
+        cells = [
+            (
+                _cell(row.name),
+                row.requests,
+                f"{row.cpu_s:.2f}s",
+                _size(row.received_bytes),
+                _size(row.sent_bytes),
+            )
+            for row in rows
+        ]
+        title = f"Busiest by {kind}, last {activity.window_s // 60} minutes"
+        tables.append(table(title, (kind, "requests", "cpu", "received", "sent"), cells))
+    return Group(*tables)
+
+
+def _row(request: RunningRequest) -> tuple[str, ...]:
+    return (
+        request.id,
+        *map(_cell, (request.user, request.repository, request.action, request.via, request.phase)),
+        _age(request.age_s),
+        f"{request.cpu_s:.1f}s",
+        _size(request.received_bytes + request.sent_bytes),
+    )
+
+
+def _warnings(activity: Activity) -> list[str]:
+    return [
+        f"warning: {node.name} {node.problem}; its requests are missing"
+        for node in activity.nodes
+        if node.problem
+    ]
+
+
+def _cell(text: str) -> str:
+    """Quotes a user's text, if it could pass for further lines or turn the line around."""
+    return (text or "-") if text.isprintable() else repr(text)
+
+
+def _age(seconds: float) -> str:
+    if seconds < 60:
+        return f"{seconds:.1f}s"
+    minutes, rest = divmod(int(seconds), 60)
+    return f"{minutes}m{rest:02}s" if minutes < 60 else f"{minutes // 60}h{minutes % 60:02}m"
+
+
+def _size(size_bytes: int) -> str:
+    for unit, shift in (("GiB", 30), ("MiB", 20), ("KiB", 10)):
+        if size_bytes >> shift:
+            return f"{size_bytes / (1 << shift):.1f}{unit}"
+    return f"{size_bytes}B"
