@@ -8,6 +8,7 @@ from quorepo.rpc.client import (
     lfs_types,
     literals,
     observation_types,
+    profile_types,
     types,
     undo_types,
 )
@@ -18,6 +19,7 @@ from quorepo.rpc.client.cluster_types import *  # noqa: F403
 from quorepo.rpc.client.lfs_types import *  # noqa: F403
 from quorepo.rpc.client.literals import *  # noqa: F403
 from quorepo.rpc.client.observation_types import *  # noqa: F403
+from quorepo.rpc.client.profile_types import *  # noqa: F403
 from quorepo.rpc.client.types import *  # noqa: F403
 from quorepo.rpc.client.undo_types import *  # noqa: F403
 
@@ -30,5 +32,6 @@ __all__ = [
     *lfs_types.__all__,
     *literals.__all__,
     *observation_types.__all__,
+    *profile_types.__all__,
     *undo_types.__all__,
 ]

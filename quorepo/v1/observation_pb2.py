@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cquorepo/v1/observation.proto\x12\nquorepo.v1\x1a\x18quorepo/v1/options.proto\"\x14\n\x12GetActivityRequest\"\xc9\x01\n\x13GetActivityResponse\x12,\n\x08requests\x18\x01 \x03(\x0b\x32\x1a.quorepo.v1.RunningRequest\x12\'\n\x0crepositories\x18\x02 \x03(\x0b\x32\x11.quorepo.v1.Usage\x12 \n\x05users\x18\x03 \x03(\x0b\x32\x11.quorepo.v1.Usage\x12\'\n\x05nodes\x18\x04 \x03(\x0b\x32\x18.quorepo.v1.ActivityNode\x12\x10\n\x08window_s\x18\x05 \x01(\r\"\xe7\x01\n\x0eRunningRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x12\n\nrepository\x18\x04 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x05 \x01(\t\x12\x0b\n\x03via\x18\x06 \x01(\t\x12\x0e\n\x06\x63lient\x18\x07 \x01(\t\x12\r\n\x05phase\x18\x08 \x01(\t\x12\r\n\x05\x61ge_s\x18\t \x01(\x01\x12\r\n\x05\x63pu_s\x18\n \x01(\x01\x12\x16\n\x0ereceived_bytes\x18\x0b \x01(\x04\x12\x12\n\nsent_bytes\x18\x0c \x01(\x04\x12\x13\n\x0b\x63\x61ncellable\x18\r \x01(\x08\"b\n\x05Usage\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08requests\x18\x02 \x01(\x04\x12\r\n\x05\x63pu_s\x18\x03 \x01(\x01\x12\x16\n\x0ereceived_bytes\x18\x04 \x01(\x04\x12\x12\n\nsent_bytes\x18\x05 \x01(\x04\"?\n\x0c\x41\x63tivityNode\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07problem\x18\x02 \x01(\t\x12\x10\n\x08requests\x18\x03 \x01(\r\"\"\n\x14\x43\x61ncelRequestRequest\x12\n\n\x02id\x18\x01 \x01(\t\"W\n\x15\x43\x61ncelRequestResponse\x12\x11\n\tcancelled\x18\x01 \x01(\x08\x12+\n\x07request\x18\x02 \x01(\x0b\x32\x1a.quorepo.v1.RunningRequest2\xda\x01\n\x12ObservationService\x12_\n\x0bGetActivity\x12\x1e.quorepo.v1.GetActivityRequest\x1a\x1f.quorepo.v1.GetActivityResponse\"\x0f\x90\x02\x01\xe2\x84\x1c\x08\x08\x01\x10\x00(\x01\x30\x00\x12\x63\n\rCancelRequest\x12 .quorepo.v1.CancelRequestRequest\x1a!.quorepo.v1.CancelRequestResponse\"\r\x90\x02\x02\xe2\x84\x1c\x06\x08\x03\x10\x00(\x01\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cquorepo/v1/observation.proto\x12\nquorepo.v1\x1a\x18quorepo/v1/options.proto\"\x14\n\x12GetActivityRequest\"\xc9\x01\n\x13GetActivityResponse\x12,\n\x08requests\x18\x01 \x03(\x0b\x32\x1a.quorepo.v1.RunningRequest\x12\'\n\x0crepositories\x18\x02 \x03(\x0b\x32\x11.quorepo.v1.Usage\x12 \n\x05users\x18\x03 \x03(\x0b\x32\x11.quorepo.v1.Usage\x12\'\n\x05nodes\x18\x04 \x03(\x0b\x32\x18.quorepo.v1.ActivityNode\x12\x10\n\x08window_s\x18\x05 \x01(\r\"\xe7\x01\n\x0eRunningRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x12\n\nrepository\x18\x04 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x05 \x01(\t\x12\x0b\n\x03via\x18\x06 \x01(\t\x12\x0e\n\x06\x63lient\x18\x07 \x01(\t\x12\r\n\x05phase\x18\x08 \x01(\t\x12\r\n\x05\x61ge_s\x18\t \x01(\x01\x12\r\n\x05\x63pu_s\x18\n \x01(\x01\x12\x16\n\x0ereceived_bytes\x18\x0b \x01(\x04\x12\x12\n\nsent_bytes\x18\x0c \x01(\x04\x12\x13\n\x0b\x63\x61ncellable\x18\r \x01(\x08\"b\n\x05Usage\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08requests\x18\x02 \x01(\x04\x12\r\n\x05\x63pu_s\x18\x03 \x01(\x01\x12\x16\n\x0ereceived_bytes\x18\x04 \x01(\x04\x12\x12\n\nsent_bytes\x18\x05 \x01(\x04\"?\n\x0c\x41\x63tivityNode\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07problem\x18\x02 \x01(\t\x12\x10\n\x08requests\x18\x03 \x01(\r\"\"\n\x14\x43\x61ncelRequestRequest\x12\n\n\x02id\x18\x01 \x01(\t\"W\n\x15\x43\x61ncelRequestResponse\x12\x11\n\tcancelled\x18\x01 \x01(\x08\x12+\n\x07request\x18\x02 \x01(\x0b\x32\x1a.quorepo.v1.RunningRequest\"2\n\x0eProfileRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x12\n\nduration_s\x18\x02 \x01(\x01\"\x8d\x01\n\x0fProfileResponse\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x12\n\nduration_s\x18\x02 \x01(\x01\x12.\n\tprocesses\x18\x03 \x03(\x0b\x32\x1b.quorepo.v1.ProfiledProcess\x12(\n\x06\x66rames\x18\x04 \x03(\x0b\x32\x18.quorepo.v1.ProfileFrame\"f\n\x0fProfiledProcess\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03pid\x18\x02 \x01(\r\x12\r\n\x05\x63pu_s\x18\x03 \x01(\x01\x12)\n\x06stacks\x18\x04 \x03(\x0b\x32\x19.quorepo.v1.ProfiledStack\">\n\rProfiledStack\x12\x0e\n\x06thread\x18\x01 \x01(\t\x12\x0e\n\x06\x66rames\x18\x02 \x03(\r\x12\r\n\x05\x63pu_s\x18\x03 \x01(\x01\"<\n\x0cProfileFrame\x12\x10\n\x08\x66unction\x18\x01 \x01(\t\x12\x0c\n\x04\x66ile\x18\x02 \x01(\t\x12\x0c\n\x04line\x18\x03 \x01(\r2\xb2\x02\n\x12ObservationService\x12_\n\x0bGetActivity\x12\x1e.quorepo.v1.GetActivityRequest\x1a\x1f.quorepo.v1.GetActivityResponse\"\x0f\x90\x02\x01\xe2\x84\x1c\x08\x08\x01\x10\x00(\x01\x30\x00\x12\x63\n\rCancelRequest\x12 .quorepo.v1.CancelRequestRequest\x1a!.quorepo.v1.CancelRequestResponse\"\r\x90\x02\x02\xe2\x84\x1c\x06\x08\x03\x10\x00(\x01\x12V\n\x07Profile\x12\x1a.quorepo.v1.ProfileRequest\x1a\x1b.quorepo.v1.ProfileResponse\"\x12\x90\x02\x01\xe2\x84\x1c\x0b\x08\x01\x10\x00\x18\x96\x01(\x01\x30\x00\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,6 +37,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_OBSERVATIONSERVICE'].methods_by_name['GetActivity']._serialized_options = b'\220\002\001\342\204\034\010\010\001\020\000(\0010\000'
   _globals['_OBSERVATIONSERVICE'].methods_by_name['CancelRequest']._loaded_options = None
   _globals['_OBSERVATIONSERVICE'].methods_by_name['CancelRequest']._serialized_options = b'\220\002\002\342\204\034\006\010\003\020\000(\001'
+  _globals['_OBSERVATIONSERVICE'].methods_by_name['Profile']._loaded_options = None
+  _globals['_OBSERVATIONSERVICE'].methods_by_name['Profile']._serialized_options = b'\220\002\001\342\204\034\013\010\001\020\000\030\226\001(\0010\000'
   _globals['_GETACTIVITYREQUEST']._serialized_start=70
   _globals['_GETACTIVITYREQUEST']._serialized_end=90
   _globals['_GETACTIVITYRESPONSE']._serialized_start=93
@@ -51,6 +53,16 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CANCELREQUESTREQUEST']._serialized_end=729
   _globals['_CANCELREQUESTRESPONSE']._serialized_start=731
   _globals['_CANCELREQUESTRESPONSE']._serialized_end=818
-  _globals['_OBSERVATIONSERVICE']._serialized_start=821
-  _globals['_OBSERVATIONSERVICE']._serialized_end=1039
+  _globals['_PROFILEREQUEST']._serialized_start=820
+  _globals['_PROFILEREQUEST']._serialized_end=870
+  _globals['_PROFILERESPONSE']._serialized_start=873
+  _globals['_PROFILERESPONSE']._serialized_end=1014
+  _globals['_PROFILEDPROCESS']._serialized_start=1016
+  _globals['_PROFILEDPROCESS']._serialized_end=1118
+  _globals['_PROFILEDSTACK']._serialized_start=1120
+  _globals['_PROFILEDSTACK']._serialized_end=1182
+  _globals['_PROFILEFRAME']._serialized_start=1184
+  _globals['_PROFILEFRAME']._serialized_end=1244
+  _globals['_OBSERVATIONSERVICE']._serialized_start=1247
+  _globals['_OBSERVATIONSERVICE']._serialized_end=1553
 # @@protoc_insertion_point(module_scope)

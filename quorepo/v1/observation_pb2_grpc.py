@@ -44,6 +44,11 @@ class ObservationServiceStub:
                 request_serializer=quorepo_dot_v1_dot_observation__pb2.CancelRequestRequest.SerializeToString,
                 response_deserializer=quorepo_dot_v1_dot_observation__pb2.CancelRequestResponse.FromString,
                 _registered_method=True)
+        self.Profile = channel.unary_unary(
+                '/quorepo.v1.ObservationService/Profile',
+                request_serializer=quorepo_dot_v1_dot_observation__pb2.ProfileRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_observation__pb2.ProfileResponse.FromString,
+                _registered_method=True)
 
 
 class ObservationServiceServicer:
@@ -64,6 +69,15 @@ class ObservationServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Profile(self, request, context):
+        """Samples all threads of all processes of one node, and answers when the time is over. Cancelling
+        the call ends the sampling. FAILED_PRECONDITION: the node is being profiled already, does not
+        answer, or runs an older release.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ObservationServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -76,6 +90,11 @@ def add_ObservationServiceServicer_to_server(servicer, server):
                     servicer.CancelRequest,
                     request_deserializer=quorepo_dot_v1_dot_observation__pb2.CancelRequestRequest.FromString,
                     response_serializer=quorepo_dot_v1_dot_observation__pb2.CancelRequestResponse.SerializeToString,
+            ),
+            'Profile': grpc.unary_unary_rpc_method_handler(
+                    servicer.Profile,
+                    request_deserializer=quorepo_dot_v1_dot_observation__pb2.ProfileRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_observation__pb2.ProfileResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -132,6 +151,33 @@ class ObservationService:
             '/quorepo.v1.ObservationService/CancelRequest',
             quorepo_dot_v1_dot_observation__pb2.CancelRequestRequest.SerializeToString,
             quorepo_dot_v1_dot_observation__pb2.CancelRequestResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Profile(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.ObservationService/Profile',
+            quorepo_dot_v1_dot_observation__pb2.ProfileRequest.SerializeToString,
+            quorepo_dot_v1_dot_observation__pb2.ProfileResponse.FromString,
             options,
             channel_credentials,
             insecure,

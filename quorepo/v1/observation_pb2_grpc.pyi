@@ -37,6 +37,11 @@ class ObservationServiceStub:
     """Ends a running request of any node, unless the request has proposed a change. NOT_FOUND: the
     request has ended.
     """
+    Profile: _grpc.UnaryUnaryMultiCallable[_observation_pb2.ProfileRequest, _observation_pb2.ProfileResponse]
+    """Samples all threads of all processes of one node, and answers when the time is over. Cancelling
+    the call ends the sampling. FAILED_PRECONDITION: the node is being profiled already, does not
+    answer, or runs an older release.
+    """
 
 @_typing.type_check_only
 class ObservationServiceAsyncStub(ObservationServiceStub):
@@ -46,6 +51,11 @@ class ObservationServiceAsyncStub(ObservationServiceStub):
     CancelRequest: _aio.UnaryUnaryMultiCallable[_observation_pb2.CancelRequestRequest, _observation_pb2.CancelRequestResponse]  # type: ignore[assignment]
     """Ends a running request of any node, unless the request has proposed a change. NOT_FOUND: the
     request has ended.
+    """
+    Profile: _aio.UnaryUnaryMultiCallable[_observation_pb2.ProfileRequest, _observation_pb2.ProfileResponse]  # type: ignore[assignment]
+    """Samples all threads of all processes of one node, and answers when the time is over. Cancelling
+    the call ends the sampling. FAILED_PRECONDITION: the node is being profiled already, does not
+    answer, or runs an older release.
     """
 
 class ObservationServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -65,6 +75,17 @@ class ObservationServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_observation_pb2.CancelRequestResponse, _abc.Awaitable[_observation_pb2.CancelRequestResponse]]:
         """Ends a running request of any node, unless the request has proposed a change. NOT_FOUND: the
         request has ended.
+        """
+
+    @_abc_1.abstractmethod
+    def Profile(
+        self,
+        request: _observation_pb2.ProfileRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_observation_pb2.ProfileResponse, _abc.Awaitable[_observation_pb2.ProfileResponse]]:
+        """Samples all threads of all processes of one node, and answers when the time is over. Cancelling
+        the call ends the sampling. FAILED_PRECONDITION: the node is being profiled already, does not
+        answer, or runs an older release.
         """
 
 def add_ObservationServiceServicer_to_server(servicer: ObservationServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

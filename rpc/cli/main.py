@@ -44,6 +44,7 @@ _COMMANDS = {
         "Show nodes, groups, leaders and each replica's progress.",
     ),
     "top": ("quorepo.rpc.cli.top", "Show and cancel running requests, and show who is busiest."),
+    "profile": ("quorepo.rpc.cli.profile", "Show which code of a node uses the CPU."),
     "certificate": ("quorepo.rpc.cli.certificate", "Show, renew and issue certificates."),
     "node": ("quorepo.rpc.cli.node.command", "List, add, remove, replace and drain nodes."),
     "repo": ("quorepo.rpc.cli.repo.command", "Create, list, inspect and delete repositories."),

@@ -80,6 +80,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from collections.abc import AsyncIterator, Callable, Coroutine
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -142,6 +143,7 @@ from quorepo.rpc.edge.health.cluster_status import ClusterStatus
 from quorepo.rpc.edge.health.health_watch import HealthWatch
 from quorepo.rpc.edge.health.node_reports import NodeReports
 from quorepo.rpc.edge.health.own_status import OwnStatus
+from quorepo.rpc.edge.health.profiler import Profiler
 from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.http.go_import import GoImports
 from quorepo.rpc.edge.http.http_server import git_application, metrics_application
@@ -200,6 +202,7 @@ from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError
 from quorepo.storage.packs.pack_set import PackCache
+from quorepo.storage.sampler import FOLDER_VARIABLE
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 if TYPE_CHECKING:  # `start_ssh` loads it
@@ -515,7 +518,10 @@ class Edge:
             AuditService(
                 self.guard, self.peers, self.reads, self.trail, self.visible_refs, config.node
             ),
-            ObservationService(self.activity, self.guard, self.peers, config.node),
+            ObservationService(
+                self.activity, self.guard, self.peers,
+                Profiler(config.node.name, os.environ.get(FOLDER_VARIABLE)), config.node,
+            ),
             BackupService(self.core, self.guard, config.backup, config),
             ClusterService(
                 self.cluster_status, self.core, self.directory, self.guard, self.history_cuts,

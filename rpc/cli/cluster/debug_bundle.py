@@ -19,6 +19,7 @@ import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +40,7 @@ _METRICS_BYTES_MAX = 8 * 1024 * 1024
 _SECRET_CHARS_MIN = 8  # shorter strings occur in texts by chance
 _SECRET_BYTES_MAX = 256 * 1024
 _HISTORY = 100
+_PROFILE_S = 2.0
 _REMOVED = "[removed]"
 _PATTERNS = (
     re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(-----END [A-Z ]*PRIVATE KEY-----|\Z)", re.S),
@@ -89,10 +91,10 @@ def debug_bundle(
 ) -> None:
     """Writes a .tar.gz for diagnosing a problem; tokens, keys and passwords are left out.
 
-    The file contains status, health, the members and their history, versions, and the metrics of
-    the nodes that answer. On a node's machine, --config adds the configuration and doctor's
-    findings. --log adds the last 4 MiB of a log. manifest.json lists what could not be collected.
-    The file reveals repository paths, node names and addresses.
+    The file contains status, health, the members and their history, versions, and the metrics and
+    a profile of two seconds of the nodes that answer. On a node's machine, --config adds the
+    configuration and doctor's findings. --log adds the last 4 MiB of a log. manifest.json lists
+    what could not be collected. The file reveals repository paths, node names and addresses.
 
     \b
     Examples:
@@ -201,6 +203,19 @@ def _of_the_cluster(bundle: _Bundle, settings: Settings) -> None:
                 _metrics, settings, node["metrics"], same_machine=asked_here and local
             )
             bundle.ask(f"metrics/{node['name']}.txt", question)
+    _add_profiles(bundle, settings, [node["name"] for node in found["nodes"] if node["reachable"]])
+
+
+def _add_profiles(bundle: _Bundle, settings: Settings, nodes: list[str]) -> None:
+    """Of the same seconds on all nodes."""
+
+    def profile(node: str) -> str:
+        with api_client(settings, one_node=True) as client:
+            return json.dumps(client.observation.profile(node, duration_s=_PROFILE_S).speedscope())
+
+    with ThreadPoolExecutor(max(1, len(nodes))) as pool:
+        for node, taken in [(node, pool.submit(profile, node)) for node in nodes]:
+            bundle.ask(f"profiles/{node}.speedscope.json", taken.result)
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):

@@ -5,8 +5,11 @@ from __future__ import annotations
 
 from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.observation_types import Activity, Cancellation
+from quorepo.rpc.client.profile_types import Profile
 from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.v1 import observation_pb2 as pb
+
+_PROFILE_ANSWER_S = 20.0
 
 
 class Observation:
@@ -26,3 +29,9 @@ class Observation:
             NotFound: the request has ended.
         """
         return taken(Cancellation, self._calls.unary(pb.CancelRequestRequest(id=id)))
+
+    def profile(self, node: str, *, duration_s: float = 10.0) -> Profile:
+        """Samples all processes of a node for 0.1 to 120 seconds. A node takes one at a time."""
+        request = pb.ProfileRequest(node=node, duration_s=duration_s)
+        timeout_s = max(0.0, duration_s) + _PROFILE_ANSWER_S
+        return taken(Profile, self._calls.unary(request, timeout_s=timeout_s))

@@ -10,18 +10,22 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.health.activity import Activity, node_of
+from quorepo.rpc.edge.health.profiler import Profiler
 from quorepo.rpc.edge.members.peer_channels import (
     NoAnswer,
     PeerChannels,
     authorization_of,
     was_passed_on,
 )
-from quorepo.storage.errors import NotFound, OutcomeUnknown, Rejected
+from quorepo.storage.errors import InvalidArgument, NotFound, OutcomeUnknown, Rejected
 from quorepo.v1 import observation_pb2 as pb
 from quorepo.v1 import observation_pb2_grpc
 
 _CANCEL = "/quorepo.v1.ObservationService/CancelRequest"
 _CANCEL_TIMEOUT_S = 3.0
+_PROFILE = "/quorepo.v1.ObservationService/Profile"
+_PROFILE_S, _PROFILE_S_MIN, _PROFILE_S_MAX = 10.0, 0.1, 120.0
+_PROFILE_ANSWER_S = 10.0
 _REFUSALS = (
     grpc.StatusCode.UNIMPLEMENTED,
     grpc.StatusCode.UNAUTHENTICATED,
@@ -34,11 +38,17 @@ class ObservationService(observation_pb2_grpc.ObservationServiceServicer):
     """See protos/quorepo/v1/observation.proto."""
 
     def __init__(
-        self, activity: Activity, guard: Guard, peers: PeerChannels, node: NodeSection
+        self,
+        activity: Activity,
+        guard: Guard,
+        peers: PeerChannels,
+        profiler: Profiler,
+        node: NodeSection,
     ) -> None:
         self._activity = activity
         self._guard = guard
         self._peers = peers
+        self._profiler = profiler
         self._node = node
 
     async def GetActivity(
@@ -61,6 +71,28 @@ class ObservationService(observation_pb2_grpc.ObservationServiceServicer):
                 if node.name == name:
                     return await self._cancel_at(name, node.grpc_address, request, context)
         return self._activity.cancel(request.id, caller().user)
+
+    async def Profile(self, request: pb.ProfileRequest, context: Context) -> pb.ProfileResponse:
+        """A failure is never UNAVAILABLE, because another endpoint would fare no better."""
+        await self._guard.authorize("admin")
+        name, duration_s = request.node, request.duration_s or _PROFILE_S
+        if not _PROFILE_S_MIN <= duration_s <= _PROFILE_S_MAX:
+            raise InvalidArgument(
+                f"a profile takes {_PROFILE_S_MIN:g} to {_PROFILE_S_MAX:g} s, not {duration_s:g}"
+            )
+        if name == self._node.name:
+            return await self._profiler.take(duration_s)
+        others = [] if was_passed_on(context) else await self._activity.other_nodes()
+        address = next((node.grpc_address for node in others if node.name == name), None)
+        if address is None:
+            raise NotFound(f"there is no node {name[:100]!r}", next_step="quorepo node list")
+        try:
+            return await self._peers.ask(
+                address, _PROFILE, request, pb.ProfileResponse, authorization_of(context),
+                duration_s + _PROFILE_ANSWER_S,
+            )  # fmt: skip
+        except NoAnswer as why:
+            raise Rejected(f"node {name} {why}") from None
 
     async def _cancel_at(
         self, node: str, address: str, request: pb.CancelRequestRequest, context: Context

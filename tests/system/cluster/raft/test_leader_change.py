@@ -64,6 +64,7 @@ READS = {
     *(f"UserService/{name}" for name in ("GetUser", "ListUsers", "ListGroups")),
     "RuleService/ListRules",
     "ObservationService/GetActivity",
+    "ObservationService/Profile",
     "BackupService/GetBackupStatus",
     "CallbackService/ListCallbacks",
     *(f"AccessService/{name}" for name in ("ListGrants", "CheckAccess", "ListIssuers")),

@@ -86,6 +86,8 @@ def test_the_debug_bundle_of_a_running_cluster_has_its_metrics_and_no_secret(
         files = {m.name: archive.extractfile(m) for m in archive.getmembers()}
         found = {name: file.read().decode() for name, file in files.items() if file is not None}
     assert "quorepo_raft_role" in found["quorepo-debug/metrics/n3.txt"]
+    profile = json.loads(found["quorepo-debug/profiles/n3.speedscope.json"])
+    assert profile["profiles"][0]["name"] == "node n3"
     assert "msg=serving" in found["quorepo-debug/logs/1-n1.log"]
     assert json.loads(found["quorepo-debug/manifest.json"])["missing"] == {}
     everything = "\n".join(found.values())

@@ -33,6 +33,7 @@ MESSAGES = {
     "Blob": "GetBlobResponse",
     "BranchResult": "CreateBranchResponse DeleteBranchResponse DeleteTagResponse RebaseResponse",
     "Cancellation": "CancelRequestResponse",
+    "Profile": "ProfileResponse",
     "ClusterHistory": "ListMembershipChangesResponse",
     "ClusterStatus": "GetStatusResponse",
     "CommitResult": "CommitFilesResponse CherryPickResponse RevertResponse",
