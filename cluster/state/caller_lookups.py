@@ -46,25 +46,34 @@ def granted_folders(connection: Connection, subjects: tuple[str, ...]) -> list[s
 
 
 def selected_paths(
-    connection: Connection, selection: Selection, prefix: str, after: str, limit: int
+    connection: Connection,
+    selection: Selection,
+    prefix: str,
+    after: str,
+    limit: int,
+    containing: str = "",
 ) -> list[PathRow]:
-    """The first paths of a selection that begin with `prefix` and follow `after`."""
-    found = connection.execute(
-        "SELECT * FROM paths WHERE path IN ("
-        " SELECT value FROM json_each(?) UNION SELECT path FROM paths WHERE repository_id IN ("
-        "  SELECT value FROM json_each(?) UNION"
-        "  SELECT scope FROM json_each(?) CROSS JOIN grants ON subject = value))"
-        " AND +path > ? AND instr(path, ?) = 1 ORDER BY path LIMIT ?",
-        (*map(json.dumps, selection[1:]), after, prefix, limit),
-    ).fetchall()
+    """The first paths of a selection that begin with `prefix`, follow `after`, and hold
+    `containing` in any case of its ASCII letters."""
+    found = []
+    if any(selection[1:]):  # else the tables of access need not exist
+        found = connection.execute(
+            "SELECT * FROM paths WHERE path IN ("
+            " SELECT value FROM json_each(?) UNION SELECT path FROM paths WHERE repository_id IN ("
+            "  SELECT value FROM json_each(?) UNION"
+            "  SELECT scope FROM json_each(?) CROSS JOIN grants ON subject = value))"
+            " AND +path > ? AND instr(path, ?) = 1 AND instr(lower(path), lower(?))"
+            " ORDER BY path LIMIT ?",
+            (*map(json.dumps, selection[1:]), after, prefix, containing, limit),
+        ).fetchall()
     below: list[tuple[str, str, int, int]] = []
     for start in sorted(selection.starts):
         last = below[-1][0] if below else after
         # 0xff sorts behind every character of UTF-8.
         below += connection.execute(
             "SELECT * FROM paths WHERE path >= ? AND path != ? AND path < CAST(? AS TEXT)"
-            " ORDER BY path LIMIT ?",
-            (max(start, last), last, start.encode() + b"\xff", limit - len(below)),
+            " AND instr(lower(path), lower(?)) ORDER BY path LIMIT ?",
+            (max(start, last), last, start.encode() + b"\xff", containing, limit - len(below)),
         )
     return [PathRow._make(row) for row in sorted({*found, *below})[:limit]]
 

@@ -49,6 +49,7 @@ from quorepo.rpc.config.sections import (
     PushSection,
     SshSection,
     StorageSection,
+    WebSection,
     WorkersSection,
 )
 from quorepo.storage.errors import ConfigError
@@ -68,6 +69,7 @@ class NodeConfig(Section):
     advertise: AdvertiseSection = Field(default_factory=lambda: AdvertiseSection())
     auth: AuthSection
     http: HttpSection = Field(default_factory=lambda: HttpSection())
+    web: WebSection = Field(default_factory=lambda: WebSection())
     grpc: GrpcSection = Field(default_factory=lambda: GrpcSection())
     ssh: SshSection = Field(default_factory=lambda: SshSection())
     metrics: MetricsSection = Field(default_factory=lambda: MetricsSection())

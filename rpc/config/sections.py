@@ -465,6 +465,14 @@ class AuditSection(Section):
     )
 
 
+class WebSection(Section):
+    """The web pages on listen.http (docs/web.md)."""
+
+    enabled: bool = Field(
+        True, description="false: no pages, no sign-in, and no raw files or archives over HTTP."
+    )
+
+
 class LogSection(Section):
     """The log lines of all processes of the node, on standard error."""
 

@@ -93,16 +93,20 @@ class EdgeMetrics:
         self.http_requests = self._counter(
             "quorepo_http_requests", "HTTP requests by status code.", "status"
         )
+        self.page_seconds = self._histogram(
+            "quorepo_page_seconds", "Time to serve a web page, a raw file or an archive.", "page"
+        )
 
     def _declare_queues(self) -> None:
         self.pushes_waiting = self._gauge("quorepo_pushes_waiting", "Pushes that wait for a slot.")
         self.busy_refusals = self._counter(
             "quorepo_busy_refusals",
             "Requests refused as busy, by limit. Pushes: push.waiting_max, push.wait_s, or the"
-            " deadline of their call. Fetches and reads: workers.queue_max.",
+            " deadline of their call. Fetches and reads: workers.queue_max. Web pages without a"
+            " sign-in: pages.",
             "limit",
         )
-        for limit in ("push.waiting_max", "push.wait_s", "deadline", "workers.queue_max"):
+        for limit in ("push.waiting_max", "push.wait_s", "deadline", "workers.queue_max", "pages"):
             self.busy_refusals.labels(limit)
 
     def _declare_health(self) -> None:

@@ -22,6 +22,7 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                repeats               reads, visible_repositories
                access_changes        core, directory, guard, logins, reads
                minter                access_changes, directory, guard, logins
+               cookies               access_changes, directory, logins, users_file
     audit      trail                 disk
                auditor               directory, guard, trail
     fetch      bundle_urls           access_changes, directory, users_file, visible_repositories
@@ -68,7 +69,7 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                health_watch          cluster_status, push_slots, readiness
                activity              guard, imports, peers, questions, reads
 
-The protocols (`http/`, `ssh/`, `grpc/`) call these parts, and no part calls a protocol.
+The protocols (`http/`, `ssh/`, `grpc/`, `web/`) call these parts, and no part calls a protocol.
 Three calls go the other way: a visit asks the guard (`Judge` in `request/visits.py`), `reads` tells
 `derivation` of each new view, and `refused_logins` tells `auditor`.
 
@@ -91,6 +92,7 @@ from aiohttp import web
 from quorepo.cluster.state.changes import Changes
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.access_changes import AccessChanges
+from quorepo.rpc.edge.access.cookies import Cookies
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.guests import Guests
 from quorepo.rpc.edge.access.logins import Logins
@@ -183,6 +185,10 @@ from quorepo.rpc.edge.upkeep.derivation import Derivation
 from quorepo.rpc.edge.upkeep.history_cuts import HistoryCuts
 from quorepo.rpc.edge.upkeep.pack_switch import PackSwitch
 from quorepo.rpc.edge.upkeep.pruning import Pruning
+from quorepo.rpc.edge.web.page import Route, SiteRoute
+from quorepo.rpc.edge.web.repository_list import RepositoryList
+from quorepo.rpc.edge.web.sign_in import SignIn
+from quorepo.rpc.edge.web.site import Site
 from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
 from quorepo.rpc.edge.writes.fork_room import ForkRoom
 from quorepo.rpc.edge.writes.lfs_checks import LfsChecker
@@ -292,6 +298,7 @@ class Edge:
         self.minter = Minter(
             self.access_changes, self.directory, self.guard, self.logins, config.advertise
         )
+        self.cookies = Cookies(self.access_changes, self.directory, self.logins, self.users_file)
         self.trail = Trail(
             config.node.data_dir / "audit", config.audit.bytes_max, self.disk, self.clock.now_ms
         )
@@ -547,13 +554,35 @@ class Edge:
         """git over HTTP, /healthz and /readyz."""
         public_url = self.config.advertise.public_url
         go_imports = GoImports(self.directory, self.guard, self.logins, self.reads, public_url)
+        site = self._site(self.config) if self.config.web.enabled else None
         smart_http = SmartHttp(
-            self.auditor, self.bundles, self.fetches, go_imports, self.guard, self.logins,
+            self.auditor, self.bundles, self.fetches, go_imports, self.guard, self.logins, site,
             self.pushes, self.readiness, self.refused_logins, self.stale_reads, self.metrics,
             self.config.limits,
         )
         routes = smart_http.routes(self._lfs_routes())
-        return git_application(routes, self.failures, self.metrics, self.config.limits)
+        application = git_application(routes, self.failures, self.metrics, self.config.limits)
+        if site is not None:
+            application.on_response_prepare.append(site.on_prepare)
+        return application
+
+    def _site(self, config: NodeConfig) -> Site:
+        listing = RepositoryList(self.directory, self.guard, self.reads, self.visible_repositories)
+        sign_in = SignIn(self.cookies, self.logins, self.refused_logins)
+        return Site(
+            self.auditor, self.cookies, self.directory, self.guard, self.logins,
+            self.refused_logins, listing, self._pages(config), sign_in, self.stale_reads,
+            self.visible_refs, self.failures, self.metrics, config.advertise, config.workers,
+        )
+
+    def _pages(self, config: NodeConfig) -> list[Route | SiteRoute]:
+        return [
+            # files
+
+            # history
+
+            # cluster
+        ]
 
     def _lfs_routes(self) -> list[web.RouteDef]:
         door = LfsDoor(

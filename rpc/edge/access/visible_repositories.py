@@ -5,15 +5,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from functools import partial
+from sqlite3 import Connection
 
 from quorepo.cluster.state import access_lookups, caller_lookups
 from quorepo.cluster.state.caller_lookups import Selection
-from quorepo.cluster.state.rows import RepositoryRow
+from quorepo.cluster.state.rows import PathRow, RepositoryRow
 from quorepo.rpc.edge.access.grants import grants_on, subjects_of
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.rights import (
     ALLOWED,
@@ -71,17 +73,35 @@ class VisibleRepositories:
         """`Reads.views` for one caller. The path that continues the listing is a readable one."""
         if identity.reads_all:
             return await self._reads.views(after, limit, prefix)
-        guard, selection = self._guard, await self._within_reach(identity, prefix)
         found: list[RepositoryView] = []
-        while rows := await self._directory.many_rows(
-            caller_lookups.selected_paths, selection, prefix, after, _JUDGED_AT_ONCE
-        ):
-            shown = [r for r in rows if guard.may(identity, "read", Place(r.path, r.repository_id))]
-            found += await self._reads.views_of(shown, limit - len(found))
+        async for rows in self.readable_paths(identity, after, prefix):
+            found += await self._reads.views_of(rows, limit - len(found))
             if len(found) == limit:
                 return found, found[-1].path
-            after = rows[-1].path
         return found, ""
+
+    async def readable_paths(
+        self, identity: Identity, after: str, prefix: str, containing: str = ""
+    ) -> AsyncIterator[list[PathRow]]:
+        """The paths that the caller may read, in order and in portions. A path may be only
+        reserved, or its repository deleted."""
+        read: Callable[[Callable[[Connection], list[PathRow]]], Awaitable[list[PathRow]]]
+        if identity.reads_all:
+            selection = Selection([prefix], [], [], ())
+            read = partial(self._reads.in_group, GROUP_DIRECTORY)
+        else:
+            selection, read = await self._within_reach(identity, prefix), self._directory.many_rows
+        lookup = partial(
+            caller_lookups.selected_paths,
+            selection=selection,
+            prefix=prefix,
+            limit=_JUDGED_AT_ONCE,
+            containing=containing,
+        )
+        may = partial(self._guard.may, identity, "read")
+        while rows := await read(partial(lookup, after=after)):
+            yield [row for row in rows if may(Place(row.path, row.repository_id))]
+            after = rows[-1].path
 
     async def _within_reach(self, identity: Identity, prefix: str) -> Selection:
         """Contains all that the caller may read, and little else."""

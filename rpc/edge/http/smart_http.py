@@ -15,7 +15,7 @@ import time
 import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from aiohttp import HttpVersion11, StreamReader, web
 
@@ -78,6 +78,17 @@ REALM = 'Basic realm="quorepo"'
 RECORD: Any = web.RequestKey("record", Change) if hasattr(web, "RequestKey") else "record"
 
 
+class Pages(Protocol):
+    """The web pages, which share the port with git."""
+
+    @property
+    def pattern(self) -> str:
+        """The route of the URLs that git's routes must not catch."""
+
+    async def serve(self, request: web.Request) -> web.StreamResponse | None:
+        """None: the request names no page."""
+
+
 class SmartHttp:
     """The handlers of one edge."""
 
@@ -89,6 +100,7 @@ class SmartHttp:
         go_imports: GoImports,
         guard: Guard,
         logins: Logins,
+        pages: Pages | None,
         pushes: Pushes,
         readiness: Readiness,
         refused_logins: RefusedLogins,
@@ -102,6 +114,7 @@ class SmartHttp:
         self._go_imports = go_imports
         self._guard = guard
         self._logins = logins
+        self._pages = pages
         self._pushes = pushes
         self._readiness = readiness
         self._refused_logins = refused_logins
@@ -114,6 +127,7 @@ class SmartHttp:
         return [
             web.get("/healthz", self.health),
             web.get("/readyz", self.ready),
+            *([] if self._pages is None else [web.get(self._pages.pattern, self.other)]),
             web.get(f"/{PATH}/info/refs", self.info_refs),
             web.get(f"/{PATH}/bundles/{{name}}", self.bundle),
             *(
@@ -137,10 +151,12 @@ class SmartHttp:
             return web.Response(text="ready\n", headers=NO_CACHE)
         return _text(503, f"not ready: {service.why}", NO_CACHE)
 
-    async def other(self, request: web.Request) -> web.Response:
+    async def other(self, request: web.Request) -> web.StreamResponse:
         """Everything that is not smart HTTP."""
         if asks_for_go_import(request):
             return await self._go_imports.page(request)
+        if self._pages is not None and (page := await self._pages.serve(request)) is not None:
+            return page
         last = request.path.rpartition("/")[2]
         if "/info/lfs/" in request.path:  # git-lfs takes a 403 for missing rights, and shows this
             message = "this request is not part of the Git LFS API that is served here"

@@ -1,0 +1,127 @@
+"""The cookie of a sign-in: the proof of a token, sealed with a key that every node has.
+
+The cookie carries no right. Each request judges the proof anew, so the sign-in ends with its token.
+Only pages read cookies. Browsers send a cookie to all ports of a host, so its name comes from the
+key: the nodes of one cluster share the cookie, and two clusters on one host do not.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping
+
+import msgspec
+from cryptography.fernet import InvalidToken
+
+from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.levels import SINCE
+from quorepo.rpc.edge.access.access_changes import AccessChanges
+from quorepo.rpc.edge.access.logins import Logins
+from quorepo.rpc.edge.access.signed_tokens import cipher, derived_key
+from quorepo.rpc.edge.access.users_file import UsersFile
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.rights import ANONYMOUS, Identity, Proof
+from quorepo.storage.errors import PermissionDenied, Rejected, Unauthenticated, Unavailable
+
+LIFE_S = 7 * 24 * 3600
+_NAME_START = "quorepo-"
+_PURPOSE = b"sign-in cookies"
+_TICKETS = b"tickets of pages"
+_TICKET_LIFE_S = 300  # the clocks of nodes may differ
+_NEW_KEY_S = 3.0  # how long a visitor waits for the cluster's first key
+_VALUE_CHARACTERS_MAX = 4000  # browsers drop a cookie of more than 4096 bytes
+
+
+class Cookies:
+    """Seals and opens the cookies."""
+
+    def __init__(
+        self,
+        access_changes: AccessChanges,
+        directory: Directory,
+        logins: Logins,
+        users_file: UsersFile,
+    ) -> None:
+        self._access_changes = access_changes
+        self._directory = directory
+        self._logins = logins
+        self._users_file = users_file
+
+    async def sealed(self, identity: Identity) -> tuple[str, str]:
+        """The name and value of a caller's cookie. Raises PermissionDenied, Unavailable."""
+        secret = await self._secret_for(identity)
+        value = self._seal(identity, secret, _PURPOSE, LIFE_S)
+        if len(value) > _VALUE_CHARACTERS_MAX:
+            raise PermissionDenied(
+                "this token is too long for a cookie", next_step="use a token with fewer claims"
+            )
+        return _name(secret), value
+
+    async def holder(self, cookies: Mapping[str, str]) -> Identity:
+        """The visitor that sent these cookies; a stranger if the sign-in has ended.
+
+        Raises Unavailable while this node cannot tell.
+        """
+        if any(name.startswith(_NAME_START) for name in cookies):
+            with contextlib.suppress(Unauthenticated):
+                return await self._open(cookies.get(await self.name(), ""), _PURPOSE)
+        return ANONYMOUS
+
+    async def ticket(self, identity: Identity) -> str:
+        """Lets a page ask other nodes in the name of its visitor. It never reaches the browser,
+        and a cookie does not pass for it. Raises as `sealed`."""
+        return self._seal(identity, await self._secret_for(identity), _TICKETS, _TICKET_LIFE_S)
+
+    async def ticket_holder(self, ticket: str) -> Identity:
+        """The visitor behind a ticket. Raises what `Logins` raises."""
+        return await self._open(ticket, _TICKETS)
+
+    async def name(self) -> str:
+        """The name of this cluster's cookie; empty if nobody can be signed in."""
+        secret = await self._secret()
+        return "" if secret is None else _name(secret)
+
+    def _seal(self, identity: Identity, secret: bytes, purpose: bytes, life_s: int) -> str:
+        claims = msgspec.msgpack.encode((identity.proof, self._directory.now_ms() + life_s * 1000))
+        return cipher(secret, purpose).encrypt(claims).decode().rstrip("=")  # `=` needs quotes
+
+    async def _open(self, value: str, purpose: bytes) -> Identity:
+        if (secret := await self._secret()) is not None:
+            with contextlib.suppress(InvalidToken):
+                padded = value.encode("ascii", "replace") + b"=" * (-len(value) % 4)
+                claims = cipher(secret, purpose).decrypt(padded)
+                proof, ends_ms = msgspec.msgpack.decode(claims, type=tuple[Proof, int])
+                if self._directory.now_ms() < ends_ms:
+                    return await self._logins.by_sealed(proof, "")
+        raise Unauthenticated("the sign-in has ended", next_step="sign in again")
+
+    async def _secret_for(self, identity: Identity) -> bytes:
+        """The first sign-in makes the cluster's key."""
+        if identity.proof is None:
+            raise PermissionDenied("this token cannot sign in: it is good for one repository only")
+        secret = await self._secret()
+        if secret is None:
+            with contextlib.suppress(Rejected, TimeoutError):  # `_secret` tells what came of it
+                async with asyncio.timeout(_NEW_KEY_S):
+                    await self._access_changes.signing_key()
+            secret = await self._secret()
+        if secret is None:
+            raise Unavailable("could not make a signing key", next_step="try again")
+        return secret
+
+    async def _secret(self) -> bytes | None:
+        """The cluster's key. While the cluster has none and cannot make one, a key from the file
+        of users stands in: its users need the cluster page most when the majority is gone."""
+        directory = self._directory
+        if directory.is_due:
+            await directory.confirm()
+        if directory.is_in_use and (keys := directory.rows(access_lookups.signing_key)):
+            return keys[0]
+        if directory.is_cut_off or directory.level < SINCE["change_access"]:
+            return self._users_file.users.derived_key(_PURPOSE)
+        return None
+
+
+def _name(secret: bytes) -> str:
+    return _NAME_START + derived_key(secret, b"name of the cookie")[:4].hex()

@@ -1,0 +1,1 @@
+"""Web pages: they only read, and need no scripts (docs/web.md)."""

@@ -1,0 +1,77 @@
+"""What all pages have in common: their headers, their errors and their static files."""
+
+from __future__ import annotations
+
+from aiohttp import web
+
+from quorepo.rpc.edge.http.smart_http import error_response
+from quorepo.rpc.edge.web.page import Page, is_browser
+from quorepo.rpc.edge.web.rendering import static_files
+from quorepo.storage.errors import NotFound, QuorepoError, Unauthenticated, Unavailable
+
+_PAGE_POLICY = (
+    "default-src 'none'; style-src 'self'; img-src 'self' data:; form-action 'self'; "
+    "base-uri 'none'; frame-ancestors 'none'"
+)
+# An SVG file keeps its own styles and pictures, and has no origin.
+_FILE_POLICY = (
+    "default-src 'none'; style-src 'unsafe-inline'; img-src data:; frame-ancestors 'none'; sandbox"
+)
+_TITLES = {
+    400: "This request cannot be read",
+    403: "You may not see this",
+    404: "Nothing here",
+    413: "This is too large to show",
+    503: "This node cannot answer now",
+    504: "This took too long",
+}
+# Each commit has its own copy of every page, so a crawler would never finish.
+_ROBOTS = "User-agent: *\nAllow: /*.git/$\nDisallow: /*.git/\nDisallow: /*?\nDisallow: /-/\n"
+
+
+def add_headers(response: web.StreamResponse, *, is_private: bool, is_file: bool) -> None:
+    """A handler may choose how long its answer is kept, but not who may keep it."""
+    headers = response.headers
+    headers["Content-Security-Policy"] = _FILE_POLICY if is_file else _PAGE_POLICY
+    headers["X-Content-Type-Options"] = "nosniff"
+    headers["Referrer-Policy"] = "same-origin"
+    headers.add("Vary", "Cookie, Authorization")
+    keeping = headers.get("Cache-Control", "no-cache")
+    if is_private:
+        kept = (part.strip() for part in keeping.split(","))
+        keeping = ", ".join(["private", *(p for p in kept if p not in ("public", "private"))])
+        headers["Cross-Origin-Resource-Policy"] = "same-origin"
+    headers["Cache-Control"] = keeping
+
+
+async def error_answer(page: Page, error: QuorepoError) -> web.Response:
+    """A page for a browser, and the text and challenge that git gets for all other clients."""
+    if not is_browser(page.request):
+        return error_response(error)
+    if isinstance(error, Unauthenticated) and "Authorization" not in page.request.headers:
+        return page.redirect(page.urls.site("sign-in", next=page.target))
+    if isinstance(error, Unauthenticated):
+        return error_response(error)
+    title = _TITLES.get(error.http_status, "Something went wrong")
+    code = error.http_status
+    response = await page.render("error.html", code, code=code, title=title, error=error)
+    if isinstance(error, Unavailable):
+        response.headers["Retry-After"] = "5"
+    return response
+
+
+async def static_file(page: Page) -> web.Response:
+    """A node of another version may have made the page: its visitor gets our file, but only now."""
+    name = page.request.path.rpartition("/")[2]
+    file = static_files().get("svg" if name == "favicon.ico" else name.rpartition(".")[2])
+    if file is None:
+        raise NotFound("there is no such static file")
+    keeping = "max-age=31536000, immutable" if name == file.name else "no-cache"
+    return web.Response(
+        body=file.content, content_type=file.content_type, headers={"Cache-Control": keeping}
+    )
+
+
+async def robots(_page: Page) -> web.Response:
+    """Crawlers may read the lists and the front pages."""
+    return web.Response(text=_ROBOTS)

@@ -1,0 +1,120 @@
+"""What the handler of a page gets, and how it is registered."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import functools
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+from urllib.parse import quote, unquote_to_bytes
+
+from aiohttp import web
+
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.rights import Action, Identity
+from quorepo.rpc.edge.request.visits import count_sent
+from quorepo.rpc.edge.web.rendering import render
+from quorepo.rpc.edge.web.urls import Urls, Value
+from quorepo.storage.errors import InvalidArgument
+
+
+def unquoted(raw: str) -> bytes:
+    """The bytes of a part of a URL. Names in a repository need not be UTF-8."""
+    return unquote_to_bytes(raw.encode("utf-8", "surrogateescape"))
+
+
+def is_browser(request: web.Request) -> bool:
+    """Whether a person opened this URL. git, curl and package managers do not ask for HTML."""
+    return "text/html" in request.headers.get("Accept", "")
+
+
+@dataclasses.dataclass
+class Page:
+    """One request for a page."""
+
+    request: web.Request
+    identity: Identity
+    urls: Urls
+
+    @property
+    def target(self) -> str:
+        """The path and query that were asked for, without the sub-path."""
+        raw = self.request.rel_url.raw_path_qs.encode("utf-8", "surrogateescape")
+        return quote(raw, safe="/%?&=+")
+
+    @functools.cached_property
+    def _query(self) -> dict[bytes, bytes]:
+        pairs = self.request.rel_url.raw_query_string.replace("+", " ").split("&")
+        parts = (pair.partition("=") for pair in reversed(pairs))  # the first value counts
+        return {unquoted(name): unquoted(value) for name, _, value in parts}
+
+    def param_bytes(self, name: str) -> bytes:
+        """A value of the query; empty if there is none."""
+        return self._query.get(name.encode(), b"")
+
+    def param(self, name: str, default: str = "") -> str:
+        """A value of the query as text."""
+        return self.param_bytes(name).decode("utf-8", "replace") or default
+
+    def number(self, name: str, default: int, maximum: int) -> int:
+        """A value of the query from 0 to `maximum`. Raises InvalidArgument."""
+        given = self.param_bytes(name)
+        if not given:
+            return default
+        if not given.isdigit() or len(given) > len(str(maximum)) or int(given) > maximum:
+            raise InvalidArgument(f"{name!r} must be a number from 0 to {maximum}")
+        return int(given)
+
+    async def render(self, template: str, /, status: int = 200, **values: object) -> web.Response:
+        """The answer that a template makes of these values, `page` and `urls`."""
+        body = await asyncio.to_thread(
+            render, template, {"page": self, "urls": self.urls, **values}
+        )
+        count_sent(len(body))
+        return web.Response(status=status, body=body, content_type="text/html", charset="utf-8")
+
+    @staticmethod
+    def redirect(url: str) -> web.Response:
+        """Sends the visitor on. Never for good: a path may name another repository tomorrow."""
+        return web.Response(status=303, headers={"Location": url})
+
+
+@dataclasses.dataclass
+class RepositoryPage(Page):
+    """A request below `PATH.git/`, of a visitor who has the right that its route needs."""
+
+    path: str
+    view: RepositoryView  # without the refs that are hidden from the visitor
+    name: str  # of the route
+    rest: bytes  # what follows the name, without slashes at its ends
+    may_write: bool
+    is_public: bool
+    ssh_url: str  # empty: SSH is not served
+    warning: str  # empty: the view has every acknowledged write
+
+    @property
+    def clone_url(self) -> str:
+        """The URL for git over HTTP."""
+        return f"{self.urls.base}/{quote(self.path)}.git"
+
+    def url(self, /, *parts: str | bytes, **query: Value) -> str:
+        """Another page of this repository."""
+        return self.urls.repository(self.path, *parts, **query)
+
+
+class Route(NamedTuple):
+    """The pages below `PATH.git/NAME`. The front page has the empty name."""
+
+    name: str
+    handler: Callable[[RepositoryPage], Awaitable[web.StreamResponse]]
+    right: Action = "read"
+    is_file: bool = False  # its answer is a repository's own bytes, and no page of ours
+
+
+class SiteRoute(NamedTuple):
+    """The page `/-/NAME`."""
+
+    name: str
+    handler: Callable[[Page], Awaitable[web.StreamResponse]]
+    needs_sign_in: bool = True

@@ -1,0 +1,58 @@
+"""The templates and the static files, as they lie in the package."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+from pathlib import Path
+from typing import NamedTuple
+
+import jinja2
+
+from quorepo.rpc.edge.web.text import FILTERS
+from quorepo.version import __version__
+
+_FOLDER = Path(__file__).parent
+
+
+class StaticFile(NamedTuple):
+    """Its name changes with its content, so browsers keep it for ever."""
+
+    name: str
+    content_type: str
+    content: bytes
+
+
+@functools.cache
+def static_files() -> dict[str, StaticFile]:
+    """By extension: the icon, and all style sheets as one, with the frame's first."""
+    folder = _FOLDER / "static"
+    sheets = sorted(folder.glob("*.css"), key=lambda sheet: (sheet.stem != "frame", sheet))
+    contents = {
+        "css": ("text/css", b"\n".join(sheet.read_bytes() for sheet in sheets)),
+        "svg": ("image/svg+xml", (folder / "icon.svg").read_bytes()),
+    }
+    return {
+        kind: StaticFile(f"{hashlib.sha256(content).hexdigest()[:16]}.{kind}", media, content)
+        for kind, (media, content) in contents.items()
+    }
+
+
+@functools.cache
+def _environment() -> jinja2.Environment:
+    environment = jinja2.Environment(
+        loader=jinja2.FileSystemLoader(_FOLDER / "templates"),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        auto_reload=False,
+    )
+    environment.filters.update(FILTERS)
+    environment.globals.update(static=static_files(), version=__version__)
+    return environment
+
+
+def render(template: str, values: dict[str, object]) -> bytes:
+    """A page in UTF-8. A large page takes long: call it off the event loop."""
+    return _environment().get_template(template).render(values).encode("utf-8", "backslashreplace")

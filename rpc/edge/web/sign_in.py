@@ -1,0 +1,100 @@
+"""`/-/sign-in` and `/-/sign-out`: the only forms that are posted."""
+
+from __future__ import annotations
+
+import re
+from urllib.parse import parse_qs, urlsplit
+
+from aiohttp import web
+
+from quorepo.rpc.edge.access.cookies import LIFE_S, Cookies
+from quorepo.rpc.edge.access.logins import HEADER_CHARACTERS_MAX, Logins
+from quorepo.rpc.edge.access.refused_logins import RefusedLogins
+from quorepo.rpc.edge.http.base_urls import base_url
+from quorepo.rpc.edge.request.rights import Identity
+from quorepo.rpc.edge.web.page import Page
+from quorepo.storage.errors import InvalidArgument, PermissionDenied, Rejected, Unauthenticated
+
+_FORM_BYTES_MAX = 3 * HEADER_CHARACTERS_MAX  # every character may be quoted
+# What `Page.target` gives. Browsers take `//host` and `/\host` for another site.
+_OWN_TARGET = re.compile(r"/(?!/)[\w.~/%?&=+-]*", re.ASCII)
+
+
+class SignIn:
+    """Turns a token into a cookie, and takes the cookie away."""
+
+    def __init__(self, cookies: Cookies, logins: Logins, refused_logins: RefusedLogins) -> None:
+        self._cookies = cookies
+        self._logins = logins
+        self._refused_logins = refused_logins
+
+    async def sign_in(self, page: Page) -> web.Response:
+        """The form, and its answer."""
+        if page.request.method != "POST":
+            return await _form(page)
+        _refuse_other_sites(page)
+        try:
+            token = await _posted_token(page.request)
+            return await self._signed_in(page, await self._logins.by_header(f"Bearer {token}"))
+        except Unauthenticated as error:
+            self._refused_logins.tell("web", page.request.remote or "")
+            return await _form(page, 403, error.message)  # a 401 would need the browser's dialog
+        except Rejected as error:
+            return await _form(page, error.http_status, str(error))
+
+    async def sign_out(self, page: Page) -> web.Response:
+        """Removes the cookie from this browser."""
+        response = page.redirect(page.urls.home())
+        if page.request.method == "POST":
+            _refuse_other_sites(page)
+            if name := await self._cookies.name():
+                response.del_cookie(name, path=page.urls.home())
+        return response
+
+    async def _signed_in(self, page: Page, identity: Identity) -> web.Response:
+        name, value = await self._cookies.sealed(identity)
+        response = page.redirect(page.urls.prefix + _next(page))
+        # The browser knows best: a proxy may hide TLS, and a node may be opened beside its proxy.
+        origin = page.request.headers.get("Origin", page.urls.base)
+        response.set_cookie(
+            name,
+            value,
+            max_age=LIFE_S,
+            path=page.urls.home(),
+            secure=page.request.secure or origin.startswith("https:"),
+            httponly=True,
+            samesite="Lax",  # a link from a chat opens the page
+        )
+        return response
+
+
+async def _form(page: Page, status: int = 200, problem: str = "") -> web.Response:
+    return await page.render("sign_in.html", status, next=_next(page), problem=problem)
+
+
+def _next(page: Page) -> str:
+    asked = page.param("next")
+    return asked if _OWN_TARGET.fullmatch(asked) else "/"
+
+
+async def _posted_token(request: web.Request) -> str:
+    if not 0 < (request.content_length or 0) <= _FORM_BYTES_MAX:
+        raise InvalidArgument("the form is empty, or too long to hold a token")
+    form = (await request.read()).decode("ascii", "replace")
+    return parse_qs(form).get("token", [""])[0]
+
+
+def _refuse_other_sites(page: Page) -> None:
+    """Browsers send `Sec-Fetch-Site` only over TLS and to loopback, and `Origin` with every form.
+    A client that sends neither is no browser, so no other site steers it."""
+    headers = page.request.headers
+    if "Sec-Fetch-Site" in headers:
+        is_own = headers["Sec-Fetch-Site"] in ("same-origin", "none")
+    else:
+        own = (base_url(page.request, "").partition("://")[2], urlsplit(page.urls.base).netloc)
+        is_own = "Origin" not in headers or headers["Origin"].partition("://")[2] in own
+    if not is_own:
+        raise PermissionDenied(
+            "this form was sent from another site",
+            next_step="use the form of this site; behind a proxy, set advertise.public_url",
+        )

@@ -1,0 +1,260 @@
+"""The door of all pages: finds the page and the visitor, and serves the page inside a visit.
+
+Must not know what a page shows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+import re
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from typing import Any
+from urllib.parse import quote
+
+from aiohttp import web
+
+from quorepo.rpc.config.listener_config import AdvertiseSection
+from quorepo.rpc.config.sections import WorkersSection
+from quorepo.rpc.edge.access.cookies import Cookies
+from quorepo.rpc.edge.access.grants import is_public
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.logins import Logins, no_credential
+from quorepo.rpc.edge.access.refused_logins import RefusedLogins
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
+from quorepo.rpc.edge.audit.auditor import Auditor
+from quorepo.rpc.edge.http.base_urls import base_url
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.stale_reads import StaleReads
+from quorepo.rpc.edge.request.failures import Failures
+from quorepo.rpc.edge.request.rights import ANONYMOUS, Place
+from quorepo.rpc.edge.web.answers import add_headers, error_answer, robots, static_file
+from quorepo.rpc.edge.web.page import Page, RepositoryPage, Route, SiteRoute, is_browser, unquoted
+from quorepo.rpc.edge.web.repository_list import RepositoryList
+from quorepo.rpc.edge.web.sign_in import SignIn
+from quorepo.rpc.edge.web.urls import Urls
+from quorepo.storage.errors import (
+    InvalidArgument,
+    NotFound,
+    QuorepoError,
+    RepositoryNotFound,
+    Unauthenticated,
+    Unavailable,
+)
+from quorepo.storage.names import normalize_path
+from quorepo.storage.workers.shares import Places
+
+log = logging.getLogger(__name__)
+
+# Strangers together get a place for every fourth worker, and one more beside a slow page.
+_WORKERS_PER_PLACE = 4
+_SLOW_PAGE_S = 0.5
+_STRANGERS_WAITING_MAX = 32
+_STRANGERS_WAIT_S = 3.0
+
+# The key of a request's function that completes the headers; see `RECORD`.
+_HEADERS: Any = web.RequestKey("headers", object) if hasattr(web, "RequestKey") else "headers"
+
+_Serve = Callable[[Page], Awaitable[web.StreamResponse]]
+
+
+class Site:
+    """The pages of one edge."""
+
+    def __init__(
+        self,
+        auditor: Auditor,
+        cookies: Cookies,
+        directory: Directory,
+        guard: Guard,
+        logins: Logins,
+        refused_logins: RefusedLogins,
+        repository_list: RepositoryList,
+        routes: list[Route | SiteRoute],
+        sign_in: SignIn,
+        stale_reads: StaleReads,
+        visible_refs: VisibleRefs,
+        failures: Failures,
+        metrics: EdgeMetrics,
+        advertise: AdvertiseSection,
+        workers: WorkersSection,
+    ) -> None:
+        self._auditor = auditor
+        self._cookies = cookies
+        self._directory = directory
+        self._guard = guard
+        self._logins = logins
+        self._refused_logins = refused_logins
+        self._list = repository_list
+        self._routes = {route.name: route for route in routes if isinstance(route, Route)}
+        self._site_routes = {f"/-/{r.name}": r for r in routes if isinstance(r, SiteRoute)}
+        self._forms = {"/-/sign-in": sign_in.sign_in, "/-/sign-out": sign_in.sign_out}
+        self._stale_reads = stale_reads
+        self._visible_refs = visible_refs
+        self._failures = failures
+        self._metrics = metrics
+        self._advertise = advertise
+        places = max(1, workers.count // _WORKERS_PER_PLACE)
+        self._strangers = Places(places, _STRANGERS_WAITING_MAX, "pages wait", 1, _SLOW_PAGE_S)
+
+    @property
+    def pattern(self) -> str:
+        """The URLs that are pages whatever they end with: a file may be called `info/refs`."""
+        names = "|".join(re.escape(name) for name in self._routes if name)
+        return rf"/{{page:(?s:(?:(?!\.git/).)+\.git/(?:(?:{names})(?:/.*)?)?)}}"
+
+    async def serve(self, request: web.Request) -> web.StreamResponse | None:
+        """Answers a request that is not git's; None if it names no page either."""
+        url = request.path
+        if url in self._forms and request.method in ("GET", "HEAD", "POST"):
+            return await self._answer(request, url.removeprefix("/-/"), self._forms[url])
+        if request.method not in ("GET", "HEAD"):
+            return None
+        before, separator, below = unquoted(request.rel_url.raw_path).partition(b".git/")
+        asked = before.decode("utf-8", "surrogateescape").strip("/")
+        first, _, rest = below.partition(b"/")
+        if separator and (route := self._routes.get(first.decode("ascii", "replace"))):
+            serve = partial(self._repository_page, route, asked, rest.strip(b"/"))
+            return await self._answer(request, route.name or "front", serve, is_file=route.is_file)
+        if site_route := self._site_routes.get(url):
+            return await self._answer(request, site_route.name, partial(self._own, site_route))
+        if url in ("/robots.txt", "/favicon.ico") or url.rpartition("/")[0] == "/-/static":
+            is_robots = url == "/robots.txt"
+            return await self._answer(request, "static", robots if is_robots else static_file)
+        if separator:
+            return await self._answer(request, "other", self._none) if is_browser(request) else None
+        response = await self._answer(request, "list", partial(self._path_alone, asked))
+        # Programs that probe a server get a 404 as ever, and no challenge.
+        return response if is_browser(request) or response.status not in (400, 401, 404) else None
+
+    @staticmethod
+    async def on_prepare(request: web.Request, response: web.StreamResponse) -> None:
+        """For aiohttp's signal, which also an answer that is streamed has to pass."""
+        if (complete := request.get(_HEADERS)) is not None:
+            complete(response)
+
+    async def _answer(
+        self, request: web.Request, name: str, serve: _Serve, *, is_file: bool = False
+    ) -> web.StreamResponse:
+        public_url, started = self._advertise.public_url, time.monotonic()
+        page = Page(request, ANONYMOUS, Urls(base_url(request, public_url), public_url))
+        request[_HEADERS] = lambda response: add_headers(
+            response, is_private=bool(page.identity.user), is_file=is_file
+        )
+        try:
+            response = await serve(page)
+        except (web.HTTPException, ConnectionError):
+            raise
+        except Exception as error:  # the visitor gets a page  # noqa: BLE001
+            if not isinstance(error, QuorepoError):
+                error = QuorepoError(self._failures.report(log, "page failed", request.path, error))
+            else:
+                self._metrics.errors.labels(error.reason).inc()
+            if request.writer.output_size and request.transport is not None:
+                request.transport.abort()  # the error would pass for a part of the file
+            is_file = False
+            response = await error_answer(page, error)
+        self._metrics.page_seconds.labels(name).observe(time.monotonic() - started)
+        return response
+
+    @contextlib.asynccontextmanager
+    async def _visit(self, page: Page, action: str, path: str = "") -> AsyncIterator[None]:
+        """Finds out who the visitor is. Raises what `Logins` raises, also within the block."""
+        request, client = page.request, page.request.remote or ""
+        if header := request.headers.get("Authorization"):
+            try:
+                log_in = self._logins.for_fetch if path else self._logins.by_header
+                page.identity = await log_in(header, path)
+            except Unauthenticated:
+                self._refused_logins.tell("web", client, path)
+                raise
+        else:
+            page.identity = await self._cookies.holder(request.cookies)
+        with self._auditor.visit(page.identity, action, "web", client, None) as visit:
+            visit.is_read = bool(path)  # as with monitoring, no repository is handed out
+            yield
+
+    @contextlib.asynccontextmanager
+    async def _share(self, page: Page) -> AsyncIterator[None]:
+        """Holds one of the few places of strangers. Their addresses take turns."""
+        async with contextlib.AsyncExitStack() as stack:
+            if not page.identity.user:
+                try:
+                    async with asyncio.timeout(_STRANGERS_WAIT_S):
+                        place = self._strangers.place(page.request.remote or "")
+                        await stack.enter_async_context(place)
+                except (Unavailable, TimeoutError):
+                    self._metrics.busy_refusals.labels("pages").inc()
+                    raise Unavailable(
+                        "busy: too many visitors without a sign-in ask for pages",
+                        next_step="sign in, or try again in a few seconds",
+                    ) from None
+            yield
+
+    async def _repository_page(
+        self, route: Route, asked: str, rest: bytes, page: Page
+    ) -> web.StreamResponse:
+        path = normalize_path(asked)
+        try:
+            async with self._visit(page, route.name if route.is_file else "page", path):
+                await self._guard.authorize("read", path)
+                if route.right != "read":
+                    await self._guard.authorize(route.right, path)
+                async with contextlib.nullcontext() if route.is_file else self._share(page):
+                    return await route.handler(await self._opened(page, path, route.name, rest))
+        except RepositoryNotFound as error:
+            if error.path != path or "renamed_to" not in error.metadata:
+                raise
+            url = page.urls.repository(error.metadata["renamed_to"], route.name, rest)
+            return page.redirect(url + "".join(page.target.partition("?")[1:]))
+
+    async def _opened(self, page: Page, path: str, name: str, rest: bytes) -> RepositoryPage:
+        view = await self._stale_reads.open(path)
+        place, ssh = Place(path, view.repository_id), self._advertise.ssh_address
+        return RepositoryPage(
+            *(getattr(page, field.name) for field in dataclasses.fields(Page)),
+            path=path,
+            view=self._visible_refs.shown_to(page.identity, view),
+            name=name,
+            rest=rest,
+            may_write=self._guard.may(page.identity, "write", place),
+            is_public=is_public(self._directory, place),
+            ssh_url=ssh and f"ssh://git@{ssh}/{quote(path)}.git",
+            warning=self._stale_reads.warning().removeprefix("warning: ").strip(),
+        )
+
+    async def _own(self, route: SiteRoute, page: Page) -> web.StreamResponse:
+        async with self._visit(page, "page"):
+            if route.needs_sign_in and not page.identity.user:
+                raise no_credential()
+            return await route.handler(page)
+
+    async def _none(self, page: Page) -> web.StreamResponse:
+        async with self._visit(page, "page"):
+            raise NotFound("there is no such page")
+
+    async def _path_alone(self, asked: str, page: Page) -> web.StreamResponse:
+        """`/`, a folder of repositories, or a repository. A path can be both of the latter: then
+        a slash at the end means the folder."""
+        try:
+            path = asked and normalize_path(asked)
+        except InvalidArgument:
+            return await self._none(page)
+        front = page.redirect(page.urls.repository(path)) if path else None
+        if front is not None and asked.endswith(".git"):
+            return front
+        async with self._visit(page, "page"), self._share(page):
+            if front is None:
+                return await self._list.page(page, "")
+            is_repository = await self._list.leads_to_repository(page.identity, path)
+            wants_folder = not is_repository or page.request.path.endswith("/")
+            if wants_folder and await self._list.has_any(page.identity, f"{path}/"):
+                return await self._list.page(page, f"{path}/")
+            if not is_repository:
+                raise RepositoryNotFound(path) if page.identity.user else no_credential()
+            return front

@@ -1,0 +1,108 @@
+"""The filters of the templates: names, ids, sizes and times as people read them."""
+
+from __future__ import annotations
+
+import datetime
+import re
+import time
+
+from markupsafe import Markup
+
+# Controls, the marks that reorder or hide text (Trojan Source), and bytes that are no UTF-8.
+_UNSEEN = (
+    r"\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060\u2066-\u2069\ufeff"
+    r"\ud800-\udfff"
+)
+_IN_LINES = re.compile(f"[{_UNSEEN}]")
+_IN_NAMES = re.compile(rf"[\t\n{_UNSEEN}]")
+_SHORT_ID = 8
+_AGES = (
+    ("year", 31_557_600),
+    ("month", 2_629_800),
+    ("day", 86_400),
+    ("hour", 3600),
+    ("minute", 60),
+)
+
+
+def text(value: bytes | str) -> str:
+    """A name on one line, with every character visible."""
+    return _IN_NAMES.sub(_spelled, _decoded(value))
+
+
+def lines(value: bytes | str) -> str:
+    """`text` that keeps its line ends and tabs."""
+    return _IN_LINES.sub(_spelled, _decoded(value).replace("\r\n", "\n"))
+
+
+def _decoded(value: bytes | str) -> str:
+    return value if isinstance(value, str) else value.decode("utf-8", "surrogateescape")
+
+
+def _spelled(found: re.Match[str]) -> str:
+    code = ord(found[0])
+    if 0xDC80 <= code <= 0xDCFF or code < 0x80:
+        return f"\\x{code & 0xFF:02x}"
+    return f"\\u{code:04x}"
+
+
+def short(oid: bytes | str) -> str:
+    """The start of an object id, which is raw or in hex."""
+    return (oid if isinstance(oid, str) else oid.hex())[:_SHORT_ID]
+
+
+def size(size_bytes: float) -> str:
+    """Such as `812 B` or `1.2 MiB`."""
+    if size_bytes < 1024:
+        return f"{size_bytes:.0f} B"
+    power = min(5, (int(size_bytes).bit_length() - 1) // 10)
+    return f"{size_bytes / 1024**power:.1f} {'KMGTP'[power - 1]}iB"
+
+
+def count(number: int) -> str:
+    """Such as `1,234`."""
+    return f"{number:,}"
+
+
+def plural(number: int, one: str, many: str = "") -> str:
+    """Such as `1 file` or `3 files`."""
+    return f"{number:,} {one if number == 1 else many or one + 's'}"
+
+
+def date(unix_s: float) -> str:
+    """The day in UTC, such as `26 Dec 2026`."""
+    moment = _moment(unix_s)
+    return "unknown date" if moment is None else f"{moment.day} {moment:%b %Y}"
+
+
+def age(unix_s: float) -> Markup:
+    """A `<time>` that says how long ago that was. A time in the future is shown as its day."""
+    moment, passed_s = _moment(unix_s), time.time() - unix_s
+    if moment is None:
+        return Markup("unknown date")
+    ages = (f"{plural(int(passed_s // s), unit)} ago" for unit, s in _AGES if passed_s >= s)
+    told = date(unix_s) if passed_s < -60 else next(ages, "just now")
+    exact = f"{date(unix_s)}, {moment:%H:%M:%S} UTC"
+    stamp = moment.isoformat(timespec="seconds")
+    return Markup('<time datetime="{}" title="{}">{}</time>').format(stamp, exact, told)
+
+
+def _moment(unix_s: float) -> datetime.datetime | None:
+    """A commit may hold any number."""
+    try:
+        return datetime.datetime.fromtimestamp(unix_s, datetime.UTC)
+    except (OverflowError, OSError, ValueError):
+        return None
+
+
+FILTERS = {
+    "text": text,
+    "lines": lines,
+    "short": short,
+    "hex": bytes.hex,
+    "size": size,
+    "count": count,
+    "plural": plural,
+    "date": date,
+    "time": age,
+}

@@ -1,0 +1,37 @@
+"""The URLs of pages, below the sub-path of `advertise.public_url`."""
+
+from __future__ import annotations
+
+from urllib.parse import quote, urlencode, urlsplit
+
+Value = str | bytes | int | None
+
+
+class Urls:
+    """Makes links. They name no host, so a visitor stays with the node or balancer that it has."""
+
+    def __init__(self, base: str, public_url: str) -> None:
+        self.base = base  # with scheme, host and sub-path, for text that a visitor copies
+        self.prefix = urlsplit(public_url).path
+
+    def home(self, /, **query: Value) -> str:
+        """The list of repositories."""
+        return f"{self.prefix}/{_query(query)}"
+
+    def folder(self, folder: str, /, **query: Value) -> str:
+        """The list of the repositories below `team/`; all of them for an empty text."""
+        return f"{self.prefix}/{quote(folder)}{_query(query)}"
+
+    def site(self, name: str, /, **query: Value) -> str:
+        """A page that belongs to no repository."""
+        return f"{self.prefix}/-/{name}{_query(query)}"
+
+    def repository(self, path: str, /, *parts: str | bytes, **query: Value) -> str:
+        """A page of a repository. Empty parts and values are left out."""
+        below = "/".join(quote(part) for part in parts if part)
+        return f"{self.prefix}/{quote(path)}.git/{below}{_query(query)}"
+
+
+def _query(values: dict[str, Value]) -> str:
+    given = {name: value for name, value in values.items() if value not in (None, "", b"")}
+    return f"?{urlencode(given, safe='/')}" if given else ""
