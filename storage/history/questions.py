@@ -21,6 +21,7 @@ from quorepo.storage.history.changed_paths import Change, PathFilter, changed_pa
 from quorepo.storage.history.checkup import Findings, check_everything
 from quorepo.storage.history.history_jobs import Question
 from quorepo.storage.history.history_source import History
+from quorepo.storage.history.letter_case import find_in_any_case
 from quorepo.storage.history.patches import file_patch
 from quorepo.storage.history.patterns import compile_pattern, sees_line_ends
 from quorepo.storage.history.renames import RenameOptions, find_renames
@@ -343,6 +344,27 @@ class Search(Question[Page[Match]]):
             ) from None
         names = {"": "", "bytes": "api.search_bytes_max", "matches": "matches_max"}
         return Page(matches, truncated_by=names[cut])
+
+
+class NamedFiles(Question[Page[bytes]]):
+    """The paths of the files below a folder that have each of the words, in any case."""
+
+    label = "named_files"
+    tree: bytes
+    folder: bytes
+    words: list[bytes]
+    limit: int
+
+    def answer(self, history: History) -> Page[bytes]:
+        return _page(self._paths(history), 0, self.limit)
+
+    def _paths(self, history: History) -> Iterator[bytes]:
+        wanted = PathFilter([self.folder] if self.folder else [])
+        for entry in list_tree(history, self.tree, recursive=True, with_folders=True):
+            history.spend()
+            is_candidate = entry.is_blob and wanted.matches(entry.path)
+            if is_candidate and all(find_in_any_case(word, entry.path) >= 0 for word in self.words):
+                yield entry.path
 
 
 class Fsck(Question[Findings]):

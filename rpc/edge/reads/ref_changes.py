@@ -1,0 +1,83 @@
+"""The ref log of a repository, the newest change first, and which changes were forced."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from quorepo.cluster.state.undo_lookups import changes_before
+from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.edge.reads.history import HistoryReads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.storage.errors import DamagedPack, DeadlineExceeded, LimitExceeded, Unavailable
+from quorepo.storage.history.questions import Forced
+
+_SCANNED_MAX = 20_000  # rows for one page, because the history has no index by name
+
+Start = tuple[int, int]  # a page has the changes before this (counter, position)
+
+
+class LoggedChange(NamedTuple):
+    """One change of one ref. `old` is None for a new ref, and `new` for a deleted ref."""
+
+    counter: int
+    position: int
+    name: bytes
+    old: bytes | None
+    new: bytes | None
+    time_ms: int
+    actor: str
+    log_index: int
+
+    @property
+    def start(self) -> Start:
+        """Of the page that begins with this change."""
+        return self.counter, self.position + 1
+
+
+def logged_changes(
+    connection: Connection,
+    view: RepositoryView,
+    start: Start,
+    size: int,
+    name: bytes,
+    hidden: tuple[bytes, ...],
+) -> tuple[list[LoggedChange], Start | None]:
+    """A page, and the start of the next page. An empty `name` means all refs. A page can be short
+    or empty although another page follows."""
+    found: list[LoggedChange] = []
+    with contextlib.closing(changes_before(connection, view.repository_id, *start)) as rows:
+        for scanned, row in enumerate(map(LoggedChange._make, rows)):
+            is_shown = (
+                name in (b"", row.name) and row.old != row.new and not is_hidden(row.name, hidden)
+            )
+            if (is_shown and len(found) == size) or scanned == _SCANNED_MAX:
+                return found, row.start
+            if is_shown:
+                found.append(row)
+    return found, None
+
+
+async def are_forced(
+    history: HistoryReads, view: RepositoryView, changes: Sequence[LoggedChange], timeout_s: float
+) -> list[bool | None]:
+    """For each change: whether it moved a ref other than by a fast-forward. None: unknown."""
+    marks: list[bool | None] = []
+    moves: dict[int, tuple[bytes, bytes]] = {}
+    for number, change in enumerate(changes):
+        if not (change.old and change.new):
+            marks.append(False)
+        elif change.name.startswith(b"refs/tags/"):
+            marks.append(True)  # as in git, even if the new commit contains the old
+        else:
+            marks.append(None)
+            moves[number] = change.old, change.new
+    question = Forced(list(moves.values()))
+    # The log leads back from a mistake, so it must not fail for the sake of its marks.
+    with contextlib.suppress(DamagedPack, DeadlineExceeded, LimitExceeded, Unavailable):
+        found = await history.ask(view, Forced, lambda _: question, lambda _, it: it, timeout_s / 2)
+        for number, is_forced in zip(moves, found, strict=True):
+            marks[number] = is_forced
+    return marks

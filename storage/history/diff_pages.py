@@ -1,0 +1,113 @@
+"""One page of a diff for people: a few files, their lines numbered, and what is too long cut."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from msgspec import Struct
+
+from quorepo.storage.history.changed_paths import Change, changed_paths
+from quorepo.storage.history.history_jobs import Question
+from quorepo.storage.history.history_source import History
+from quorepo.storage.history.patches import file_patch
+from quorepo.storage.history.renames import RenameOptions, find_renames
+
+_CONTEXT_LINES = 3
+_LINE_BYTES_MAX = 2000
+_BYTES_PER_LINE = 100  # a longer line counts as several lines
+_RENAME_PAIRS_MAX = 100 * 100  # beyond it, only equal files and equal names are renames
+_HUNK = re.compile(rb"@@ -(\d+)\S* \+(\d+)")
+
+# (sign, number in the old file, number in the new file, text). The sign is " ", "+", "-", "@" for
+# the head of a hunk, or "\\" for git's remark on a missing line end. A missing number is 0.
+Line = tuple[str, int, int, bytes]
+
+
+class FileDiff(Struct):
+    """One changed file. `number` is its place in the whole diff."""
+
+    number: int
+    change: Change
+    additions: int
+    deletions: int
+    is_binary: bool
+    is_left_out: bool  # too large to compare
+    lines: list[Line] = []
+    is_cut: bool = False  # more lines follow
+    has_cut_lines: bool = False
+
+
+class DiffPage(Struct):
+    """Some files of the `count` that changed."""
+
+    files: list[FileDiff]
+    count: int
+
+
+class PageOfDiff(Question[DiffPage]):
+    """The files from `start` on, until the page has `files_max` files or `lines_max` lines.
+    `old` and `new` are commits; an empty `old` stands for no files."""
+
+    label = "diff_page"
+    old: bytes
+    new: bytes
+    start: int
+    files_max: int
+    lines_max: int
+    file_lines_max: int
+    diff_file_bytes_max: int
+
+    def answer(self, history: History) -> DiffPage:
+        old = history.root_of(self.old)[1] if self.old else None
+        changes = changed_paths(history, old, history.root_of(self.new)[1])
+        history.spend(len(changes) // 10)
+        bytes_max = self.diff_file_bytes_max
+        options = RenameOptions(pairs_max=_RENAME_PAIRS_MAX, blob_bytes_max=bytes_max)
+        changes, _ = find_renames(history, changes, options)
+        files, left = [], self.lines_max
+        for number in range(self.start, min(len(changes), self.start + self.files_max)):
+            if left <= 0:
+                break
+            change = changes[number]
+            patch = file_patch(history, change, _CONTEXT_LINES, bytes_max, with_text=True)
+            file = FileDiff(
+                number, change, patch.additions, patch.deletions, patch.is_binary, patch.is_left_out
+            )
+            used = _fill(file, patch.text or b"", self.file_lines_max)
+            history.spend(used // 10)
+            left -= used
+            files.append(file)
+        return DiffPage(files, len(changes))
+
+
+def _fill(file: FileDiff, patch: bytes, lines_max: int) -> int:
+    """Gives a file its first lines, and returns how many they count as."""
+    used = 0
+    for sign, old, new, text in _numbered(patch):
+        if used >= lines_max:
+            file.is_cut = True
+            break
+        if len(text) > _LINE_BYTES_MAX:
+            text = text[:_LINE_BYTES_MAX] + "…".encode()
+            file.has_cut_lines = True
+        file.lines.append((sign, old, new, text))
+        used += 1 + len(text) // _BYTES_PER_LINE
+    return used
+
+
+def _numbered(patch: bytes) -> Iterator[Line]:
+    old = new = 0
+    is_in_hunk = False
+    for line in patch.split(b"\n"):
+        sign = line[:1]
+        if sign == b"@" and (hunk := _HUNK.match(line)):
+            old, new, is_in_hunk = int(hunk[1]), int(hunk[2]), True
+            yield "@", 0, 0, line
+        elif not is_in_hunk or sign not in (b" ", b"+", b"-", b"\\"):
+            is_in_hunk = False  # a change of type has a second header
+        else:
+            in_old, in_new = sign in b" -", sign in b" +"
+            yield sign.decode(), old * in_old, new * in_new, line[1:]
+            old += in_old
+            new += in_new
