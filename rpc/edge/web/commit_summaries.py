@@ -1,0 +1,59 @@
+"""What pages say of a commit or a tag. Its text may be huge, malformed or in any encoding."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from quorepo.storage.history.commit_fields import fields_of
+from quorepo.storage.history.history_source import History
+
+_READ_BYTES_MAX = 64 * 1024
+_NAME_BYTES_MAX = 200
+_SUBJECT_BYTES_MAX = 300
+
+
+class Person(NamedTuple):
+    """An author or a committer. `time` is in seconds."""
+
+    name: bytes
+    email: bytes
+    time: int
+
+
+class Summary(NamedTuple):
+    """A commit; its texts are in UTF-8 if the commit names its encoding."""
+
+    oid: bytes
+    subject: bytes
+    body: bytes
+    author: Person
+    committer: Person
+    parents: tuple[bytes, ...]
+    is_cut: bool  # the message is longer than `subject` and `body`
+
+
+def summary_of(history: History, oid: bytes) -> Summary:
+    """Reads packs."""
+    content = history.objects.get(oid)[1]
+    fields = fields_of(content[:_READ_BYTES_MAX], b"")
+
+    def person(role: bytes) -> Person:
+        name, email = (_cut(fields[role + key], _NAME_BYTES_MAX) for key in (b"n", b"e"))
+        return Person(name, email, int(fields[role + b"t"] or 0))
+
+    subject = _cut(fields[b"s"], _SUBJECT_BYTES_MAX)
+    body = fields[b"b" if subject == fields[b"s"] else b"B"].rstrip()
+    is_cut = len(content) > _READ_BYTES_MAX
+    return Summary(oid, subject, body, person(b"a"), person(b"c"), history.parents_of(oid), is_cut)
+
+
+def tag_subject(history: History, oid: bytes) -> bytes:
+    """The first paragraph of an annotated tag's message. Reads packs."""
+    content = history.objects.get(oid)[1][:_READ_BYTES_MAX]
+    return _cut(fields_of(content.partition(b"\n-----BEGIN ")[0], b"")[b"s"], _SUBJECT_BYTES_MAX)
+
+
+def _cut(text: bytes, bytes_max: int) -> bytes:
+    if len(text) <= bytes_max:
+        return text
+    return text[:bytes_max].decode(errors="ignore").encode() + "…".encode()
