@@ -185,8 +185,11 @@ from quorepo.rpc.edge.upkeep.derivation import Derivation
 from quorepo.rpc.edge.upkeep.history_cuts import HistoryCuts
 from quorepo.rpc.edge.upkeep.pack_switch import PackSwitch
 from quorepo.rpc.edge.upkeep.pruning import Pruning
+from quorepo.rpc.edge.web.history_pages import HistoryPages
 from quorepo.rpc.edge.web.page import Route, SiteRoute
+from quorepo.rpc.edge.web.ref_lists import RefLists
 from quorepo.rpc.edge.web.repository_list import RepositoryList
+from quorepo.rpc.edge.web.search_page import SearchPage
 from quorepo.rpc.edge.web.sign_in import SignIn
 from quorepo.rpc.edge.web.site import Site
 from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
@@ -579,7 +582,9 @@ class Edge:
         return [
             # files
 
-            # history
+            *HistoryPages(self.history, config.api).routes(),
+            *RefLists(self.history, self.reads, self.visible_refs, config.api).routes(),
+            *SearchPage(self.history, config.api).routes(),
 
             # cluster
         ]

@@ -1,0 +1,151 @@
+"""The pages of refs: branches, tags and the ref log."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import re
+from collections.abc import Iterator
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from aiohttp import web
+
+from quorepo.cluster.state.recovery_schema import repository_cut
+from quorepo.rpc.config.sections import ApiSection
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
+from quorepo.rpc.edge.reads.history import HistoryReads
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.ref_changes import LoggedChange, Start, are_forced, logged_changes
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.visible_commits import spelling
+from quorepo.rpc.edge.web.commit_summaries import Summary, summary_of, tag_subject
+from quorepo.rpc.edge.web.page import RepositoryPage, Route
+from quorepo.storage.git.ref_table import RefRow, RefTable
+from quorepo.storage.history.history_source import History
+from quorepo.storage.packs.packfile import COMMIT
+
+_BRANCHES, _TAGS = b"refs/heads/", b"refs/tags/"
+_ROWS = 50  # of a page
+_SORTED_MAX = 5000  # more tags keep the order of their bytes, which costs nothing
+_NUMBER_MAX = 2**62
+_DIGITS = re.compile(rb"(\d+)")
+
+
+class ListedRef(NamedTuple):
+    """A row of branches or tags. `commit` is None for a tag of a tree or a blob."""
+
+    full_name: bytes
+    name: bytes
+    spelled: bytes  # for links
+    commit: Summary | None
+    message: bytes  # of an annotated tag
+
+
+def offered_names(view: RepositoryView) -> list[bytes]:
+    """Some branches and tags for a form to suggest, the default branch first. Reads packs."""
+    table = view.refs_view().table
+    refs = [view.head] if view.head in view.refs else []
+    for prefix in (_BRANCHES, _TAGS):
+        refs += [row[0] for row in table.page(prefix, b"", _ROWS, descending=prefix == _TAGS)]
+    return [spelling(view, ref) for ref in dict.fromkeys(refs)]
+
+
+class RefLists:
+    """`branches`, `tags` and `ref-log`."""
+
+    def __init__(
+        self, history: HistoryReads, reads: Reads, visible_refs: VisibleRefs, api: ApiSection
+    ) -> None:
+        self._history = history
+        self._reads = reads
+        self._visible_refs = visible_refs
+        self._api = api
+
+    def routes(self) -> list[Route]:
+        """The ref log needs `write`: an old value leads to what a force push took back."""
+        return [
+            Route("branches", functools.partial(self.refs, _BRANCHES)),
+            Route("tags", functools.partial(self.refs, _TAGS)),
+            Route("ref-log", self.ref_log, right="write"),
+        ]
+
+    async def refs(self, prefix: bytes, page: RepositoryPage) -> web.Response:
+        """The branches or the tags whose names contain `?q=`."""
+        view, wanted = page.view, page.param_bytes("q").strip()
+        number = max(1, page.number("page", 1, _NUMBER_MAX // _ROWS))
+
+        def read(history: History) -> tuple[int, list[ListedRef]]:
+            table = view.refs_view().table.starting_with(prefix)
+            rows = _matching(table, prefix, wanted.lower(), view.head)
+            shown = itertools.islice(rows, (number - 1) * _ROWS, number * _ROWS + 1)
+            return len(table), [_listed(history, view, prefix, row) for row in shown]
+
+        count, refs = await self._history.read(view, read)
+        return await page.render(
+            "refs.html",
+            refs=refs[:_ROWS],
+            has_more=len(refs) > _ROWS,
+            total=count,
+            number=number,
+            wanted=wanted,
+        )
+
+    async def ref_log(self, page: RepositoryPage) -> web.Response:
+        """The changes of all refs, or of `?ref=`; a short name means a branch."""
+        view, wanted = page.view, page.param_bytes("ref").strip()
+        is_full = wanted in (b"", b"HEAD") or wanted.startswith(b"refs/")
+        name = wanted if is_full else _BRANCHES + wanted
+        start = (
+            page.number("revision", view.row.counter + 1, _NUMBER_MAX),
+            page.number("position", 0, _NUMBER_MAX),
+        )
+        hidden = self._visible_refs.hidden_from(page.identity)
+
+        def read(state: Connection) -> tuple[list[LoggedChange], Start | None, int]:
+            cut = repository_cut(state, view.repository_id)
+            found = logged_changes(state, view, start, _ROWS, name, hidden)
+            return *found, cut.time_ms if cut else 0
+
+        changes, following, cut_ms = await self._reads.in_group(view.group, read)
+        marks = await are_forced(self._history, view, changes, self._api.read_timeout_s)
+        return await page.render(
+            "ref_log.html",
+            changes=list(zip(changes, marks, strict=True)),
+            following=following,
+            cut_ms=cut_ms,
+            wanted=wanted,
+        )
+
+
+def _matching(table: RefTable, prefix: bytes, wanted: bytes, head: bytes) -> Iterator[RefRow]:
+    """The default branch and then the others by name; or the tags, the highest version first."""
+    blocks = table.blocks[::-1] if prefix == _TAGS else table.blocks
+    # Only a block that has the text somewhere is parsed.
+    lists = (block.rows() for block in blocks if wanted in block.stored.lower())
+    if prefix == _TAGS:
+        rows = itertools.chain.from_iterable(map(reversed, lists))
+        if len(table) <= _SORTED_MAX:
+            rows = itertools.chain(sorted(rows, key=_version, reverse=True))
+    else:
+        others = (row for some in lists for row in some if row[0] != head)
+        rows = itertools.chain(filter(None, [table.find(head)]), others)
+    return (row for row in rows if wanted in row[0][len(prefix) :].lower())
+
+
+def _version(row: RefRow) -> list[bytes]:
+    """Sorts v1.10 after v1.9, and v2.0 after v2.0-rc1."""
+    parts = _DIGITS.split(row[0].replace(b"-", b"\0") + b"\1")
+    return [part.rjust(20, b"0") if part.isdigit() else part for part in parts]
+
+
+def _listed(history: History, view: RepositoryView, prefix: bytes, row: RefRow) -> ListedRef:
+    name, oid, peeled = row
+    is_commit = history.objects.object_type(peeled or oid) == COMMIT
+    return ListedRef(
+        name,
+        name.removeprefix(prefix),
+        spelling(view, name),
+        summary_of(history, peeled or oid) if is_commit else None,
+        tag_subject(history, oid) if peeled else b"",
+    )

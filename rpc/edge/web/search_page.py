@@ -1,0 +1,125 @@
+"""The page that searches the contents or the names of the files of one commit."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+from aiohttp import web
+
+from quorepo.rpc.config.sections import ApiSection
+from quorepo.rpc.edge.reads.history import HistoryReads, head_of
+from quorepo.rpc.edge.reads.objects import normal_path
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.visible_commits import VisibleCommits
+from quorepo.rpc.edge.web.page import RepositoryPage, Route
+from quorepo.rpc.edge.web.ref_lists import offered_names
+from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
+from quorepo.storage.history.history_source import History
+from quorepo.storage.history.questions import NamedFiles, Page, Search
+from quorepo.storage.history.search import Match
+
+_KINDS = {"text": "Text", "regex": "Regular expression", "names": "File names"}
+_FOUND_MAX = 200
+_WORDS_MAX = 16
+_SHOWN_BYTES = 120  # before a match, and after it
+
+
+class SearchPage:
+    """`search?q=TEXT&in=KIND&rev=REV&path=FOLDER&case=on`."""
+
+    def __init__(self, history: HistoryReads, api: ApiSection) -> None:
+        self._history = history
+        self._api = api
+        self._commits = VisibleCommits(history, api)
+
+    def routes(self) -> list[Route]:
+        """For the frame."""
+        return [Route("search", self.search)]
+
+    async def search(self, page: RepositoryPage) -> web.Response:
+        """A refusal keeps the form, so that the visitor can mend the request."""
+        view = page.view
+        offered = await self._history.read(view, lambda _: offered_names(view))
+        rev = page.param_bytes("rev").strip()
+        rev = rev or (offered[0] if view.head in view.refs else b"HEAD")
+        is_empty = not offered and head_of(view) is None
+        values: dict[str, Any] = {"found": None, "problem": None}
+        status = 200
+        if page.param_bytes("q").strip() and not is_empty:
+            try:
+                values["found"] = await self._found(page, rev)
+            except (InvalidArgument, LimitExceeded, NotFound) as error:
+                values["problem"], status = error, 404 if isinstance(error, NotFound) else 400
+        return await page.render(
+            "search.html",
+            status,
+            kinds=_KINDS,
+            offered=offered,
+            rev=rev,
+            is_empty=is_empty,
+            **values,
+        )
+
+    async def _found(self, page: RepositoryPage, rev: bytes) -> Page[Any]:
+        """Items are (path, [(line number, text before, matching text, text after)])."""
+        view, text, kind = page.view, page.param_bytes("q"), page.param("in", "text")
+        if kind not in _KINDS:
+            raise InvalidArgument(f"'in' must be one of {', '.join(_KINDS)}")
+        at = await self._commits.named(view, rev, may_write=page.may_write)
+        folder = normal_path(page.param_bytes("path").strip().strip(b"/"))
+        if kind == "names":
+            return await self._names(view, at.commit, folder, text.split())
+        api = self._api
+
+        def prepare(history: History) -> Search:
+            return Search(
+                tree=history.root_of(at.commit)[1],
+                pattern=text,
+                regular_expression=kind == "regex",
+                ignore_case=not page.param("case"),
+                paths=[folder] if folder else [],
+                matches_max=min(_FOUND_MAX, api.search_matches_max),
+                search_bytes_max=api.search_bytes_max,
+                search_cpu_s=api.search_cpu_s,
+            )
+
+        def finish(_: History, found: Page[Match]) -> Page[Any]:
+            size = 0 if kind == "regex" else len(text)  # nobody knows where an expression ends
+            files = itertools.groupby(found.items, lambda match: match.path)
+            items = [(path, [_around(one, size) for one in matches]) for path, matches in files]
+            return Page(items, truncated_by=found.truncated_by)
+
+        return await self._history.ask(view, Search, prepare, finish, api.read_timeout_s)
+
+    async def _names(
+        self, view: RepositoryView, commit: bytes, folder: bytes, words: list[bytes]
+    ) -> Page[Any]:
+        if len(words) > _WORDS_MAX:
+            raise InvalidArgument(f"a search for names takes at most {_WORDS_MAX} words")
+
+        def prepare(history: History) -> NamedFiles:
+            return NamedFiles(history.root_of(commit)[1], folder, words, _FOUND_MAX)
+
+        def finish(_: History, found: Page[bytes]) -> Page[Any]:
+            items: list[Any] = [(path, []) for path in found.items]
+            return Page(items, truncated_by="matches_max" if found.more else "")
+
+        return await self._history.ask(view, NamedFiles, prepare, finish, self._api.read_timeout_s)
+
+
+def _around(match: Match, size: int) -> tuple[int, str, str, str]:
+    line, start = match.line.removesuffix(b"\r"), match.column - 1
+    if start >= len(line):  # beyond the part of a long line that the search returns
+        start = size = 0
+    before, after = line[:start], line[start + size :]
+    return (
+        match.line_number,
+        "…" * (len(before) > _SHOWN_BYTES) + _decoded(before[-_SHOWN_BYTES:]),
+        _decoded(line[start : start + size]),
+        _decoded(after[:_SHOWN_BYTES]) + "…" * (len(after) > _SHOWN_BYTES),
+    )
+
+
+def _decoded(text: bytes) -> str:
+    return text.decode(errors="replace")
