@@ -214,11 +214,18 @@ def test_nodes_catch_up_and_the_leader_may_die_between_upload_and_entry(
     assert "snapshot installed" not in restart_log(demo, leader)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("size", [1000, MIB])
-@pytest.mark.parametrize("takes_upload", [False, True])
 @pytest.mark.parametrize(
-    "failpoint", ["lfs.store.before_fsync", "lfs.store.before_rename", "lfs.store.before_dir_fsync"]
+    ("failpoint", "takes_upload", "size"),
+    [
+        ("edge.lfs.before_entry", True, MIB),
+        pytest.param("edge.lfs.before_entry", True, 1000, marks=pytest.mark.slow),
+        *(
+            pytest.param(f"lfs.store.before_{step}", takes_upload, size, marks=pytest.mark.slow)
+            for step in ("fsync", "rename", "dir_fsync")
+            for takes_upload in (False, True)
+            for size in (1000, MIB)
+        ),
+    ],
 )
 def test_a_node_that_is_killed_while_it_stores_a_file_has_it_later(
     reused_cluster: Demo, path: str, failpoint: str, takes_upload: bool, size: int
