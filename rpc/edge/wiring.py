@@ -12,6 +12,7 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                questions             workers
                fork_walks            questions, reads
                history               fork_walks, questions, reads
+               blob_chunks           reads
     callbacks  previews              reads
                callbacks             sender
     access     guests                directory, sender
@@ -91,6 +92,7 @@ from aiohttp import web
 
 from quorepo.cluster.state.changes import Changes
 from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.cookies import Cookies
 from quorepo.rpc.edge.access.guard import Guard
@@ -162,12 +164,14 @@ from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
 from quorepo.rpc.edge.members.member_changes import Members
 from quorepo.rpc.edge.members.peer_channels import PeerChannels
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
+from quorepo.rpc.edge.reads.visible_commits import VisibleCommits
 from quorepo.rpc.edge.request.failures import Failures, exit_at_once
 from quorepo.rpc.edge.request.origin import Clock, Origins
 from quorepo.rpc.edge.request.phases import Phase
@@ -185,13 +189,20 @@ from quorepo.rpc.edge.upkeep.derivation import Derivation
 from quorepo.rpc.edge.upkeep.history_cuts import HistoryCuts
 from quorepo.rpc.edge.upkeep.pack_switch import PackSwitch
 from quorepo.rpc.edge.upkeep.pruning import Pruning
+from quorepo.rpc.edge.web.downloads import Downloads
+from quorepo.rpc.edge.web.file_pages import FilePages
+from quorepo.rpc.edge.web.file_texts import FileTexts
+from quorepo.rpc.edge.web.folder_pages import FolderPages
 from quorepo.rpc.edge.web.history_pages import HistoryPages
+from quorepo.rpc.edge.web.last_commits import LastCommits
+from quorepo.rpc.edge.web.lfs_page import LfsPage
 from quorepo.rpc.edge.web.page import Route, SiteRoute
 from quorepo.rpc.edge.web.ref_lists import RefLists
 from quorepo.rpc.edge.web.repository_list import RepositoryList
 from quorepo.rpc.edge.web.search_page import SearchPage
 from quorepo.rpc.edge.web.sign_in import SignIn
 from quorepo.rpc.edge.web.site import Site
+from quorepo.rpc.edge.web.spots import Spots
 from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
 from quorepo.rpc.edge.writes.fork_room import ForkRoom
 from quorepo.rpc.edge.writes.lfs_checks import LfsChecker
@@ -284,6 +295,7 @@ class Edge:
         self.history = HistoryReads(
             self.fork_walks, self.questions, self.reads, self.metrics, config.api, config.node
         )
+        self.blob_chunks = BlobChunks(self.reads, config.api)
 
     def _wire_access(self, config: NodeConfig) -> None:
         self.sender = Sender(self.clock, self.metrics, config.callbacks)
@@ -456,7 +468,8 @@ class Edge:
         return [
             CommitService(self.guard, self.history, self.views, config.api),
             BlobService(
-                self.guard, self.history, self.lfs_files, self.reads, self.views, config.api
+                self.blob_chunks, self.guard, self.history, self.lfs_files, self.reads, self.views,
+                config.api,
             ),
             DiffService(self.guard, self.history, self.views, config.api),
             LfsService(
@@ -580,13 +593,24 @@ class Edge:
 
     def _pages(self, config: NodeConfig) -> list[Route | SiteRoute]:
         return [
-            # files
+            *self._file_pages(config.api),
 
             *HistoryPages(self.history, config.api).routes(),
             *RefLists(self.history, self.reads, self.visible_refs, config.api).routes(),
             *SearchPage(self.history, config.api).routes(),
 
             # cluster
+        ]
+
+    def _file_pages(self, api: ApiSection) -> list[Route]:
+        history, lfs_files, reads = self.history, self.lfs_files, self.reads
+        commits, last_commits = VisibleCommits(history, api), LastCommits(history)
+        spots, texts = Spots(commits, history), FileTexts(history, lfs_files, reads)
+        return [
+            *FolderPages(history, last_commits, reads, spots, texts).routes(),
+            *FilePages(history, last_commits, reads, spots, texts, api).routes(),
+            *Downloads(self.blob_chunks, commits, history, lfs_files, reads, spots, api).routes(),
+            *LfsPage(history, lfs_files, reads, spots, api).routes(),
         ]
 
     def _lfs_routes(self) -> list[web.RouteDef]:

@@ -22,10 +22,10 @@ from quorepo.rpc.edge.grpc.read_messages import (
 from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.reads import objects
+from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
 from quorepo.rpc.edge.reads.history import HistoryReads, tree_of
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.visits import user_served
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history import questions
 from quorepo.storage.history.archive_lfs import damaged_lfs_file
@@ -33,12 +33,8 @@ from quorepo.storage.history.history_source import History
 from quorepo.storage.history.questions import Page
 from quorepo.storage.lfs_pointer import POINTER_BYTES, parse_pointer
 from quorepo.storage.packs.packfile import BLOB
-from quorepo.storage.workers.shares import Places
 from quorepo.v1 import blob_pb2, blob_pb2_grpc
 
-_CHUNK_BYTES = 256 * 1024  # larger ones delay every other call
-_LARGE_STREAMS_MAX = 4  # a blob is inflated as a whole: this many at once may be above 4 MiB
-_LARGE_BYTES = 4 * 1024 * 1024
 _BATCH_BYTES = 512 * 1024  # content read at a time, a larger blob alone
 _BATCH_ITEMS = 64
 _PAGE_SIZE = 100
@@ -52,6 +48,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
 
     def __init__(
         self,
+        blob_chunks: BlobChunks,
         guard: Guard,
         history: HistoryReads,
         lfs_files: LfsFiles,
@@ -59,15 +56,13 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         views: Views,
         api: ApiSection,
     ) -> None:
+        self._blob_chunks = blob_chunks
         self._guard = guard
         self._history = history
         self._lfs_files = lfs_files
         self._reads = reads
         self._views = views
         self._api = api
-        self._large = Places(
-            _LARGE_STREAMS_MAX, 2 * api.calls_max, "large blobs wait", extra=2, patience_s=5
-        )
 
     async def GetBlob(
         self, request: blob_pb2.GetBlobRequest, context: Context
@@ -110,14 +105,15 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
             blob = await self._reads.in_thread(lambda: objects.read_blob(view, oid))
             pointer = parse_pointer(blob)
         digest = hashlib.sha256()
+        chunks: AsyncIterator[bytes]
         async with contextlib.AsyncExitStack() as stack:
             if pointer is None:
-                chunks = self._chunks(view, oid, size)
+                chunks = self._blob_chunks.of(view, oid, size)
             elif pointer.size:
                 file = await stack.enter_async_context(self._lfs_files.open_in(view, pointer.oid))
                 size, chunks = file.size, file.pieces()
             else:  # git-lfs uploads no empty file
-                size, chunks = 0, self._chunks(view, oid, 0)
+                size, chunks = 0, self._blob_chunks.of(view, oid, 0)
             yield blob_pb2.ReadBlobResponse(
                 header=blob_pb2.ReadBlobResponse.Header(
                     oid=oid.hex(), size=size, revision=revision_message(view), lfs=request.lfs
@@ -175,7 +171,9 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
                     yield _group(group)
                 yield _Response(blob=blob)
                 if has_chunks:
-                    async for chunk in self._chunks(view, bytes.fromhex(blob.oid), blob.size):
+                    async for chunk in self._blob_chunks.of(
+                        view, bytes.fromhex(blob.oid), blob.size
+                    ):
                         digest.update(chunk)
                         yield _Response(chunk=chunk)
         if group:
@@ -221,13 +219,6 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
 
         timeout_s = read_timeout_s(self._api, context)
         return await self._history.ask(view, questions.Blobs, prepare, finish, timeout_s)
-
-    async def _chunks(self, view: RepositoryView, oid: bytes, size: int) -> AsyncIterator[bytes]:
-        is_large = size > _LARGE_BYTES
-        async with self._large.place(user_served()) if is_large else contextlib.nullcontext():
-            content = await self._reads.in_thread(lambda: objects.read_blob(view, oid))
-            for start in range(0, size, _CHUNK_BYTES):
-                yield content[start : start + _CHUNK_BYTES]
 
 
 class _Batch:

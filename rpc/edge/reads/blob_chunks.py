@@ -1,0 +1,35 @@
+"""The content of a blob in chunks, with a bound on the memory of all readers together."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncGenerator
+
+from quorepo.rpc.config.sections import ApiSection
+from quorepo.rpc.edge.reads import objects
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.visits import user_served
+from quorepo.storage.workers.shares import Places
+
+_CHUNK_BYTES = 256 * 1024  # larger ones delay every other call
+_LARGE_STREAMS_MAX = 4  # a blob is inflated as a whole: this many at once may be above 4 MiB
+_LARGE_BYTES = 4 * 1024 * 1024
+
+
+class BlobChunks:
+    """One per edge."""
+
+    def __init__(self, reads: Reads, api: ApiSection) -> None:
+        self._reads = reads
+        self._large = Places(
+            _LARGE_STREAMS_MAX, 2 * api.calls_max, "large blobs wait", extra=2, patience_s=5
+        )
+
+    async def of(self, view: RepositoryView, oid: bytes, size: int) -> AsyncGenerator[bytes, None]:
+        """The first `size` bytes. Raises Unavailable if too many large blobs wait."""
+        is_large = size > _LARGE_BYTES
+        async with self._large.place(user_served()) if is_large else contextlib.nullcontext():
+            content = await self._reads.in_thread(lambda: objects.read_blob(view, oid))
+            for start in range(0, size, _CHUNK_BYTES):
+                yield content[start : start + _CHUNK_BYTES]

@@ -1,0 +1,201 @@
+"""Raw files and archives, for browsers, curl and package managers.
+
+An answer begins only when its first bytes are there, so most errors get their own status. After a
+later error the connection is reset, so that no client takes a part for the whole.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import hashlib
+import re
+import socket
+import struct
+from collections.abc import AsyncIterator
+from urllib.parse import quote_from_bytes
+
+from aiohttp import web
+
+from quorepo.cluster.state.lfs_lookups import lfs_totals
+from quorepo.rpc.config.sections import ApiSection
+from quorepo.rpc.edge.lfs.files import LfsFiles
+from quorepo.rpc.edge.reads.archives import Archive, lfs_contents
+from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
+from quorepo.rpc.edge.reads.history import HistoryReads
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.visible_commits import VisibleCommits
+from quorepo.rpc.edge.request.visits import count_sent
+from quorepo.rpc.edge.web.kept_answers import KeptAnswers
+from quorepo.rpc.edge.web.page import RepositoryPage, Route
+from quorepo.rpc.edge.web.spots import Spot, Spots, is_binary
+from quorepo.storage.errors import NotFound
+from quorepo.storage.history import streams
+from quorepo.storage.history.archive_files import may_substitute
+from quorepo.storage.history.archive_lfs import damaged_lfs_file
+from quorepo.storage.packs.packfile import BLOB
+from quorepo.storage.packs.read_budget import TooMuchWork
+
+_ARCHIVE = re.compile(rb"(.+)\.(tar\.gz|zip|tar)", re.DOTALL)
+_ARCHIVE_TYPES = {
+    "tar.gz": "application/gzip",
+    "zip": "application/zip",
+    "tar": "application/x-tar",
+}
+_LOOKED_AT_TREES_MAX = 5000
+_KEPT_BYTES = 1024 * 1024
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class Downloads:
+    """Serves `raw/REV/PATH` and `archive/REV.FORMAT`. With `?lfs=false` pointers stay pointers."""
+
+    blob_chunks: BlobChunks
+    commits: VisibleCommits
+    history: HistoryReads
+    lfs_files: LfsFiles
+    reads: Reads
+    spots: Spots
+    api: ApiSection
+
+    def __post_init__(self) -> None:
+        self._substituting: KeptAnswers[bool] = KeptAnswers(_KEPT_BYTES)
+
+    def routes(self) -> list[Route]:
+        return [Route("raw", self.raw, is_file=True), Route("archive", self.archive, is_file=True)]
+
+    async def raw(self, page: RepositoryPage) -> web.StreamResponse:
+        spot, view = await self.spots.of(page), page.view
+        if spot.entry.type != BLOB:
+            raise NotFound("this path is a folder or a submodule, and only a file has raw content")
+        pointer = spot.pointer if _wants_lfs(page) else None
+        tag = (pointer.oid if pointer else spot.entry.oid).hex()
+        if _is_known(page, tag):
+            return web.Response(status=304, headers={"ETag": f'"{tag}"'})
+        async with contextlib.AsyncExitStack() as stack:
+            if pointer and pointer.size:
+                await stack.enter_async_context(self.lfs_files.transfer_slots.take("download"))
+                file = await stack.enter_async_context(self.lfs_files.open_in(view, pointer.oid))
+                size, chunks = file.size, self._checked(page, file.pieces(), pointer.oid)
+            else:
+                size = spot.size
+                if spot.pointer and not pointer:
+                    size = await self.history.read(view, lambda h: h.size(spot.entry.oid))
+                blob = self.blob_chunks.of(view, spot.entry.oid, size)
+                chunks = await stack.enter_async_context(contextlib.aclosing(blob))
+            first = await anext(chunks, b"")
+            response = web.StreamResponse(headers={"ETag": f'"{tag}"', **_described(spot, first)})
+            response.content_length = size
+            return await _sent(page, response, first, chunks)
+
+    async def _checked(
+        self, page: RepositoryPage, pieces: AsyncIterator[bytes], oid: bytes
+    ) -> AsyncIterator[bytes]:
+        """curl checks no digest, unlike git-lfs. So the last piece comes only if all were right."""
+        digest, held = hashlib.sha256(), b""
+        async for piece in pieces:
+            if held:
+                yield held
+            digest.update(held := piece)
+        if digest.digest() != oid:
+            raise damaged_lfs_file(self.reads.layout(page.view.group), oid)
+        yield held
+
+    async def archive(self, page: RepositoryPage) -> web.StreamResponse:
+        view, api = page.view, self.api
+        if (asked := _ARCHIVE.fullmatch(page.rest)) is None:
+            raise NotFound("an archive is called archive/REV.tar.gz, REV.zip or REV.tar")
+        commit = (await self.commits.named(view, asked[1], may_write=page.may_write)).commit
+        kind, words = asked[2].decode(), f"{page.path.rpartition('/')[2]}-".encode()
+        words += re.sub(rb"^refs/(heads|tags)/", b"", asked[1])
+        name = re.sub(rb"[^\w.+-]", b"-", words)[:200]
+        # A mirror may have pointers and none of their files.
+        totals = await self.reads.in_group(
+            view.group, lambda db: lfs_totals(db, view.repository_id)
+        )
+        with_lfs = _wants_lfs(page) and totals.files > 0
+        refs = view.row.counter if await self._may_name_refs(page, commit) else None
+        tag = hashlib.sha256(repr((commit, kind, name, with_lfs, refs)).encode()).hexdigest()[:40]
+        headers = {"ETag": f'W/"{tag}"'}  # weak: another zlib packs the same files differently
+        if _is_known(page, tag):
+            return web.Response(status=304, headers=headers)
+        headers["Content-Type"] = _ARCHIVE_TYPES[kind]
+        headers["Content-Disposition"] = _disposition("attachment", name + b"." + asked[2])
+        response = web.StreamResponse(headers=headers)
+        if page.request.method == "HEAD":
+            return response
+        wanted = Archive(commit.hex().encode(), b"", kind, name + b"/")
+        stream = await self.history.read(
+            view, lambda h: wanted.stream(h, view, api.archive_bytes_max)
+        )
+        if with_lfs:
+            stream.lfs = await lfs_contents(
+                self.history, self.reads, view, stream.tree, api.read_timeout_s
+            )
+        parts = self.history.stream(view, streams.Archive, lambda _: stream, api.read_timeout_s)
+        async with contextlib.aclosing(parts):
+            chunks = (part async for part in parts if isinstance(part, bytes))
+            return await _sent(page, response, await anext(chunks), chunks)
+
+    async def _may_name_refs(self, page: RepositoryPage, commit: bytes) -> bool:
+        """With `export-subst` a new tag can change the archive of an old commit."""
+        if (found := self._substituting.get(commit)) is None:
+            try:
+                found = await self.history.read(
+                    page.view,
+                    lambda history: may_substitute(history, history.root_of(commit)[1]),
+                    budget=_LOOKED_AT_TREES_MAX,
+                )
+            except TooMuchWork:
+                found = True
+            self._substituting.keep(commit, found, 0)
+        return found
+
+
+def _wants_lfs(page: RepositoryPage) -> bool:
+    return page.param("lfs") != "false"
+
+
+def _is_known(page: RepositoryPage, tag: str) -> bool:
+    return any(each.value in (tag, "*") for each in page.request.if_none_match or ())
+
+
+def _described(spot: Spot, start: bytes) -> dict[str, str]:
+    """A browser shows pictures and plain text, so HTML and scripts are plain text."""
+    kind, use = spot.picture_type or "text/plain; charset=utf-8", "inline"
+    if not spot.picture_type and is_binary(start):
+        kind, use = "application/octet-stream", "attachment"
+    if spot.page.param("download"):
+        use = "attachment"
+    return {"Content-Type": kind, "Content-Disposition": _disposition(use, spot.entry.name)}
+
+
+def _disposition(use: str, name: bytes) -> str:
+    """RFC 6266: the plain name is for the clients that do not know the encoded one."""
+    plain = re.sub(rb"[^\w.+ -]", b"_", name[:255]).decode()
+    encoded = quote_from_bytes(name[:255].decode(errors="replace").encode(), safe="")
+    return f'{use}; filename="{plain}"' + f"; filename*=UTF-8''{encoded}" * (encoded != plain)
+
+
+async def _sent(
+    page: RepositoryPage, response: web.StreamResponse, first: bytes, rest: AsyncIterator[bytes]
+) -> web.StreamResponse:
+    await response.prepare(page.request)
+    if page.request.method == "HEAD":
+        return response
+    try:
+        chunk: bytes | None = first
+        while chunk is not None:
+            await response.write(chunk)
+            count_sent(len(chunk))
+            chunk = await anext(rest, None)
+    except BaseException:
+        # In HTTP/1.0, which some proxies speak, an orderly close would mean "complete".
+        if (transport := page.request.transport) is not None and not transport.is_closing():
+            at_once = struct.pack("ii", 1, 0)
+            transport.get_extra_info("socket").setsockopt(
+                socket.SOL_SOCKET, socket.SO_LINGER, at_once
+            )
+            transport.abort()
+        raise
+    return response

@@ -1,0 +1,108 @@
+"""The page of a file, and its blame."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+
+from aiohttp import web
+
+from quorepo.rpc.config.sections import ApiSection
+from quorepo.rpc.edge.reads.history import HistoryReads
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.web.commit_summaries import Summary
+from quorepo.rpc.edge.web.file_texts import FileTexts, Text, is_markdown
+from quorepo.rpc.edge.web.kept_answers import KeptAnswers
+from quorepo.rpc.edge.web.last_commits import LastCommits, summaries
+from quorepo.rpc.edge.web.page import RepositoryPage, Route
+from quorepo.rpc.edge.web.ref_choices import ref_choices
+from quorepo.rpc.edge.web.spots import LINK_MODE, Spot, Spots
+from quorepo.storage.history import streams
+from quorepo.storage.history.blame import BlamedLines
+from quorepo.storage.packs.packfile import BLOB, TREE
+
+_PICTURE_BYTES_MAX = 32 * 1024 * 1024
+_KEPT_BYTES = 8 * 1024 * 1024
+_HUNK_BYTES = 700
+
+_Hunks = list[tuple[BlamedLines, Summary]]
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class FilePages:
+    """Serves `blob/REV/PATH` and `blame/REV/PATH`."""
+
+    history: HistoryReads
+    last_commits: LastCommits
+    reads: Reads
+    spots: Spots
+    texts: FileTexts
+    api: ApiSection
+
+    def __post_init__(self) -> None:
+        self._blames: KeptAnswers[_Hunks] = KeptAnswers(_KEPT_BYTES)
+
+    def routes(self) -> list[Route]:
+        return [Route("blob", self.blob), Route("blame", self.blame)]
+
+    async def blob(self, page: RepositoryPage) -> web.StreamResponse:
+        spot = await self.spots.of(page)
+        if spot.entry.type == TREE:  # a document's link does not tell a folder from a file
+            return page.redirect(spot.url("tree"))
+        text, followed = Text(), None
+        if spot.entry.mode == LINK_MODE:
+            followed = await self.history.read(page.view, spot.followed, small=True)
+        elif spot.entry.type == BLOB:
+            text = await self.texts.read(spot)
+        wants_source = bool(page.param("plain") and text.content)
+        has_picture = bool(spot.picture_type) and 0 < spot.size <= _PICTURE_BYTES_MAX
+        is_picture = has_picture and not wants_source and text.obstacle != "missing"
+        document = None if wants_source else await self.texts.document(spot, text)
+        is_code = text.content and not (is_picture or document)
+        return await page.render(
+            "file.html",
+            spot=spot,
+            choices=await ref_choices(self.reads, page.view),
+            latest=await self.last_commits.of_entry(spot),
+            text=text,
+            followed=followed,
+            is_picture=is_picture,
+            has_preview=has_picture or is_markdown(spot),
+            document=document,
+            code=await self.texts.code(spot, text) if is_code else None,
+        )
+
+    async def blame(self, page: RepositoryPage) -> web.StreamResponse:
+        spot = await self.spots.of(page)
+        is_file = spot.entry.type == BLOB and spot.entry.mode != LINK_MODE and not spot.pointer
+        text = await self.texts.read(spot) if is_file else Text()
+        if not text.content:  # the file's page says why it has no lines
+            return page.redirect(spot.url("blob"))
+        code = await self.texts.code(spot, text)
+        return await page.render(
+            "blame.html",
+            spot=spot,
+            choices=await ref_choices(self.reads, page.view),
+            text=text,
+            has_preview=bool(spot.picture_type) or is_markdown(spot),
+            code=code,
+            hunks=await self._hunks(spot, len(code.lines)),
+        )
+
+    async def _hunks(self, spot: Spot, line_count: int) -> _Hunks:
+        """Raises LimitExceeded, Unavailable."""
+        view, api, entry = spot.page.view, self.api, spot.entry
+        key = view.repository_id, spot.commit, entry.path
+        if (kept := self._blames.get(key)) is not None:
+            return kept
+        limits = api.blame_lines_max, api.blame_file_bytes_max
+        asked = streams.Blame(spot.commit, entry.oid, entry.path, 1, line_count, *limits)
+        parts = self.history.stream(view, streams.Blame, lambda _: asked, api.read_timeout_s)
+        async with contextlib.aclosing(parts):
+            found = [part.lines async for part in parts if isinstance(part, streams.BlameHunk)]
+        commits = await self.history.read(
+            view, lambda history: summaries(history, (lines.commit for lines in found))
+        )
+        hunks = [(lines, commits[lines.commit]) for lines in found]
+        self._blames.keep(key, hunks, _HUNK_BYTES * len(hunks))
+        return hunks

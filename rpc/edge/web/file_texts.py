@@ -1,0 +1,135 @@
+"""The text of a file as HTML: numbered lines, or a rendered document. Owns where it is cut."""
+
+from __future__ import annotations
+
+import codecs
+import dataclasses
+import posixpath
+
+from markupsafe import Markup
+
+from quorepo.rpc.edge.lfs.files import LfsFiles
+from quorepo.rpc.edge.reads import objects
+from quorepo.rpc.edge.reads.history import HistoryReads
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.web.kept_answers import KeptAnswers
+from quorepo.rpc.edge.web.optional_answers import optional_answer
+from quorepo.rpc.edge.web.spots import LINK_MODE, Spot, is_binary
+from quorepo.storage.markup.escaping import code_html
+from quorepo.storage.markup.links import MARKDOWN_ENDINGS, Links
+from quorepo.storage.markup.markup_jobs import Highlight, Highlighted, RenderMarkdown
+
+_READ_BYTES_MAX = 8 * 1024 * 1024  # a blob is inflated as a whole
+_SHOWN_BYTES_MAX = 512 * 1024
+_SHOWN_LINES_MAX = 20_000
+_LINE_LENGTH_MAX = 5000
+_CPU_S = 1.5
+_KEPT_BYTES = 16 * 1024 * 1024
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Text:
+    """The start of a file. `obstacle` says why there is none: "large", "binary" or "missing"."""
+
+    obstacle: str = ""
+    content: str = ""
+    is_cut: bool = False
+    is_utf8: bool = True
+    has_crlf: bool = False
+
+    @property
+    def lines(self) -> list[str]:
+        return self.content.removesuffix("\n").split("\n") if self.content else []
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Code:
+    """The HTML of each line."""
+
+    lines: list[str]
+    language: str
+    is_cut: bool
+
+    def numbered(self, first: int = 1, count: int = _SHOWN_LINES_MAX) -> Markup:
+        """A template would need ten times as long for these rows."""
+        rows = [
+            f'<div id="L{number}"><a href="#L{number}" tabindex="-1">{number}</a>{line}\n</div>'
+            for number, line in enumerate(self.lines[first - 1 : first - 1 + count], first)
+        ]
+        return Markup("".join(rows))  # noqa: S704  every line has passed `code_html`
+
+
+def is_markdown(spot: Spot) -> bool:
+    return spot.entry.name.lower().endswith(MARKDOWN_ENDINGS) and spot.entry.mode != LINK_MODE
+
+
+class FileTexts:
+    """One per edge."""
+
+    def __init__(self, history: HistoryReads, lfs_files: LfsFiles, reads: Reads) -> None:
+        self._history = history
+        self._lfs_files = lfs_files
+        self._reads = reads
+        self._code: KeptAnswers[Code] = KeptAnswers(_KEPT_BYTES)
+        self._documents: KeptAnswers[str] = KeptAnswers(_KEPT_BYTES // 2)
+
+    async def read(self, spot: Spot) -> Text:
+        """For a pointer, the text of its LFS file. Raises DamagedPack."""
+        view, pointer = spot.page.view, spot.pointer
+        if pointer is None:
+            if spot.size > _READ_BYTES_MAX:
+                return Text("large")
+            return await self._reads.in_thread(
+                lambda: _text_of(objects.read_blob(view, spot.entry.oid))
+            )
+        if not pointer.size:  # git-lfs uploads no empty file
+            return Text()
+        if not await self._lfs_files.sizes(view, [pointer.oid]):
+            return Text("missing")
+        async with self._lfs_files.open_in(view, pointer.oid) as file:
+            pieces = [piece async for piece in file.pieces(0, _SHOWN_BYTES_MAX + 1)]
+        return _text_of(b"".join(pieces))
+
+    async def code(self, spot: Spot, text: Text) -> Code:
+        """Highlighted if a worker manages that in time."""
+        key = spot.entry.oid, spot.entry.name
+        if (kept := self._code.get(key)) is not None:
+            return kept
+        whole = text.lines
+        lines = [line[:_LINE_LENGTH_MAX] for line in whole[:_SHOWN_LINES_MAX]]
+        question = Highlight(spot.entry.name.decode(errors="replace"), lines, _CPU_S)
+        answer = await optional_answer(self._history, spot.page.view, question)
+        found = answer[0] if answer else Highlighted()
+        marked = found.lines or await self._reads.in_thread(lambda: list(map(code_html, lines)))
+        code = Code(marked, found.language, text.is_cut or lines != whole)
+        if answer:
+            self._code.keep(key, code, sum(map(len, marked)) + 60 * len(marked))
+        return code
+
+    async def document(self, spot: Spot, text: Text) -> Markup | None:
+        """Rendered Markdown. None for other files, and if no worker manages that in time."""
+        if not is_markdown(spot) or not text.content:
+            return None
+        folder = posixpath.dirname(spot.entry.path)
+        links = Links(spot.url("blob", b""), spot.url("raw", b""), folder)
+        key = spot.entry.oid, links
+        if (rendered := self._documents.get(key)) is None:
+            question = RenderMarkdown(text.content, links, _CPU_S)
+            if (answer := await optional_answer(self._history, spot.page.view, question)) is None:
+                return None
+            rendered = answer[0] or ""
+            self._documents.keep(key, rendered, len(rendered))
+        return Markup(rendered) if rendered else None  # noqa: S704  the job has sanitised it
+
+
+def _text_of(content: bytes) -> Text:
+    start, is_cut = content[:_SHOWN_BYTES_MAX], len(content) > _SHOWN_BYTES_MAX
+    if is_binary(start):
+        return Text("binary")
+    if is_cut:
+        start = start[: start.rfind(b"\n") + 1] or start
+    try:
+        text, is_utf8 = codecs.getincrementaldecoder("utf-8-sig")().decode(start, not is_cut), True
+    except UnicodeDecodeError:
+        text, is_utf8 = start.decode(errors="replace"), False
+    return Text("", text.replace("\r\n", "\n"), is_cut, is_utf8, "\r\n" in text)

@@ -1,0 +1,64 @@
+"""The last commits of a folder's entries, as far as they can be found in time.
+
+A search that ran out of time goes on with the next visit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from quorepo.rpc.edge.reads.history import HistoryReads
+from quorepo.rpc.edge.web.commit_summaries import Summary, summary_of
+from quorepo.rpc.edge.web.kept_answers import KeptAnswers
+from quorepo.rpc.edge.web.optional_answers import optional_answer
+from quorepo.rpc.edge.web.spots import Spot
+from quorepo.storage.history.folder_commits import FolderCommits, Traced
+from quorepo.storage.history.history_source import History
+
+_SEARCH_S = 1.5
+_KEPT_BYTES = 8 * 1024 * 1024
+_NAME_BYTES = 700  # about what a name and its commit take in memory
+
+
+def summaries(history: History, oids: Iterable[bytes]) -> dict[bytes, Summary]:
+    """Without their bodies, because they are kept. Reads packs."""
+    return {oid: summary_of(history, oid)._replace(body=b"") for oid in set(oids)}
+
+
+class LastCommits:
+    """One per edge."""
+
+    def __init__(self, history: HistoryReads) -> None:
+        self._history = history
+        self._kept: KeptAnswers[tuple[Traced, dict[bytes, Summary]]] = KeptAnswers(_KEPT_BYTES)
+
+    async def of_entry(self, spot: Spot) -> Summary | None:
+        """The last commit of the spot itself."""
+        if not spot.entry.path:
+            found = await self._history.read(
+                spot.page.view, lambda history: summaries(history, [spot.commit]), small=True
+            )
+            return found[spot.commit]
+        folder, _, name = spot.entry.path.rpartition(b"/")
+        return (await self.of_names(spot, folder, [name])).get(name)
+
+    async def of_names(self, spot: Spot, folder: bytes, names: list[bytes]) -> dict[bytes, Summary]:
+        """By name; without the names for which the time was too short."""
+        view = spot.page.view
+        latest = view.repository_id, folder, names[0] if len(names) == 1 else b""
+        exact = latest, spot.commit, names[0], len(names)
+        kept = self._kept.get(exact)
+        if kept is not None and not kept[0].pending:
+            return kept[1]
+        earlier = kept or self._kept.get(latest)
+        question = FolderCommits(spot.commit, folder, names, _SEARCH_S, earlier and earlier[0])
+        if (answer := await optional_answer(self._history, view, question)) is None:
+            return kept[1] if kept else {}
+        [traced] = answer
+        known = {each.oid: each for each in earlier[1].values()} if earlier else {}
+        new = [oid for _, oid in traced.found if oid not in known]
+        known |= await self._history.read(view, lambda history: summaries(history, new))
+        found = {name: known[oid] for name, oid in traced.found}
+        for key in (exact, latest):
+            self._kept.keep(key, (traced, found), _NAME_BYTES * len(names))
+        return found

@@ -1,0 +1,73 @@
+"""The LFS files of a revision, and the locks.
+
+The files come from the commit's pointers, so the page shows no file that a fetch would not give.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+
+from aiohttp import web
+
+from quorepo.cluster.state.lfs_lookups import lfs_totals
+from quorepo.cluster.state.lock_lookups import locks_from
+from quorepo.rpc.config.sections import ApiSection
+from quorepo.rpc.edge.lfs.files import LfsFiles
+from quorepo.rpc.edge.reads.history import HistoryReads, head_of
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.web.page import RepositoryPage, Route
+from quorepo.rpc.edge.web.ref_choices import ref_choices
+from quorepo.rpc.edge.web.spots import Spots
+from quorepo.storage.errors import NotFound
+from quorepo.storage.history import questions
+from quorepo.storage.packs.packfile import TREE
+
+_PAGE_ROWS = 200
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class LfsPage:
+    """Serves `lfs` and `lfs/REV`."""
+
+    history: HistoryReads
+    lfs_files: LfsFiles
+    reads: Reads
+    spots: Spots
+    api: ApiSection
+
+    def routes(self) -> list[Route]:
+        return [Route("lfs", self.lfs)]
+
+    async def lfs(self, page: RepositoryPage) -> web.StreamResponse:
+        view, after, first_lock = page.view, page.param_bytes("after"), page.param("locks")
+        spot = await self.spots.of(page) if page.rest or head_of(view) else None
+        found: questions.Page[questions.SizedBlob] = questions.Page([])
+        if spot is not None:
+            if spot.entry.type != TREE:
+                raise NotFound("this path is no folder")
+            asked = questions.Blobs(spot.entry.oid, spot.entry.path, after, _PAGE_ROWS, True)
+            found = await self.history.ask(
+                view, questions.Blobs, lambda _: asked, lambda _, got: got, self.api.read_timeout_s
+            )
+        files = [(blob.entry.path, blob.pointer) for blob in found.items if blob.pointer]
+        stored = await self.lfs_files.sizes(view, {bytes.fromhex(each.oid) for _, each in files})
+        locks, totals = await self.reads.in_group(
+            view.group,
+            lambda state: (
+                locks_from(state, view.repository_id, first_lock, _PAGE_ROWS + 1),
+                lfs_totals(state, view.repository_id),
+            ),
+        )
+        more_locks = locks[_PAGE_ROWS].path if len(locks) > _PAGE_ROWS else ""
+        return await page.render(
+            "lfs.html",
+            spot=spot,
+            choices=await ref_choices(self.reads, view),
+            files=files,
+            stored={oid.hex() for oid in stored},
+            first_url=page.url("lfs", page.rest) if after else "",
+            next_url=page.url("lfs", page.rest, after=files[-1][0]) if found.more else "",
+            locks=locks[:_PAGE_ROWS],
+            more_locks_url=more_locks and page.url("lfs", page.rest, locks=more_locks),
+            totals=totals if page.may_write else None,  # they count hidden and deleted refs too
+        )

@@ -1,0 +1,36 @@
+"""Questions whose answers a page can do without: highlighting, Markdown, last commits."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TypeVar
+
+from quorepo.rpc.edge.reads.history import HistoryReads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.storage.errors import QuorepoError
+from quorepo.storage.history.history_jobs import Question
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+# The jobs end themselves sooner. This limit is for busy workers, and for native code.
+_WAIT_S = 6.0
+
+_T = TypeVar("_T")
+
+
+async def optional_answer(
+    history: HistoryReads, view: RepositoryView, question: Question[_T]
+) -> tuple[_T] | None:
+    """None if no worker answered in time. A later visitor may have more luck."""
+    try:
+        async with asyncio.timeout(_WAIT_S):
+            return await history.ask(
+                view, type(question), lambda _: question, lambda _, found: (found,), 2 * _WAIT_S
+            )
+    except (TimeoutError, QuorepoError) as error:
+        cause = str(error) or f"no answer within {_WAIT_S:g} s"
+        about = fields(part=question.label, repository=view.path, error=cause)
+        log.info("a page lacks a part", extra=about)
+        return None

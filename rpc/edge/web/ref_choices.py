@@ -1,0 +1,45 @@
+"""The branches and tags that the chooser of a page offers."""
+
+from __future__ import annotations
+
+import itertools
+import re
+
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.visible_commits import spelling
+from quorepo.storage.git.advertise import RefsView
+
+_SHOWN_MAX = 15  # of each kind; the chooser links to the whole lists
+_SORTED_MAX = 5000
+_KEY = "ref choices"
+
+
+async def ref_choices(reads: Reads, view: RepositoryView) -> dict[str, list[tuple[bytes, bytes]]]:
+    """Under "branches" and "tags": each name for a reader, and its spelling for a link."""
+
+    def chosen() -> dict[str, list[tuple[bytes, bytes]]]:
+        refs = view.encoded(_KEY, _first_refs).split()
+        return {
+            kind: [(r.removeprefix(start), spelling(view, r)) for r in refs if r.startswith(start)]
+            for kind, start in (("branches", b"refs/heads/"), ("tags", b"refs/tags/"))
+        }
+
+    return chosen() if view.has_encoded(_KEY) else await reads.in_thread(chosen)
+
+
+def _first_refs(refs: RefsView) -> bytes:
+    """The default branch first, and the tags with the highest versions."""
+    default = [refs.head] if refs.head and refs.head_oid() else []
+    branches = dict.fromkeys(default + _first(refs, b"refs/heads/"))
+    tags = [row[0] for row in refs.table.starting_with(b"refs/tags/")[-_SORTED_MAX:]]
+    return b" ".join([*branches, *sorted(tags, key=version_key, reverse=True)[:_SHOWN_MAX]])
+
+
+def _first(refs: RefsView, prefix: bytes) -> list[bytes]:
+    return list(itertools.islice(refs.table.names(prefix), _SHOWN_MAX))
+
+
+def version_key(name: bytes) -> bytes:
+    """Sorts v2.9 before v2.10-rc1, and that before v2.10."""
+    return re.sub(rb"[0-9]+", lambda number: number[0].zfill(12), name) + b"."

@@ -1,0 +1,274 @@
+"""The pages of folders and files, raw files and archives."""
+
+import http.client
+import io
+import os
+import re
+import socket
+import tarfile
+import zipfile
+from urllib.parse import quote
+
+import pytest
+from support.access import add_user
+from support.edge import TOKEN
+from support.git import WorkTree
+from support.levels import raise_level
+from support.lfs_http import Lfs
+from support.lfs_pointers import oid, pointer
+from support.pages import Browser
+from support.waiting import PATIENCE_S
+
+from quorepo.rpc.edge.web import last_commits, optional_answers
+
+HOSTILE = ['<b onclick="x">&\'.txt', "50% #1?.txt", "two\nlines", "caf\udce9", "..a", "a\\b", "+ +"]
+PICTURE = b"\x89PNG\r\n\x1a\n\0" + bytes(range(256)) * 2000
+README = "# Shop\n![logo](art/logo.png) [guide](docs) <script>alert(1)</script>\n"
+FILES = {
+    "README.md": README,
+    ".gitattributes": "*.png filter=lfs\n",
+    ".gitmodules": '[submodule "x"]\n\tpath = lib\n\turl = ../lib.git\n',
+    "art/logo.png": pointer(PICTURE),
+    "docs/README": "plain <b>text</b>\n",
+    "docs/info/refs": "not git's\n",
+    "app.py": "def one():\n    return 1\n",
+    "page.html": "<script>alert(1)</script>\n",
+    "drawing.svg": '<svg xmlns="http://www.w3.org/2000/svg"><script>alert(1)</script></svg>',
+    "kinds/binary": b"\0\1\2",
+    "kinds/empty": b"",
+    "kinds/latin": b"caf\xe9\n",
+    "kinds/crlf": b"one\r\ntwo\r\n",
+    "kinds/long line": "x" * 100_000,
+    "kinds/many lines": "line\n" * 200_000,
+    "kinds/huge": b"x" * 9_000_000,
+    **{f"names/{name}": name.encode(errors="surrogateescape") for name in HOSTILE},
+    **{f"many/{number:04}": "" for number in range(1001)},
+}
+
+
+@pytest.fixture(scope="module")
+def commits(api, tmp_path_factory):
+    """Fills the repository `team/shop`. Its third commit is no longer on any branch."""
+    server, work = api.under_test, WorkTree(tmp_path_factory.mktemp("shop"))
+    raise_level(server)
+    Lfs(server.address, "team/shop").upload(PICTURE)
+    os.symlink("docs/README", work.path / "link")
+    (work.path / "lib").mkdir()
+    work.git("update-index", "--add", "--cacheinfo", f"160000,{'1' * 40},lib")
+    made = [
+        work.commit("The <first> commit", FILES),
+        work.commit("Return two", {"app.py": "def one():\n    return 2\n"}),
+        work.commit("Leak a key", {"key": "secret"}),
+    ]
+    url = server.url("team/shop")
+    work.git("push", url, "main")
+    work.git("push", "--force", url, "main~:refs/heads/main", "main~2:refs/heads/old/one")
+    return made
+
+
+@pytest.fixture(scope="module")
+def get(api, commits):
+    """Gets a URL, or a page of `team/shop`, as a reader."""
+    browser = Browser(api.under_test.address).sign_in(add_user(api, "read").token)
+    return lambda url, **more: browser.get(
+        url if url[:1] == "/" else f"/team/shop.git/{url}", **more
+    )
+
+
+def row_of(page, name: str) -> str:
+    [row] = [row for row in page.text.split("<tr>") if f">{name}</a>" in row]
+    return row.partition("</tr>")[0]
+
+
+def test_the_front_page_has_files_last_commits_readme_and_clone_url(api, get, commits):
+    page = get("")
+    assert "Return two" in row_of(page, "app.py")
+    assert "The &lt;first&gt; commit" in row_of(page, "docs")
+    assert "→ docs/README" in row_of(page, "link")
+    assert 'href="/team/lib.git/"' in row_of(page, "lib")
+    assert f"http://{api.under_test.address}/team/shop.git" in page.text
+    assert "/team/shop.git/tree/old/one" in page.links()
+    assert '<h1 id="user-content-shop">' in page.text
+    assert "<script" not in page.text
+    picture = get(re.search(r'<img src="([^"]*)" alt="logo"', page.text)[1])
+    assert (picture.headers["Content-Type"], picture.body) == ("image/png", PICTURE)
+    folder = get(get("blob/main/docs").headers["Location"])
+    assert "plain &lt;b&gt;text&lt;/b&gt;" in folder.text
+
+
+def test_an_empty_repository_tells_a_writer_how_to_push(api, client, get, path):
+    client.repositories.create(path)
+    writer = Browser(api.under_test.address).sign_in(TOKEN)
+    assert "git push -u origin" in writer.get(f"/{path}.git/").text
+    assert "is empty" in get(f"/{path}.git/").text
+    assert "No LFS files" in get(f"/{path}.git/lfs").text
+
+
+def test_hostile_names_have_working_links(get):
+    page = get("tree/main/names")
+    assert "<b onclick" not in page.text
+    found = []
+    for link in (link for link in page.links() if "/blob/" in link):
+        file = get(link)
+        assert "<b onclick" not in file.text
+        raw = get(next(link for link in file.links() if "/raw/" in link))
+        assert re.fullmatch(
+            r'inline; filename="[\w.+ -]+"(;[^;"]*)?', raw.headers["Content-Disposition"]
+        )
+        found.append(raw.body.decode(errors="surrogateescape"))
+    assert sorted(found) == sorted(HOSTILE)
+    assert get("raw/main/docs/info/refs").body == b"not git's\n"
+    assert get("raw/main/docs/%2e%2e/app.py").status == 400
+
+
+def test_a_file_is_highlighted_and_has_links_to_lines_and_a_permalink(get, commits):
+    page = get("blob/old/one/app.py")
+    assert re.search(r'id="L2"><a href="#L2".*t-keyword">return</span> .*>1<', page.text)
+    assert f"/team/shop.git/blob/{commits[0]}/app.py" in page.links()
+
+
+@pytest.mark.parametrize(
+    ("file", "shown"),
+    [
+        ("kinds/binary", "A binary file"),
+        ("kinds/empty", "This file is empty"),
+        ("kinds/latin", "caf\ufffd"),
+        ("kinds/crlf", "</a>two\n</div>"),
+        ("kinds/long line", "See the whole file"),
+        ("kinds/many lines", "See the whole file"),
+        ("kinds/huge", "too large to show"),
+        ("art/logo.png", '<img src="/team/shop.git/raw/'),
+        ("drawing.svg", '<img src="/team/shop.git/raw/'),
+        ("drawing.svg?plain=1", "&lt;script"),
+        ("README.md", '<h1 id="user-content-shop">'),
+        ("README.md?plain=1", "# Shop"),
+        ("link", 'href="/team/shop.git/blob/main/docs/README"'),
+        ("lib", "1" * 40),
+    ],
+)
+def test_each_kind_of_file_has_a_page(get, file, shown):
+    page = get(f"blob/main/{quote(file, safe='/?=')}")
+    assert shown in page.text
+    assert "<script" not in page.text
+    assert len(page.body) < 2_000_000
+    assert get(f"blame/main/{quote(file, safe='/?=')}").status in (200, 303)
+
+
+def test_a_huge_folder_has_pages(get):
+    first, second = get("tree/main/many"), get("tree/main/many?page=2")
+    assert "/team/shop.git/tree/main/many?page=2" in first.links()
+    assert [page.text.count("/blob/main/many/") for page in (first, second)] == [1000, 1]
+
+
+def test_a_page_comes_without_the_parts_that_take_too_long(get, commits, monkeypatch):
+    with monkeypatch.context() as patched:
+        patched.setattr(last_commits, "_SEARCH_S", 0)
+        assert "first" not in row_of(get("tree/old/one/docs/info"), "refs")
+        patched.setattr(optional_answers, "_WAIT_S", 0)
+        assert "</a>&lt;script&gt;alert(1)" in get("blob/main/page.html").text
+        assert '<pre class="plain-document"># Shop' in get(f"tree/{commits[0]}").text
+    assert "first" in row_of(get("tree/old/one/docs/info"), "refs")
+    assert "t-tag" in get("blob/main/page.html").text
+
+
+def test_blame_names_the_commit_of_each_line(get, commits):
+    found = re.findall(r'/commit/(\w+)".*\n*.*id="L(\d)"', get("blame/main/app.py").text)
+    assert found == [(commits[0], "1"), (commits[1], "2")]
+
+
+@pytest.mark.parametrize(
+    "url", ["tree/%s", "blob/%s/key", "blame/%s/key", "raw/%s/key", "lfs/%s", "archive/%s.zip"]
+)
+def test_only_a_writer_sees_a_commit_that_was_pushed_away(api, get, commits, url):
+    writer = Browser(api.under_test.address).sign_in(TOKEN)
+    assert writer.get(f"/team/shop.git/{url % commits[2]}").status == 200
+    assert get(url % commits[2], headers={"If-None-Match": "*"}).status == 404
+
+
+def test_the_lfs_page_lists_the_files_of_the_revision_and_the_locks(api, get):
+    lfs = Lfs(api.under_test.address, "team/shop")
+    lfs.upload(b"of no commit")
+    assert lfs.lock("art/<draft>.psd").status == 201
+    page = get("lfs")
+    assert oid(PICTURE).hex() in row_of(page, "art/logo.png")
+    assert "art/&lt;draft&gt;.psd" in page.text
+    assert oid(b"of no commit").hex() not in page.text
+    assert "stores" not in page.text
+
+
+@pytest.mark.parametrize(
+    ("file", "kind"),
+    [
+        ("page.html", "text/plain; charset=utf-8"),
+        ("drawing.svg", "image/svg+xml"),
+        ("kinds/binary", "application/octet-stream"),
+        ("kinds/empty", "text/plain; charset=utf-8"),
+        ("kinds/huge", "text/plain; charset=utf-8"),
+    ],
+)
+def test_a_raw_file_can_run_nothing_and_has_an_etag(get, file, kind):
+    raw, head = get(f"raw/main/{file}"), get(f"raw/main/{file}", method="HEAD")
+    assert raw.body == os.fsencode(FILES[file])
+    for name in ("Content-Type", "Content-Length", "ETag"):
+        assert raw.headers[name] == head.headers[name]
+    assert (raw.headers["Content-Type"], raw.headers["X-Content-Type-Options"]) == (kind, "nosniff")
+    assert re.fullmatch("default-src 'none';.* sandbox", raw.headers["Content-Security-Policy"])
+    known = {"If-None-Match": raw.headers["ETag"]}
+    assert get(f"raw/main/{file}", headers=known).status == 304
+    assert get("raw/main/app.py", headers=known).status == 200
+
+
+@pytest.mark.parametrize("kind", ["tar.gz", "zip", "tar"])
+def test_an_archive_has_one_folder_and_the_content_of_lfs_files(get, kind):
+    answer = get(f"archive/old/one.{kind}")
+    assert answer.headers["Content-Disposition"] == f'attachment; filename="shop-old-one.{kind}"'
+    body, name = io.BytesIO(answer.body), "shop-old-one/art/logo.png"
+    with zipfile.ZipFile(body) if kind == "zip" else tarfile.open(fileobj=body) as archive:
+        assert (
+            archive.read(name) if kind == "zip" else archive.extractfile(name).read()
+        ) == PICTURE
+
+
+def test_pointers_are_given_on_request(get):
+    assert get("raw/main/art/logo.png?lfs=false").body == pointer(PICTURE)
+    assert pointer(PICTURE) in get("archive/main.tar?lfs=false").body
+
+
+def test_no_archive_is_built_for_head_or_a_known_etag(api, get):
+    built = api.under_test.edge.metrics.questions.labels("archive", "worker")._value
+    before, tag = built.get(), get("archive/main.zip", method="HEAD").headers["ETag"]
+    assert get("archive/main.zip", headers={"If-None-Match": tag}).status == 304
+    assert built.get() == before
+    assert get("archive/old/one.zip", headers={"If-None-Match": tag}).status == 200
+    assert built.get() == before + 1
+
+
+def test_a_new_tag_changes_the_etag_of_an_archive_that_names_tags(api, get, work, path):
+    work.commit("one", {".gitattributes": "version export-subst\n", "version": "$Format:%D$"})
+    work.git("push", api.under_test.url(path), "main")
+    known = {"If-None-Match": get(f"/{path}.git/archive/main.tar").headers["ETag"]}
+    work.git("push", api.under_test.url(path), "main:refs/tags/v1")
+    assert b"tag: v1" in get(f"/{path}.git/archive/main.tar", headers=known).body
+
+
+@pytest.mark.parametrize("url", ["raw/main/a.png", "archive/main.tar"])
+def test_a_broken_download_never_looks_complete(api, get, work, path, url):
+    server, content = api.under_test, os.urandom(3_000_000)
+    Lfs(server.address, path).upload(content)
+    work.commit("one", {".gitattributes": "*.png filter=lfs\n", "a.png": pointer(content)})
+    work.git("push", server.url(path), "main")
+    stored = server.edge.reads.layout(1).lfs_path(oid(content))
+    stored.unlink()
+    stored.write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
+    # HTTP/1.0 has no chunks: only a reset tells the client that something is missing.
+    asked = f"GET /{path}.git/{url} HTTP/1.0\r\nAuthorization: Bearer {TOKEN}\r\n\r\n"
+    host, _, port = server.address.rpartition(":")
+    with socket.create_connection((host, int(port)), PATIENCE_S) as connection:
+        connection.sendall(asked.encode())
+        with http.client.HTTPResponse(connection) as answer:
+            try:
+                answer.begin()
+                answer.read()
+            except ConnectionResetError:
+                return
+            assert answer.status >= 500  # the worker failed before the first byte left
