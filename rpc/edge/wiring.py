@@ -189,6 +189,7 @@ from quorepo.rpc.edge.upkeep.derivation import Derivation
 from quorepo.rpc.edge.upkeep.history_cuts import HistoryCuts
 from quorepo.rpc.edge.upkeep.pack_switch import PackSwitch
 from quorepo.rpc.edge.upkeep.pruning import Pruning
+from quorepo.rpc.edge.web.cluster_page import ClusterPage
 from quorepo.rpc.edge.web.downloads import Downloads
 from quorepo.rpc.edge.web.file_pages import FilePages
 from quorepo.rpc.edge.web.file_texts import FileTexts
@@ -598,8 +599,7 @@ class Edge:
             *HistoryPages(self.history, config.api).routes(),
             *RefLists(self.history, self.reads, self.visible_refs, config.api).routes(),
             *SearchPage(self.history, config.api).routes(),
-
-            # cluster
+            *ClusterPage(self.activity, self.cookies, self.guard, self.health_watch).routes(),
         ]
 
     def _file_pages(self, api: ApiSection) -> list[Route]:

@@ -55,6 +55,13 @@ def test_the_wheel_holds_every_module_and_data_file(wheel: zipfile.ZipFile) -> N
         assert f"quorepo/{path.relative_to(ROOT)}" in names
 
 
+def test_the_wheel_holds_the_templates_and_styles_of_the_pages(wheel: zipfile.ZipFile) -> None:
+    for folder in ("rpc/edge/web/templates", "rpc/edge/web/static"):
+        files = {f"quorepo/{path.relative_to(ROOT)}" for path in (ROOT / folder).rglob("*.*")}
+        assert files
+        assert files <= set(wheel.namelist())
+
+
 def test_the_wheel_carries_its_licence_and_command(wheel: zipfile.ZipFile) -> None:
     licence = next(name for name in wheel.namelist() if name.endswith("/licenses/LICENSE"))
     assert b"Apache License" in wheel.read(licence)

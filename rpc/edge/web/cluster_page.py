@@ -1,0 +1,86 @@
+"""The page `/-/cluster`. It shows the node's own last check, so a visitor causes no new one."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from aiohttp import web
+
+from quorepo.rpc.edge.access.cookies import Cookies
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.health.activity import SIGN_IN_SCHEME, Activity
+from quorepo.rpc.edge.health.health_watch import HealthWatch
+from quorepo.rpc.edge.request.rights import Identity
+from quorepo.rpc.edge.web.cluster_picture import drawn_nodes, prose_and_commands, timeline
+from quorepo.rpc.edge.web.page import Page, Route, SiteRoute
+from quorepo.storage.errors import PermissionDenied, Unavailable
+from quorepo.v1.observation_pb2 import GetActivityResponse, RunningRequest
+
+_REFRESH_S = 5
+_ACTIVITY_KEPT_S = 3.0
+_REQUESTS_SHOWN = 50
+
+
+class ClusterPage:
+    """Works without a majority, and without a core."""
+
+    def __init__(
+        self, activity: Activity, cookies: Cookies, guard: Guard, health_watch: HealthWatch
+    ) -> None:
+        self._activity = activity
+        self._cookies = cookies
+        self._guard = guard
+        self._health_watch = health_watch
+        self._asked: dict[str, asyncio.Task[GetActivityResponse]] = {}  # by user
+
+    def routes(self) -> list[Route | SiteRoute]:
+        """For the site."""
+        return [SiteRoute("cluster", self._show, needs_sign_in=True)]
+
+    async def _show(self, page: Page) -> web.StreamResponse:
+        await self._guard.authorize("read")
+        activity = await self._running(page) if self._guard.may(page.identity, "admin") else None
+        look, is_paused = await self._health_watch.last_look(), bool(page.param("paused"))
+        response = await page.render(
+            "cluster.html",
+            cluster=look.status,
+            judgement=look.judgement,
+            at_s=look.at_s,
+            nodes=drawn_nodes(look),
+            timeline=timeline(look),
+            activity=activity,
+            requests=[one for one in activity.requests if _is_work(one)] if activity else [],
+            requests_shown=_REQUESTS_SHOWN,
+            paused=is_paused,
+            refresh_s=_REFRESH_S,
+            clock=_clock,
+            prose_and_commands=prose_and_commands,
+        )
+        if not is_paused:
+            response.headers["Refresh"] = str(_REFRESH_S)
+        return response
+
+    async def _running(self, page: Page) -> GetActivityResponse:
+        """A user's tabs share one question. Users do not, because each node judges the user."""
+        user = page.identity.user
+        if user not in self._asked:
+            self._asked[user] = asyncio.create_task(self._ask(page.identity))
+            asyncio.get_running_loop().call_later(_ACTIVITY_KEPT_S, self._asked.pop, user)
+        return await asyncio.shield(self._asked[user])
+
+    async def _ask(self, identity: Identity) -> GetActivityResponse:
+        try:
+            ticket = await self._cookies.ticket(identity)
+        except (PermissionDenied, Unavailable):  # the other nodes refuse, and the page says so
+            ticket = ""
+        return await self._activity.of_cluster(SIGN_IN_SCHEME + ticket)
+
+
+def _is_work(request: RunningRequest) -> bool:
+    """The request for this very page would stand in every list."""
+    return request.action != "page" or bool(request.repository)
+
+
+def _clock(unix_s: float) -> str:
+    return time.strftime("%H:%M:%S", time.gmtime(unix_s))

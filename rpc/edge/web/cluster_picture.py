@@ -1,0 +1,102 @@
+"""A status of the cluster as the cluster page draws it: the nodes, and the elections on a timeline.
+
+Must not judge: the words come from `health/judgement.py`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+
+from quorepo.rpc.edge.health.health_watch import Look
+from quorepo.rpc.edge.health.judgement import Service
+from quorepo.v1 import cluster_pb2
+
+_SPAN_S_MIN = 60.0
+_SPAN_MARGIN = 1.1  # the oldest mark stays clear of the edge
+# A command in a next step ends at a mark, or at a word with which the sentence goes on.
+_PROSE = "on|there|shows|says|names|waits|and|or"
+_COMMAND = re.compile(rf"\b((?:quorepo|systemctl)(?: (?!(?:{_PROSE}) )[^\s,;()]*[^\s,;:().])+)")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class DrawnNode:
+    """`service`: None for a removed node. `entries_behind`, `disk_percent`: None if not known."""
+
+    status: cluster_pb2.NodeStatus
+    service: Service | None
+    leads: list[int]
+    entries_behind: int | None
+    disk_percent: int | None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Mark:
+    """An election. `percent`: its place between the timeline's start and now."""
+
+    group: int
+    term: int
+    leader: str
+    at_s: float
+    percent: float
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Timeline:
+    """`marks`: the newest first."""
+
+    start_s: float
+    marks: list[Mark]
+
+
+def drawn_nodes(look: Look) -> list[DrawnNode]:
+    """In the order of their names."""
+    services = {service.node: service for service in look.judgement.services}
+    return [
+        DrawnNode(
+            node,
+            services.get(node.name),
+            [group.group for group in look.status.groups if group.leader == node.name],
+            _entries_behind(node.name, look.status),
+            _disk_percent(node.condition),
+        )
+        for node in look.status.nodes
+    ]
+
+
+def _entries_behind(name: str, status: cluster_pb2.GetStatusResponse) -> int | None:
+    """Without a leader nobody knows how far the log goes."""
+    lags = [
+        max(0, group.commit_index - replica.applied_index)
+        for group in status.groups
+        for replica in group.replicas
+        if replica.node == name and replica.reachable
+    ]
+    return max(lags, default=None) if all(group.leader for group in status.groups) else None
+
+
+def _disk_percent(condition: cluster_pb2.NodeCondition) -> int | None:
+    total = condition.disk_total_bytes
+    return round(100 * (total - condition.disk_free_bytes) / total) if total else None
+
+
+def timeline(look: Look) -> Timeline:
+    """Reaches from the oldest election that the nodes remember to the time of the check."""
+    won = []
+    for group in look.status.groups:
+        at_s = look.at_s
+        for one in group.elections:  # the clocks of the nodes differ, but the terms are in order
+            at_s = min(at_s, one.time.ToMilliseconds() / 1000)
+            won.append((at_s, group.group, one))
+    span_s = max([_SPAN_S_MIN, *((look.at_s - at_s) * _SPAN_MARGIN for at_s, _, _ in won)])
+    start_s = look.at_s - span_s
+    marks = [
+        Mark(group, one.term, one.leader, at_s, round(100 * (at_s - start_s) / span_s, 1))
+        for at_s, group, one in won
+    ]
+    return Timeline(start_s, sorted(marks, key=lambda mark: -mark.at_s))
+
+
+def prose_and_commands(step: str) -> list[str]:
+    """The pieces of a next step; every second piece is a command."""
+    return _COMMAND.split(step)
