@@ -33,7 +33,10 @@ _COMMITS_LISTED_MIN = 30
 _COMMIT_LINK = re.compile(r'href="[^"]*/commit/([0-9a-f]{40,64})"')
 # Gitea gives up on last commits after a second, and the browser then asks for them.
 _SECOND_REQUEST = re.compile(r'hx-post="([^"]*/lastcommit/[^"]*)"')
-_DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+_ITS_TOKEN = re.compile(r'"x-csrf-token": "([^"]*)"')
+_DIRECT = urllib.request.build_opener(
+    urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor()
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -92,8 +95,9 @@ def _load(url: str, page: Page) -> float:
     with _DIRECT.open(url, timeout=_PATIENCE_S) as answer:
         body = answer.read().decode()
     if second := _SECOND_REQUEST.search(body):
-        rest = urljoin(url, html.unescape(second[1]))
-        with _DIRECT.open(rest, data=b"", timeout=_PATIENCE_S) as answer:
+        headers = {"X-Csrf-Token": _ITS_TOKEN.findall(body)[0]}
+        rest = urllib.request.Request(urljoin(url, html.unescape(second[1])), b"", headers)
+        with _DIRECT.open(rest, timeout=_PATIENCE_S) as answer:
             body = answer.read().decode()
     seconds = time.monotonic() - began
     assert page.is_whole(body), f"{url} is not whole: {page}"
