@@ -33,6 +33,8 @@ _INTERVAL_S = 0.0097  # out of step with timers of 10 ms
 _REPORT_S = 0.1  # a killed process loses at most this much
 _MOMENT_S = 0.00005
 _RETRY_S = 0.2
+_WEIGHT_NS_MAX = 50_000_000  # one lucky sample must not top the list
+_UNSEEN = ("(between samples)",)
 # A sample needs the GIL. With Python's 5 ms, a thread that works in short bursts would be seen only
 # where it waits.
 _SWITCH_INTERVAL_S = 0.0001
@@ -118,28 +120,31 @@ class _Samples:
         own = threading.current_thread()
         now_ns = _thread_clocks()
         for ended in self._seen_ns.keys() - now_ns.keys():
-            self._give(ended, ("(between samples)",), self._seen_ns[ended])
-            del self._given_ns[ended]
+            self._give(ended, _UNSEEN, self._seen_ns[ended])
+            self._given_ns.pop(ended, None)
         self._give(own, ("(this profile)",), now_ns[own])
         active = [t for t, ns in now_ns.items() if ns != self._seen_ns.get(t) and t is not own]
-        self._seen_ns = now_ns
+        seen_ns, self._seen_ns = self._seen_ns, now_ns
         # A thread that has just woken up, or is falling asleep, has the stack of its wait. So a
         # thread counts only if it works both before and after the look at its stack.
         if running := _running(active):
             stacks = _stacks(running)
             for thread in _running(list(stacks)):
+                # Native code that keeps the GIL for long used all its time since the last look.
+                last_ns = min(seen_ns.get(thread, 0), now_ns[thread] - _WEIGHT_NS_MAX)
+                self._give(thread, _UNSEEN, last_ns)
                 self._give(thread, stacks[thread], now_ns[thread])
 
     def _give(self, thread: threading.Thread, stack: _Stack, until_ns: int) -> None:
-        if used_ns := until_ns - self._given_ns.get(thread, 0):
+        if (used_ns := until_ns - self._given_ns.get(thread, 0)) > 0:
             self._new[re.sub(r"[-_]\d+", "", thread.name), stack] += used_ns  # a pool has one name
-        self._given_ns[thread] = until_ns
+            self._given_ns[thread] = until_ns
 
     def report(self, *, is_last: bool) -> bytes:
         """One line. `frames` continues the list into which the stacks of all lines point."""
         if is_last:
             for thread, seen_ns in self._seen_ns.items():
-                self._give(thread, ("(between samples)",), seen_ns)
+                self._give(thread, _UNSEEN, seen_ns)
         known = len(self._numbers)
         stacks = [
             (thread, [self._number(code) for code in stack], used_ns)

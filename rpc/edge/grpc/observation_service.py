@@ -17,6 +17,7 @@ from quorepo.rpc.edge.members.peer_channels import (
     authorization_of,
     was_passed_on,
 )
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.storage.errors import InvalidArgument, NotFound, OutcomeUnknown, Rejected
 from quorepo.v1 import observation_pb2 as pb
 from quorepo.v1 import observation_pb2_grpc
@@ -75,6 +76,10 @@ class ObservationService(observation_pb2_grpc.ObservationServiceServicer):
     async def Profile(self, request: pb.ProfileRequest, context: Context) -> pb.ProfileResponse:
         """A failure is never UNAVAILABLE, because another endpoint would fare no better."""
         await self._guard.authorize("admin")
+        with Phase("idle"):  # a profile is long, and not slow
+            return await self._profile(request, context)
+
+    async def _profile(self, request: pb.ProfileRequest, context: Context) -> pb.ProfileResponse:
         name, duration_s = request.node, request.duration_s or _PROFILE_S
         if not _PROFILE_S_MIN <= duration_s <= _PROFILE_S_MAX:
             raise InvalidArgument(

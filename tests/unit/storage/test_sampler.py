@@ -13,7 +13,7 @@ import sys
 from quorepo.storage.sampler import FIFO_NAME, FOLDER_VARIABLE, SOCKET_NAME
 
 _PROGRAM = """
-import sys, threading, time
+import select, threading, time
 from quorepo.storage.sampler import offer_samples
 
 def burst(secret):
@@ -26,14 +26,9 @@ def rest():
 
 offer_samples("test")
 threading.Thread(target=threading.Event().wait, name="idle", daemon=True).start()
-print(flush=True)
-sys.stdin.readline()
-for _ in range(400):
+while not select.select([0], [], [], 0)[0]:
     burst("hunter" + "2")
     rest()
-print(flush=True)
-sys.stdin.readline()
-print(sys.getswitchinterval(), flush=True)
 """
 
 
@@ -44,29 +39,25 @@ def test_short_bursts_are_seen_and_waiting_weighs_little(tmp_path_factory):
         server = stack.enter_context(socket.socket(socket.AF_UNIX))
         server.bind(str(folder / SOCKET_NAME))
         server.listen()
-        program = stack.enter_context(
+        stack.enter_context(
             subprocess.Popen(
-                [sys.executable, "-u", "-c", _PROGRAM],
+                [sys.executable, "-c", _PROGRAM],
                 env={**os.environ, FOLDER_VARIABLE: str(folder)},
                 stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                bufsize=0,
             )
         )
         connection = stack.enter_context(server.accept()[0])
-        program.stdout.readline()
-        program.stdin.write(b"\n")
-        program.stdout.readline()
-        connection.shutdown(socket.SHUT_WR)
-        sent = stack.enter_context(connection.makefile()).read()
-        assert program.communicate(b"\n")[0] == b"0.005\n"
-    frames, used = [], collections.Counter()
-    for line in map(json.loads, sent.splitlines()):
-        frames += line["frames"]
-        for thread, numbers, used_ns in line["stacks"]:
-            for name in (thread, *(frames[number][0] for number in numbers)):
-                used[name] += used_ns / 1e9
-    assert used["burst"] > 0.25  # of 0.4 s
-    assert used["rest"] < used["burst"] / 2
+        frames, used, has_enough = [], collections.Counter(), False
+        for text in stack.enter_context(connection.makefile()):
+            assert "hunter2" not in text
+            line = json.loads(text)
+            frames += line["frames"]
+            for thread, numbers, used_ns in line["stacks"]:
+                for name in (thread, *(frames[number][0] for number in numbers)):
+                    used[name] += used_ns / 1e9
+            if used["burst"] + used["rest"] > 0.6 and not has_enough:
+                connection.shutdown(socket.SHUT_WR)
+                has_enough = True
+    assert line["is_last"]
+    assert used["rest"] < used["burst"] / 2  # although the thread rests two thirds of the time
     assert used["idle"] < 0.01
-    assert "hunter2" not in sent

@@ -90,19 +90,22 @@ def test_the_command_shows_every_process_of_another_node(demo, tmp_path):
 def test_workers_that_end_and_start_meanwhile_are_in_the_profile(demo, work, path):
     work.commit("First", {"file": "text"})
     work.git("push", demo.url("n2", path), "HEAD:refs/heads/main")
+    work.commit("Second", {"file": "more"})
     old = workers_of(demo, "n2")
     idle = {pid: pauses(pid) for pid in old}
     counted = process_figures(demo, "n2")["process_cpu_seconds_total", "workers"]
-    with profiling(demo, "n2", 5) as call:
+    with profiling(demo, "n2", 8) as call:
         eventually(lambda: all(pauses(pid) > idle[pid] + 5 for pid in old), what="first reports")
         for pid in old:
             os.kill(pid, signal.SIGKILL)
-        eventually(lambda: workers_of(demo, "n2") - old, what="a new worker")
+        eventually(lambda: not workers_of(demo, "n2"), what="the workers' end")
+        work.git("push", demo.url("n2", path), "HEAD:refs/heads/main")
         answer = call.result()
     workers = {process.pid: process for process in answer.processes if process.name == "worker"}
     assert old < workers.keys()
     new = workers[min(workers.keys() - old)]
-    assert "main" in {answer.frames[n].function for stack in new.stacks for n in stack.frames}
+    functions = {answer.frames[n].function for stack in new.stacks for n in stack.frames}
+    assert "(start of the process)" in functions
     assert path not in str(answer)
     assert process_figures(demo, "n2")["process_cpu_seconds_total", "workers"] > counted
 
