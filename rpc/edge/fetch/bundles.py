@@ -25,8 +25,9 @@ from quorepo.rpc.edge.fetch.bundle_urls import NEXT_STEP, BundleUrls
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.rights import ANONYMOUS
 from quorepo.rpc.edge.request.slots import FetchSlots
-from quorepo.rpc.edge.request.visits import note_repository
+from quorepo.rpc.edge.request.visits import Visit, note_repository
 from quorepo.storage.errors import (
     DamagedPack,
     NotFound,
@@ -132,7 +133,11 @@ class Bundles:
         )
         if holder is None:
             self._auditor.bundle_read(client, path)
-            yield await self._still_offered(view, digest)
+            file = await self._still_offered(view, digest)
+            with Visit(self._guard, ANONYMOUS) as visit:  # for the running requests
+                visit.action, visit.via, visit.client = "bundle", "http", client
+                visit.name_repository(path)
+                yield file
             return
         is_file_user = holder.proof is not None and self._users_file.users.find(holder.proof)
         if self._directory.is_due and not is_file_user:

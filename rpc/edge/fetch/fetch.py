@@ -48,7 +48,7 @@ from quorepo.rpc.edge.request.phases import Phase, spent_s
 from quorepo.rpc.edge.request.reply import Liveness, Reply
 from quorepo.rpc.edge.request.slots import FetchSlots
 from quorepo.rpc.edge.request.uploads import Incoming
-from quorepo.rpc.edge.request.visits import note_failure
+from quorepo.rpc.edge.request.visits import error_to_tell, note_failure
 from quorepo.rpc.edge.shared_calls import Tell
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import DamagedPack, InvalidArgument, NotFound, QuorepoError, Unavailable
@@ -302,16 +302,17 @@ class _Fetch:
             result = "ok"
         except ConnectionError:
             raise
-        except QuorepoError as error:
-            result = "failed"
+        except (QuorepoError, asyncio.CancelledError) as caught:
+            error = error_to_tell(caught)
+            result = "failed" if error is caught else "cancelled"
             note_failure(error)
             self._fetches.metrics.errors.labels(error.reason).inc()
             await self._tell(str(error))
-        except Exception as error:  # the client gets an answer  # noqa: BLE001
+        except Exception as fault:  # the client gets an answer  # noqa: BLE001
             result = "failed"
-            note_failure(error)
+            note_failure(fault)
             await self._tell(
-                self._fetches.failures.report(log, "fetch failed", self._view.path, error)
+                self._fetches.failures.report(log, "fetch failed", self._view.path, fault)
             )
         finally:
             if queued_s := spent_s("queue") - queued_s:

@@ -41,7 +41,7 @@ from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.slots import PushSlots
-from quorepo.rpc.edge.request.visits import current_visit, user_served
+from quorepo.rpc.edge.request.visits import count_received, count_sent, current_visit, user_served
 from quorepo.storage.errors import (
     FatalError,
     InvalidArgument,
@@ -150,10 +150,8 @@ class Methods(grpc.GenericRpcHandler):
 
     def _wrap(self, handler: Any, method: str) -> Any:
         facts = _facts(method)
-        serializers = (
-            _never_raising(handler.request_deserializer, method),
-            handler.response_serializer,
-        )
+        # Answers have no serializer, because `_encoded` counts their bytes within the visit.
+        decode = _never_raising(handler.request_deserializer, method)
         received = _all_decoded if handler.request_streaming else _decoded
         unary = handler.unary_unary or handler.stream_unary
         if unary is not None:
@@ -164,14 +162,14 @@ class Methods(grpc.GenericRpcHandler):
                 if handler.request_streaming
                 else grpc.unary_unary_rpc_method_handler
             )
-            return make(self._unary(unary, received, facts), *serializers)
+            return make(self._unary(unary, received, facts), decode)
         make = (
             grpc.stream_stream_rpc_method_handler
             if handler.request_streaming
             else grpc.unary_stream_rpc_method_handler
         )
         stream = handler.unary_stream or handler.stream_stream
-        return make(self._stream(stream, received, facts), *serializers)
+        return make(self._stream(stream, received, facts), decode)
 
     def _for_readers_of_all(self, behaviour: Any) -> Any:
         """For channelz, which is not our code and so checks no right."""
@@ -190,9 +188,10 @@ class Methods(grpc.GenericRpcHandler):
             try:
                 with await self._admit(request, context, facts, change), _CallPlace(self._calls):
                     response = await behaviour(received(request, change), context)
+                    encoded = _encoded(response)
                 if change is not None:
                     answered(change, response)
-                return response
+                return encoded
             except grpc.aio.AbortError:
                 raise
             except asyncio.CancelledError as error:
@@ -219,7 +218,7 @@ class Methods(grpc.GenericRpcHandler):
                     async with contextlib.aclosing(answers) as responses:
                         async for response in responses:
                             visit.note_read()
-                            await _write(context, response)
+                            await _write(context, _encoded(response))
             except grpc.aio.AbortError:
                 raise
             except asyncio.CancelledError as error:
@@ -353,6 +352,7 @@ def _decoded(request: Any, change: Change | None) -> Any:
     if isinstance(request, _Undecodable):
         kind = request.method.rpartition("/")[2]
         raise InvalidArgument(f"what was sent is no {kind} request: it can't be decoded")
+    count_received(request.ByteSize())
     # A push notes its commands itself, which spares hashing its pack.
     if change is not None and change.action != "push" and (visit := current_visit()):
         visit.note_request(change.action.encode())
@@ -376,7 +376,13 @@ async def _all_decoded(requests: AsyncIterator[Any], change: Change | None) -> A
         yield message
 
 
-async def _write(context: Context, response: Any) -> None:
+def _encoded(response: Message) -> bytes:
+    data = response.SerializeToString()
+    count_sent(len(data))
+    return data
+
+
+async def _write(context: Context, response: bytes) -> None:
     try:
         with Phase("send"):
             async with asyncio.timeout(_WRITE_TIMEOUT_S):

@@ -24,6 +24,7 @@ from quorepo.rpc.edge.lfs.links import lfs_url
 from quorepo.rpc.edge.lfs.tokens import SCHEME, Operation, Ticket, TransferTokens
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.rights import Identity, Place
+from quorepo.rpc.edge.request.visits import count_sent
 from quorepo.storage.disk.lfs_files import WrongContent
 from quorepo.storage.errors import (
     InvalidArgument,
@@ -152,7 +153,12 @@ class LfsTransfers:
         status: int,
         headers: dict[str, str],
     ) -> web.StreamResponse:
-        sent = self.metrics.bytes_sent.labels("lfs").inc
+        metric = self.metrics.bytes_sent.labels("lfs")
+
+        def sent(size_bytes: int) -> None:
+            metric.inc(size_bytes)
+            count_sent(size_bytes)
+
         if file.held is not None and request.method == "GET":
             sent(len(part))
             return web.Response(

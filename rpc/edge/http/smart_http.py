@@ -40,6 +40,7 @@ from quorepo.rpc.edge.request.record import Change, current_change
 from quorepo.rpc.edge.request.reply import Bytes
 from quorepo.rpc.edge.request.rights import Action, Identity
 from quorepo.rpc.edge.request.uploads import Incoming
+from quorepo.rpc.edge.request.visits import count_received, count_sent, current_visit
 from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.storage.errors import (
     InvalidArgument,
@@ -196,6 +197,7 @@ class SmartHttp:
             client = push_client(request.headers.get("User-Agent", ""))
             told = await self._pushes.advertise(path, version, preamble, client)
         self._metrics.bytes_sent.labels(service).inc(len(told.body))
+        count_sent(len(told.body))
         return web.Response(
             body=told.body, content_type=f"application/x-{service}-advertisement", headers=headers
         )
@@ -217,6 +219,7 @@ class SmartHttp:
                         async for piece in file.pieces():
                             await response.write(piece)
                             sent.inc(len(piece))
+                        count_sent(len(piece))
         except QuorepoError:
             if response.prepared and request.transport is not None:
                 request.transport.abort()  # the error would pass for a part of the bundle
@@ -281,6 +284,8 @@ class SmartHttp:
         received = metrics.bytes_received.labels(service).inc
         incoming = Incoming(body, idle_s, received, body.at_hand)
         reply = HttpReply(request, service, metrics.bytes_sent.labels(service).inc)
+        if (visit := current_visit()) is not None:
+            visit.may_tell_cancel = True
         with metrics.in_flight.labels(service).track_inprogress():
             await serve(incoming, reply)
         return await reply.finish()
@@ -400,6 +405,7 @@ class HttpReply:
             await self._response.write(data)
             self._left -= len(data)
             self._on_bytes(len(data))
+            count_sent(len(data))
         transport = self.request.transport
         return transport is not None and not transport.get_write_buffer_size()
 
@@ -415,6 +421,7 @@ class HttpReply:
         await self._response.write_eof(bytes(data))
         self._left -= len(data)
         self._on_bytes(len(data))
+        count_sent(len(data))
 
     def close_after(self) -> None:
         """The request was not read to its end: do not reuse the connection."""
@@ -464,9 +471,11 @@ class Body(AsyncIterator[bytes]):
         if self._inflater is not None or not self._content.is_eof():
             return None
         try:
-            return self._content.read_nowait()
+            rest = self._content.read_nowait()
         except web.RequestPayloadError as error:
             raise _unreadable(error) from error
+        count_received(len(rest))
+        return rest
 
     async def __anext__(self) -> bytes:
         try:
@@ -480,6 +489,7 @@ class Body(AsyncIterator[bytes]):
                 if self._inflater is not None:
                     piece = self._inflater.decompress(piece, _INFLATED_BYTES_MAX)
                 if piece:
+                    count_received(len(piece))
                     return piece
         except web.RequestPayloadError as error:
             raise _unreadable(error) from error

@@ -66,7 +66,7 @@ def cpu_account() -> Callable[[float], None] | None:
 
 
 def error_to_tell(caught: QuorepoError | asyncio.CancelledError) -> QuorepoError:
-    """The error for an answer in git's protocol, the only place where git shows a message.
+    """The error for an answer in git's protocol; over HTTP git shows no other message.
 
     An admin's cancel becomes its error, and the request gets a little time to send that. Raises any
     other CancelledError again.
@@ -132,6 +132,7 @@ class Visit:
         *("_close", "_guard", "_last_words", "_reset", "_task", "deadline"),
         *("allowed", "ended_by", "identity", "lacked", "messages", "request_digest", "used"),
         *("action", "client", "has_proposed", "number", "repository", "usage", "via"),
+        "may_tell_cancel",
         *("_reset_phases", "failure", "phases"),
     )
 
@@ -144,6 +145,7 @@ class Visit:
         self._task: asyncio.Task[Any] | None = None
         self._last_words: asyncio.TimerHandle | None = None
         self.has_proposed = False
+        self.may_tell_cancel = False  # in the answer, because a cancel cuts none of its frames
         # For the list of running requests, which leaves out a visit without an action.
         self.number = next(_numbers)
         self.action = self.via = self.client = self.repository = ""
@@ -259,8 +261,9 @@ class Visit:
         task, reason = self._task, self.ended_by
         if task is None or task is not asyncio.current_task() or task.cancelling() != 1:
             return None
-        if not isinstance(reason, CancelledByAdmin) or self._last_words is not None:
+        if not (self.may_tell_cancel and isinstance(reason, CancelledByAdmin)):
             return None
+        self.may_tell_cancel = False
 
         def interrupt() -> None:
             task.uncancel()  # `__exit__` takes back one cancel

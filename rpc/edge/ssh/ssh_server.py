@@ -27,7 +27,7 @@ from quorepo.rpc.edge.reads.advertisement import RECEIVE_PACK
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.edge.request.visits import Visit
+from quorepo.rpc.edge.request.visits import Visit, count_received, count_sent
 from quorepo.rpc.edge.ssh.lfs_session import LfsCommand, LfsCommands
 from quorepo.rpc.edge.ssh.ssh_session import GitCommand, GitCommands
 from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated, Unavailable
@@ -133,11 +133,14 @@ class _Streams:
 
     async def read(self, bytes_max: int) -> bytes:
         with _gone():
-            return await self._stdin.read(bytes_max)
+            data = await self._stdin.read(bytes_max)
+        count_received(len(data))
+        return data
 
     async def send(self, data: bytes) -> None:
         with _gone():
             self._stdout.write(data)
+            count_sent(len(data))
             await self._stdout.drain()
 
 
