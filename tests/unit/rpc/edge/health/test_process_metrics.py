@@ -9,6 +9,7 @@ import time
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from quorepo.rpc.edge.health import process_metrics
 from quorepo.rpc.edge.health.process_metrics import ProcessMetrics
 
 _MIB = 1024 * 1024
@@ -65,3 +66,18 @@ def test_the_edge_tells_of_itself():
     assert found["process_open_fds", "edge"] <= found["process_max_fds", "edge"]
     assert found["process_start_time_seconds", "edge"] <= time.time()
     assert found["process_resident_memory_bytes", "edge"] > 10 * _MIB
+
+
+def test_the_workers_time_goes_on_rising_after_their_parent_was_restarted(monkeypatch):
+    code = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {_WORKER!r}], input=b'')"
+    metrics, seen = ProcessMetrics(), [0.0]
+    for _ in range(2):
+        with subprocess.Popen(
+            [sys.executable, "-c", f"{code}; print(flush=True); sys.stdin.read()"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        ) as parent:
+            assert parent.stdout.readline() + parent.stdout.readline() == b"ready\n\n"
+            monkeypatch.setattr(process_metrics, "node_pids", lambda: {"archiver": [parent.pid]})
+            seen.append(read(metrics)["process_cpu_seconds_total", "workers"])
+        assert seen[-1] - seen[-2] > 0.19
