@@ -7,7 +7,6 @@ endpoint.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 from collections.abc import Callable, Iterator
 
@@ -380,10 +379,6 @@ class EdgeMetrics:
 
     def _histogram(self, name: str, meaning: str, *labels: str) -> Histogram:
         return Histogram(name, meaning, labels, buckets=_LATENCY_BUCKETS, registry=self.registry)
-
-    def phase(self, phase: str) -> contextlib.AbstractContextManager[object]:
-        """Times one phase of a push, also when it ends in an error."""
-        return self.push_phase_seconds.labels(phase).time()
 
     def text(self) -> bytes:
         """All of it in Prometheus' text format."""

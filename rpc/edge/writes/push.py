@@ -18,6 +18,7 @@ import contextlib
 import dataclasses
 import logging
 import shlex
+import time
 from collections.abc import Callable, Mapping
 
 import msgspec
@@ -39,11 +40,13 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.origin import Clock, Origins
+from quorepo.rpc.edge.request.phases import Phase, spent_s
 from quorepo.rpc.edge.request.record import Change, RefChange, current_change
 from quorepo.rpc.edge.request.reply import Liveness, Reply
 from quorepo.rpc.edge.request.rights import Identity, Place
 from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.edge.request.tasks import Tasks
+from quorepo.rpc.edge.request.timings import timing_table
 from quorepo.rpc.edge.request.uploads import Incoming, Upload
 from quorepo.rpc.edge.writes.push_checks import ATOMIC_FAILURE, early_refusals
 from quorepo.rpc.edge.writes.push_outcome import Outcome, is_fault
@@ -185,8 +188,14 @@ class Pushes:
                 record.is_read = True
             return None
         push = _Push(self, identity, path, incoming, reply, request_id)
-        with self.metrics.phase("total"):
+        started = time.perf_counter()
+        try:
             await push.run()
+        finally:
+            self.metrics.push_phase("total")(time.perf_counter() - started)
+            for inner in ("queue", "callback"):
+                if seconds := spent_s(inner):
+                    self.metrics.push_phase(inner)(seconds)
         return push.revision
 
     def check_creates(self, path: str) -> None:
@@ -257,8 +266,7 @@ class _Push:
                 return
             self._record.asked(self._changes)
             await self._handle(target, denied or problem)
-            for message in self._origin.visit.messages if self._origin.visit else ():
-                self._outcome.explanation += f"{message}\n"
+            self._explain()
             self._tell_record()
             result = self._outcome.in_a_word(self._error)
             await self._finish(self._outcome.report(self._changes, self._capabilities))
@@ -274,6 +282,17 @@ class _Push:
             self._record.details["bytes"] = self._incoming.received_bytes
             if self._push_options:  # their values may be secrets
                 self._record.details["push_options"] = len(self._push_options)
+
+    def _phase(self, name: str) -> Phase:
+        return Phase(name, self._pushes.metrics.push_phase(name))
+
+    def _explain(self) -> None:
+        """Adds the messages of callbacks to the report, and the phases if the pusher asks."""
+        if (visit := self._origin.visit) is not None:
+            for message in visit.messages:
+                self._outcome.explanation += f"{message}\n"
+            if "timing" in self._push_options:
+                self._outcome.explanation += timing_table(visit.phases, self._origin.request_id)
 
     async def _wait_for_slot(self) -> QuorepoError | None:
         """Comes first, so that a waiting push holds no commands, view or file, and no check is
@@ -355,7 +374,7 @@ class _Push:
                 self.revision = self._parts.revision or self.revision
                 if not self._outcome.open():
                     return
-            with self._pushes.metrics.phase("check"):
+            with self._phase("check"):
                 if len(self._changes) > _CHECKED_AT_ONCE_MAX:
                     await self._pushes.reads.in_thread(lambda: self._refuse_early(target))
                 else:
@@ -451,7 +470,7 @@ class _Push:
         verification = self._pushes.verifier.begin(changes, say)
         if self._expects_pack and any(change.new for change in changes):
             async with Upload(self._pushes.reads.layout(target.group), self._pushes.disk) as upload:
-                with self._pushes.metrics.phase("receive"):
+                with self._phase("receive"):
                     limits = self._pushes.limits
                     await upload.receive(
                         self._incoming, limits.push_bytes_max, limits.inline_pack_bytes_max
@@ -461,7 +480,7 @@ class _Push:
                     return
                 async with alive:
                     refused: dict[bytes, str] | None = None if self._capabilities.atomic else {}
-                    with self._pushes.metrics.phase("verify"):
+                    with self._phase("verify"):
                         verified = await verification.verify_upload(
                             target, upload.path, refused, upload.held
                         )
@@ -469,7 +488,9 @@ class _Push:
                     await self._commit(verified, verification, say)
         else:
             async with contextlib.nullcontext() if self._expects_pack else alive:
-                await self._commit(await verification.verify(target), verification, say)
+                with Phase("verify"):  # the histogram is of packs
+                    verified = await verification.verify(target)
+                await self._commit(verified, verification, say)
 
     async def _commit(
         self, verified: Verified, verification: Verification, say: Callable[[str], None]
@@ -482,7 +503,7 @@ class _Push:
             now_ms = self._pushes.clock.now_ms()
             self._origin = dataclasses.replace(self._origin, first_seen_ms=now_ms)
         place = await self._transactions.place(verified.target, self._origin)
-        with self._pushes.metrics.phase("replicate"):
+        with self._phase("replicate"):
             for pack in beside_the_log(verified.packs):
                 say(f"Copying the pack to a majority of nodes ({_size(pack.pack_bytes)})\n")
                 await self._transactions.replicate(place, pack)
@@ -490,7 +511,7 @@ class _Push:
         self._proposed = True
         series = Series(place)
         commit = self._set_refs(verified, verification, series, say)
-        with self._pushes.metrics.phase("commit"):
+        with self._phase("commit"):
             # From here on a client that goes away changes nothing any more.
             await self._pushes.tasks.finish(commit, f"push {self._path}")
         if series.is_begun and verified.target.view is None:
