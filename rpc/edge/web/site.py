@@ -165,7 +165,7 @@ class Site:
     @contextlib.asynccontextmanager
     async def _visit(self, page: Page, action: str, path: str = "") -> AsyncIterator[None]:
         """Finds out who the visitor is. Raises what `Logins` raises, also within the block."""
-        request, client = page.request, page.request.remote or ""
+        request, client, arrived = page.request, page.request.remote or "", time.perf_counter()
         if header := request.headers.get("Authorization"):
             try:
                 log_in = self._logins.for_fetch if path else self._logins.by_header
@@ -176,6 +176,7 @@ class Site:
         else:
             page.identity = await self._cookies.holder(request.cookies)
         with self._auditor.visit(page.identity, action, "web", client, None) as visit:
+            visit.phases.arrived(arrived, request.headers.get("traceparent"))
             visit.is_read = bool(path)  # as with monitoring, no repository is handed out
             yield
 

@@ -21,6 +21,8 @@ import quorepo
 from quorepo.rpc.edge.request.phases import Phase, Phases, current_phases
 from quorepo.rpc.edge.request.timings import Timings
 from quorepo.rpc.edge.request.traces import Ended
+from quorepo.types import RefUpdate
+from quorepo.v1 import event_pb2
 
 DELAY_S = 0.2  # of the part that a test makes slow
 
@@ -155,6 +157,8 @@ def test_a_clone_tells_of_its_wait_for_a_worker(api, pushed, lines, tmp_path):
 
 
 def test_calls_and_lfs_transfers_have_phases(api, client, pushed, lines):
+    tip = client.refs.get(pushed, "refs/heads/main").oid
+    client.refs.update(pushed, [RefUpdate("refs/heads/new", tip, expected_oid=None)])
     lines(having="commit", via="grpc", path=pushed, outcome="applied")
     with pytest.raises(quorepo.errors.NotFound):
         client.refs.get(pushed, "refs/heads/none")
@@ -166,8 +170,9 @@ def test_calls_and_lfs_transfers_have_phases(api, client, pushed, lines):
     lines(having="send", action="lfs_download")
 
 
-def test_a_watch_is_never_slow(api, pushed, work, lines, caplog):
-    request = quorepo.v1.event_pb2.WatchRequest()
+def test_a_watch_is_never_slow(api, caplog):
+    caplog.set_level(logging.INFO)
+    request = event_pb2.WatchRequest()
     watch = api.events.Watch(request, metadata=(("authorization", f"Bearer {TOKEN}"),))
     visits = api.under_test.edge.guard.visits
     eventually(lambda: any(visit.phases.current == "idle" for visit in list(visits)))

@@ -20,7 +20,7 @@ sys.addaudithook(lambda event, args: event == "import" and log.write(f"{{args[0]
 LARGE = {
     *("aiohttp", "asyncssh", "click", "cryptography.x509", "dulwich.client", "dulwich.porcelain"),
     *("dulwich.repo", "grpc", "grpc_channelz", "jwt", "obstore", "prometheus_client", "pydantic"),
-    *("pygit2", "pysyncobj", "rich", "urllib3", "yaml"),
+    *("opentelemetry", "pygit2", "pysyncobj", "rich", "urllib3", "yaml"),
 }
 CONFIGURATION = {"pydantic", "cryptography.x509"}
 NEEDED = {
