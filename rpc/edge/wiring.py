@@ -595,10 +595,9 @@ class Edge:
     def _pages(self, config: NodeConfig) -> list[Route | SiteRoute]:
         return [
             *self._file_pages(config.api),
-
-            *HistoryPages(self.history, config.api).routes(),
+            *HistoryPages(self.history, self.reads, config.api).routes(),
             *RefLists(self.history, self.reads, self.visible_refs, config.api).routes(),
-            *SearchPage(self.history, config.api).routes(),
+            *SearchPage(self.history, self.reads, config.api).routes(),
             *ClusterPage(self.activity, self.cookies, self.guard, self.health_watch).routes(),
         ]
 

@@ -39,7 +39,11 @@ class Located:
     path: bytes
     name: bytes  # REV as it was spelled
     ref: bytes  # the full name, if REV is a ref or a HEAD that points to one
-    is_fixed: bool  # REV is a whole id
+
+
+def default_name(view: RepositoryView) -> bytes:
+    """How a link names the default branch."""
+    return spelling(view, view.head) if view.head in view.refs else b"HEAD"
 
 
 def spelling(view: RepositoryView, ref: bytes) -> bytes:
@@ -102,7 +106,7 @@ class VisibleCommits:
             return revisions.peel(history, found, COMMIT)[0]
 
         commit = await self._history.read(view, follow, small=True)
-        return Located(commit, path, name, b"" if steps else ref, is_id and not steps)
+        return Located(commit, path, name, b"" if steps else ref)
 
     async def _fetchable(self, view: RepositoryView, digits: bytes) -> bytes | None:
         """The one commit with these first digits that a fetch would give."""

@@ -11,11 +11,12 @@ from aiohttp import web
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.reads.history import HistoryReads, head_of
 from quorepo.rpc.edge.reads.objects import commit_content, normal_path
-from quorepo.rpc.edge.reads.visible_commits import VisibleCommits
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, default_name
 from quorepo.rpc.edge.web.commit_summaries import Summary, summary_of
 from quorepo.rpc.edge.web.diff_rows import diff_rows
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
-from quorepo.rpc.edge.web.ref_lists import offered_names
+from quorepo.rpc.edge.web.ref_choices import ref_choices
 from quorepo.storage.history.diff_pages import PageOfDiff
 from quorepo.storage.history.history_jobs import Question
 from quorepo.storage.history.history_source import History
@@ -36,8 +37,9 @@ _T = TypeVar("_T")
 class HistoryPages:
     """`commits/REV/PATH`, `commit/REV` and `compare/BASE...HEAD`."""
 
-    def __init__(self, history: HistoryReads, api: ApiSection) -> None:
+    def __init__(self, history: HistoryReads, reads: Reads, api: ApiSection) -> None:
         self._history = history
+        self._reads = reads
         self._api = api
         self._commits = VisibleCommits(history, api)
 
@@ -60,6 +62,7 @@ class HistoryPages:
         return await page.render(
             "commits.html",
             at=at,
+            choices=await ref_choices(self._reads, page.view),
             days=[(day, list(commits)) for day, commits in days],
             here=functools.partial(page.url, "commits", at.name, path),
             **log,
@@ -84,10 +87,9 @@ class HistoryPages:
         if not page.rest and (asked := page.param_bytes("head").strip()):
             base = page.param_bytes("base").strip() or b"HEAD"
             return page.redirect(page.url("compare", base + b"..." + asked))
-        offered = await self._history.read(view, lambda _: offered_names(view))
-        default = offered[0] if offered and head_of(view) else b"HEAD"
+        choices, default = await ref_choices(self._reads, view), default_name(view)
         if not page.rest:
-            return await page.render("compare.html", offered=offered, names=(default, b""), ends=())
+            return await page.render("compare.html", choices=choices, names=(default, b""), ends=())
         dots = b".." if b".." in page.rest and b"..." not in page.rest else b"..."
         left, _, right = page.rest.rpartition(dots)
         names = left or default, right or default
@@ -100,7 +102,7 @@ class HistoryPages:
         is_direct = dots == b".." or not bases
         return await page.render(
             "compare.html",
-            offered=offered,
+            choices=choices,
             names=names,
             ends=(base, head),
             ahead=ahead,

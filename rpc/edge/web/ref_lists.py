@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from sqlite3 import Connection
 from typing import NamedTuple
 
@@ -21,6 +20,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.visible_commits import spelling
 from quorepo.rpc.edge.web.commit_summaries import Summary, summary_of, tag_subject
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
+from quorepo.rpc.edge.web.ref_choices import version_key
 from quorepo.storage.git.ref_table import RefRow, RefTable
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.packfile import COMMIT
@@ -29,7 +29,6 @@ _BRANCHES, _TAGS = b"refs/heads/", b"refs/tags/"
 _ROWS = 50  # of a page
 _SORTED_MAX = 5000  # more tags keep the order of their bytes, which costs nothing
 _NUMBER_MAX = 2**62
-_DIGITS = re.compile(rb"(\d+)")
 
 
 class ListedRef(NamedTuple):
@@ -40,15 +39,6 @@ class ListedRef(NamedTuple):
     spelled: bytes  # for links
     commit: Summary | None
     message: bytes  # of an annotated tag
-
-
-def offered_names(view: RepositoryView) -> list[bytes]:
-    """Some branches and tags for a form to suggest, the default branch first. Reads packs."""
-    table = view.refs_view().table
-    refs = [view.head] if view.head in view.refs else []
-    for prefix in (_BRANCHES, _TAGS):
-        refs += [row[0] for row in table.page(prefix, b"", _ROWS, descending=prefix == _TAGS)]
-    return [spelling(view, ref) for ref in dict.fromkeys(refs)]
 
 
 class RefLists:
@@ -124,19 +114,13 @@ def _matching(table: RefTable, prefix: bytes, wanted: bytes, head: bytes) -> Ite
     # Only a block that has the text somewhere is parsed.
     lists = (block.rows() for block in blocks if wanted in block.stored.lower())
     if prefix == _TAGS:
-        rows = itertools.chain.from_iterable(map(reversed, lists))
+        rows: Iterable[RefRow] = (row for some in lists for row in reversed(some))
         if len(table) <= _SORTED_MAX:
-            rows = itertools.chain(sorted(rows, key=_version, reverse=True))
+            rows = sorted(rows, key=lambda row: version_key(row[0]), reverse=True)
     else:
         others = (row for some in lists for row in some if row[0] != head)
         rows = itertools.chain(filter(None, [table.find(head)]), others)
     return (row for row in rows if wanted in row[0][len(prefix) :].lower())
-
-
-def _version(row: RefRow) -> list[bytes]:
-    """Sorts v1.10 after v1.9, and v2.0 after v2.0-rc1."""
-    parts = _DIGITS.split(row[0].replace(b"-", b"\0") + b"\1")
-    return [part.rjust(20, b"0") if part.isdigit() else part for part in parts]
 
 
 def _listed(history: History, view: RepositoryView, prefix: bytes, row: RefRow) -> ListedRef:

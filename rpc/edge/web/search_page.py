@@ -10,10 +10,11 @@ from aiohttp import web
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.reads.history import HistoryReads, head_of
 from quorepo.rpc.edge.reads.objects import normal_path
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.visible_commits import VisibleCommits
+from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, default_name
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
-from quorepo.rpc.edge.web.ref_lists import offered_names
+from quorepo.rpc.edge.web.ref_choices import ref_choices
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.questions import NamedFiles, Page, Search
@@ -28,8 +29,9 @@ _SHOWN_BYTES = 120  # before a match, and after it
 class SearchPage:
     """`search?q=TEXT&in=KIND&rev=REV&path=FOLDER&case=on`."""
 
-    def __init__(self, history: HistoryReads, api: ApiSection) -> None:
+    def __init__(self, history: HistoryReads, reads: Reads, api: ApiSection) -> None:
         self._history = history
+        self._reads = reads
         self._api = api
         self._commits = VisibleCommits(history, api)
 
@@ -40,10 +42,9 @@ class SearchPage:
     async def search(self, page: RepositoryPage) -> web.Response:
         """A refusal keeps the form, so that the visitor can mend the request."""
         view = page.view
-        offered = await self._history.read(view, lambda _: offered_names(view))
-        rev = page.param_bytes("rev").strip()
-        rev = rev or (offered[0] if view.head in view.refs else b"HEAD")
-        is_empty = not offered and head_of(view) is None
+        choices = await ref_choices(self._reads, view)
+        rev = page.param_bytes("rev").strip() or default_name(view)
+        is_empty = not view.refs and head_of(view) is None
         values: dict[str, Any] = {"found": None, "problem": None}
         status = 200
         if page.param_bytes("q").strip() and not is_empty:
@@ -55,7 +56,7 @@ class SearchPage:
             "search.html",
             status,
             kinds=_KINDS,
-            offered=offered,
+            choices=choices,
             rev=rev,
             is_empty=is_empty,
             **values,

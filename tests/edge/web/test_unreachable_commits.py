@@ -21,9 +21,11 @@ SECRET = "s3cret"
 READER, WRITER = "a-token-that-reads", "a-token-that-writes"
 # Every way in which a page takes a revision.
 PAGES = [
-    "commits/{}", "commits/{}/file.txt", "commit/{}", "commit/{}?format=raw", "commit/{}?file=0",
+    "commits/{}", "commits/{}/file.txt", "commit/{}", "commit/{}?format=raw",
     "compare/{}", "compare/main...{}", "compare/{}...main", "compare/{}..main",
     "search?q=e&rev={}", "search?q=e&in=names&rev={}",
+    "tree/{}", "blob/{}/file.txt", "blame/{}/file.txt",
+    "raw/{}/file.txt", "archive/{}.zip", "lfs/{}",
 ]  # fmt: skip
 
 
@@ -86,8 +88,10 @@ def visit(browser: Browser, page: str, revision: str, path: str = "team/app"):
 def test_a_reader_cannot_tell_an_unreachable_object_from_a_missing_one(site, page):
     for revision in ("side", site.old, site.side, site.side[:9], f"{site.side}~1", site.main[:4]):
         assert visit(site.reader, page, revision).status == 200, revision
+    # One function serves all pages, so one page tries the rarer spellings.
+    more = [(40, "^{tree}"), (40, ":file.txt"), (10, "^0")] if page == "commit/{}" else []
     missing = "0123456789" * 4
-    for digits, steps in ((40, ""), (10, ""), (40, "~1"), (40, "^{tree}"), (40, ":file.txt")):
+    for digits, steps in [(40, ""), (10, ""), (40, "~1"), *more]:
         expected = visit(site.reader, page, missing[:digits] + steps)
         assert expected.status == 404
         for name, oid in site.ids.items():
@@ -120,8 +124,8 @@ def test_an_unreachable_commit_makes_no_short_id_ambiguous(site):
 
 
 def test_lists_and_forms_name_no_hidden_ref(site):
-    for page in ("branches", "branches?q=x", "compare", "search", "ref-log"):
-        assert "private/x" in visit(site.admin, page, "").text
+    assert all("private/x" in visit(site.admin, page, "").text for page in ("branches", "ref-log"))
+    for page in ("branches", "branches?q=x", "", "commits", "compare", "search", "ref-log"):
         assert "private/x" not in visit(site.writer, page, "").text
         assert "private/x" not in visit(site.reader, page, "").text
 
