@@ -75,7 +75,7 @@ class TreeEntries:
         gitlinks are not among the latter. Raises NotFound."""
         if not bases:
             return self.read(tree), {}
-        changed, before = self._difference(tree, bases[0])
+        changed, before = self.difference(tree, bases[0])
         replaced: Replaced = {}
         for entry in before:
             _replace(replaced, *entry)
@@ -116,7 +116,7 @@ class TreeEntries:
             position = content.find(wanted, position + 1)  # that was within an id
         return None
 
-    def _difference(self, tree: bytes, base: bytes) -> tuple[set[Entry], set[Entry]]:
+    def difference(self, tree: bytes, base: bytes) -> tuple[set[Entry], set[Entry]]:
         """What a tree has that a base has not, and the other way round."""
         content, old = self._content(tree), self._content(base)
         ends = self._ends_of(base, old)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import heapq
 import time
-from collections.abc import Iterable
 
 from msgspec import Struct
 
@@ -39,7 +38,7 @@ class FolderCommits(Question[Traced]):
     def answer(self, history: History) -> Traced:
         history.need_graph()
         walk = _Walk(history, self.folder, self.earlier)
-        walk.move(self.names, self.tip)
+        walk.move(set(self.names), self.tip)
         end = time.monotonic() + self.seconds
         while walk.waiting and time.monotonic() < end:
             walk.step()
@@ -58,10 +57,13 @@ class _Walk:
         self._queue: list[tuple[int, bytes]] = []  # the newest first, so that names meet again
         self._trees: dict[bytes, bytes | None] = {}
 
-    def move(self, names: Iterable[bytes], commit: bytes) -> None:
-        if commit not in self.waiting:
+    def move(self, names: set[bytes], commit: bytes) -> None:
+        """May keep and change the set."""
+        if commit in self.waiting:
+            self.waiting[commit] |= names
+        else:
             heapq.heappush(self._queue, (-self._history.commit(commit).date, commit))
-        self.waiting.setdefault(commit, set()).update(names)
+            self.waiting[commit] = names
 
     def step(self) -> None:
         self._history.spend(5)  # a comparison takes as long as several steps of a log
@@ -74,10 +76,12 @@ class _Walk:
         for parent in self._history.commit(commit).parents:
             if not names or tree is None or (base := self._tree(parent)) is None:
                 continue
-            entries = () if base == tree else self._entries.compared(tree, [base])[0]
+            # In this order, because the last step has found where the entries of `tree` end.
+            entries = () if base == tree else self._entries.difference(base, tree)[1]
             changed = names.intersection(entry[1] for entry in entries)
-            if len(changed) < len(names):
-                self.move(names - changed, parent)
+            names -= changed
+            if names:
+                self.move(names, parent)
             names = changed
         self.found += [(name, commit) for name in names]
 
@@ -86,7 +90,7 @@ class _Walk:
         self.found += [each for each in earlier.found if each[0] in names]
         for name, commit in earlier.pending:
             if name in names:
-                self.move([name], commit)
+                self.move({name}, commit)
         names.difference_update(name for name, _ in earlier.found + earlier.pending)
 
     def _tree(self, commit: bytes) -> bytes | None:

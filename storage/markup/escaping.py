@@ -5,6 +5,8 @@ from __future__ import annotations
 import html
 import re
 
+HTML_LENGTH_MAX = 4_000_000  # of one file; a short text can make a long page
+
 # Control characters, and those that reorder a line: code must read as a compiler reads it.
 _UNSEEN = re.compile("[\x00-\x08\x0b\x0d-\x1f\x7f\u202a-\u202e\u2066-\u2069]")
 

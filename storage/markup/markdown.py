@@ -15,6 +15,7 @@ import nh3
 from markdown_it import MarkdownIt
 from markdown_it.token import Token
 
+from quorepo.storage.markup.escaping import HTML_LENGTH_MAX
 from quorepo.storage.markup.highlighting import CLASSES, highlight_fence
 from quorepo.storage.markup.links import ID_PREFIX, Links, leads_elsewhere
 from quorepo.storage.workers.cpu_time import CpuBudget, CpuTimeSpent
@@ -43,7 +44,7 @@ _parser = MarkdownIt("commonmark").enable(["table", "strikethrough"])
 
 
 def render_markdown(text: str, links: Links, cpu_s: float) -> str | None:
-    """None if the document takes longer than `cpu_s`. The fences get as much time again."""
+    """None if a step takes longer than `cpu_s`, or if the HTML is too long for a page."""
     text = _FRONT_MATTER.sub(r"````yaml\n\1````\n", text)
     try:
         with CpuBudget(cpu_s) as budget:
@@ -54,7 +55,10 @@ def render_markdown(text: str, links: Links, cpu_s: float) -> str | None:
             rendered = budget.call(_rendered, tokens)
     except CpuTimeSpent:
         return None
-    return _sanitised(rendered, links)
+    if len(rendered) > HTML_LENGTH_MAX:
+        return None
+    sanitised = _sanitised(rendered, links)
+    return sanitised if len(sanitised) <= HTML_LENGTH_MAX else None
 
 
 def _highlight_fences(tokens: Sequence[Token], budget: CpuBudget) -> None:

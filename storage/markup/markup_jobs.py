@@ -35,7 +35,7 @@ class Highlight(Question[Highlighted]):
 
 
 class RenderMarkdown(Question[str | None]):
-    """The sanitised HTML of a document; None if the time ran out."""
+    """The sanitised HTML of a document; None if it takes too much time or room."""
 
     label = "markdown"
     starts_in = "worker"

@@ -25,7 +25,7 @@ from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.visible_commits import VisibleCommits
-from quorepo.rpc.edge.request.visits import count_sent
+from quorepo.rpc.edge.request.visits import count_sent, user_served
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.spots import Spot, Spots, is_binary
@@ -35,6 +35,7 @@ from quorepo.storage.history.archive_files import may_substitute
 from quorepo.storage.history.archive_lfs import damaged_lfs_file
 from quorepo.storage.packs.packfile import BLOB
 from quorepo.storage.packs.read_budget import TooMuchWork
+from quorepo.storage.workers.shares import Places
 
 _ARCHIVE = re.compile(rb"(.+)\.(tar\.gz|zip|tar)", re.DOTALL)
 _ARCHIVE_TYPES = {
@@ -42,6 +43,7 @@ _ARCHIVE_TYPES = {
     "zip": "application/zip",
     "tar": "application/x-tar",
 }
+_ARCHIVES_MAX = 8  # at a time: each lies on the disk until its client has read it
 _LOOKED_AT_TREES_MAX = 5000
 _KEPT_BYTES = 1024 * 1024
 
@@ -60,6 +62,9 @@ class Downloads:
 
     def __post_init__(self) -> None:
         self._substituting: KeptAnswers[bool] = KeptAnswers(_KEPT_BYTES)
+        self._archives = Places(
+            _ARCHIVES_MAX, self.api.calls_max, "archives wait", extra=4, patience_s=5
+        )
 
     def routes(self) -> list[Route]:
         return [Route("raw", self.raw, is_file=True), Route("archive", self.archive, is_file=True)]
@@ -102,7 +107,7 @@ class Downloads:
         yield held
 
     async def archive(self, page: RepositoryPage) -> web.StreamResponse:
-        view, api = page.view, self.api
+        view = page.view
         if (asked := _ARCHIVE.fullmatch(page.rest)) is None:
             raise NotFound("an archive is called archive/REV.tar.gz, REV.zip or REV.tar")
         commit = (await self.commits.named(view, asked[1], may_write=page.may_write)).commit
@@ -125,6 +130,13 @@ class Downloads:
         if page.request.method == "HEAD":
             return response
         wanted = Archive(commit.hex().encode(), b"", kind, name + b"/")
+        async with self._archives.place(user_served()):
+            return await self._send_archive(page, response, wanted, with_lfs)
+
+    async def _send_archive(
+        self, page: RepositoryPage, response: web.StreamResponse, wanted: Archive, with_lfs: bool
+    ) -> web.StreamResponse:
+        view, api = page.view, self.api
         stream = await self.history.read(
             view, lambda h: wanted.stream(h, view, api.archive_bytes_max)
         )
@@ -162,8 +174,9 @@ def _is_known(page: RepositoryPage, tag: str) -> bool:
 
 def _described(spot: Spot, start: bytes) -> dict[str, str]:
     """A browser shows pictures and plain text, so HTML and scripts are plain text."""
-    kind, use = spot.picture_type or "text/plain; charset=utf-8", "inline"
-    if not spot.picture_type and is_binary(start):
+    picture_type = "" if spot.pointer and not _wants_lfs(spot.page) else spot.picture_type
+    kind, use = picture_type or "text/plain; charset=utf-8", "inline"
+    if not picture_type and is_binary(start):
         kind, use = "application/octet-stream", "attachment"
     if spot.page.param("download"):
         use = "attachment"

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import bisect
 import codecs
 import dataclasses
+import itertools
 import posixpath
 
 from markupsafe import Markup
@@ -15,7 +17,7 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.optional_answers import optional_answer
 from quorepo.rpc.edge.web.spots import LINK_MODE, Spot, is_binary
-from quorepo.storage.markup.escaping import code_html
+from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, code_html
 from quorepo.storage.markup.links import MARKDOWN_ENDINGS, Links
 from quorepo.storage.markup.markup_jobs import Highlight, Highlighted, RenderMarkdown
 
@@ -101,7 +103,9 @@ class FileTexts:
         answer = await optional_answer(self._history, spot.page.view, question)
         found = answer[0] if answer else Highlighted()
         marked = found.lines or await self._reads.in_thread(lambda: list(map(code_html, lines)))
-        code = Code(marked, found.language, text.is_cut or lines != whole)
+        ends = list(itertools.accumulate(map(len, marked)))
+        marked = marked[: bisect.bisect(ends, HTML_LENGTH_MAX)]
+        code = Code(marked, found.language, text.is_cut or lines[: len(marked)] != whole)
         if answer:
             self._code.keep(key, code, sum(map(len, marked)) + 60 * len(marked))
         return code

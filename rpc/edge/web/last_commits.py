@@ -15,7 +15,7 @@ from quorepo.rpc.edge.web.spots import Spot
 from quorepo.storage.history.folder_commits import FolderCommits, Traced
 from quorepo.storage.history.history_source import History
 
-_SEARCH_S = 1.5
+_SEARCH_S = 3.0
 _KEPT_BYTES = 8 * 1024 * 1024
 _NAME_BYTES = 700  # about what a name and its commit take in memory
 

@@ -115,6 +115,10 @@ def test_a_text_that_takes_too_long_is_given_up():
     assert render_markdown("*a* [b](c)\n\n" * 200_000, LINKS, 0.02) is None
 
 
+def test_a_short_document_cannot_make_a_huge_page():
+    assert rendered(f"[a]: {'x' * 50_000}\n\n" + "[a] " * 100) is None
+
+
 def test_only_a_job_imports_the_libraries():
     code = "import sys, quorepo.rpc.edge.wiring, quorepo.storage.worker; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
