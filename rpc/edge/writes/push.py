@@ -48,6 +48,7 @@ from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.request.timings import timing_table
 from quorepo.rpc.edge.request.uploads import Incoming, Upload
+from quorepo.rpc.edge.request.visits import error_to_tell
 from quorepo.rpc.edge.writes.push_checks import ATOMIC_FAILURE, early_refusals
 from quorepo.rpc.edge.writes.push_outcome import Outcome, is_fault
 from quorepo.rpc.edge.writes.push_parts import PushParts
@@ -302,8 +303,8 @@ class _Push:
         except Unavailable as error:
             # Told later, because "nothing was changed" is false for a repeat of an applied push.
             self._no_slot = error
-        except QuorepoError as error:
-            return error
+        except (QuorepoError, asyncio.CancelledError) as caught:
+            return error_to_tell(caught)
         return None
 
     async def _find(self) -> tuple[RepositoryView | None, Unavailable | None]:
@@ -408,10 +409,10 @@ class _Push:
                 self._outcome.settle(Ng(_DELETED.format(path=self._path)))
             else:
                 self._refuse_pack(f"{error}{self._way_out(error)}")
-        except QuorepoError as error:
-            self._error = error
-            self._pushes.metrics.errors.labels(error.reason).inc()
-            self._outcome.settle(Ng(str(error)))
+        except (QuorepoError, asyncio.CancelledError) as caught:
+            self._error = error_to_tell(caught)
+            self._pushes.metrics.errors.labels(self._error.reason).inc()
+            self._outcome.settle(Ng(str(self._error)))
         except ConnectionError:
             raise
         except Exception as error:  # whatever it is, the client gets a report  # noqa: BLE001
