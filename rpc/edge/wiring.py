@@ -95,6 +95,7 @@ from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.cookies import Cookies
+from quorepo.rpc.edge.access.demo_link import DemoLink
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.guests import Guests
 from quorepo.rpc.edge.access.logins import Logins
@@ -585,7 +586,8 @@ class Edge:
 
     def _site(self, config: NodeConfig) -> Site:
         listing = RepositoryList(self.directory, self.guard, self.reads, self.visible_repositories)
-        sign_in = SignIn(self.cookies, self.logins, self.refused_logins)
+        demo_link = DemoLink(self.users_file, config)
+        sign_in = SignIn(self.cookies, demo_link, self.logins, self.refused_logins)
         return Site(
             self.auditor, self.cookies, self.directory, self.guard, self.logins,
             self.refused_logins, listing, self._pages(config), sign_in, self.stale_reads,

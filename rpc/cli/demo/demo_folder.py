@@ -3,6 +3,7 @@
     D/layout.json                 how many nodes, which base port, ephemeral or not; never changes
     D/config/<node>.toml          written at every start, for two nodes more than are started
     D/secrets/admin-token, tokens  made once, mode 0600, outside every data directory
+    D/secrets/demo-link           the code of the link that signs in, likewise
     D/secrets/ca.*, <node>.*      the CA and the certificates of the nodes, likewise
     D/<node>/                     the node's data directory
     D/logs/<node>.log, D/run/<node>.pid, D/demo.json
@@ -31,6 +32,7 @@ from quorepo.cluster.peer.certificates import (
 )
 from quorepo.rpc.common.public_keys import openssh_line
 from quorepo.rpc.config.config_types import takes_unit
+from quorepo.rpc.edge.access.demo_link import CODE_FILE
 from quorepo.rpc.edge.access.users_file import load_ssh_keys
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import ConfigError
@@ -117,6 +119,7 @@ class DemoLayout:
     admin_token: str
     ephemeral: bool
     spares: tuple[DemoNode, ...] = ()  # not started: nodes to add by hand
+    link_code: str = ""
 
     @property
     def json_path(self) -> Path:
@@ -197,7 +200,8 @@ def prepare(
         known = members if node in members else (*members, node)
         text = _node_toml(node, known, create_on_push=create_on_push) + more
         write_durably(node.config, text.encode(), 0o600)
-    return DemoLayout(root, members, token, ephemeral, spares)
+    link_code = _secret(tokens.with_name(CODE_FILE), secrets.token_hex(16))
+    return DemoLayout(root, members, token, ephemeral, spares, link_code)
 
 
 def _let_in(ssh_key: str | bytes, tokens: Path) -> None:

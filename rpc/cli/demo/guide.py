@@ -59,6 +59,8 @@ quorepo demo: {len(layout.nodes)} node(s) ready after {seconds:.1f} s
   Clone it {elsewhere}:
     git clone http://admin:{token}@{other.http}/{name}.git {name}-from-{other.name}
 {ssh}
+  Open it in a browser, signed in: http://{first.http}/-/sign-in?demo={layout.link_code}
+
   Look at the cluster:
     {command} --endpoint {first.grpc} status
 {_start_members(stopped, first, command)}{kill}{_add_a_node(layout, command, added)}

@@ -19,7 +19,7 @@ _FILE_POLICY = (
 )
 _TITLES = {
     400: "This request cannot be read",
-    403: "You may not see this",
+    403: "This is not allowed",
     404: "Nothing here",
     413: "This is too large to show",
     503: "This node cannot answer now",
@@ -46,12 +46,11 @@ def add_headers(response: web.StreamResponse, *, is_private: bool, is_file: bool
 
 async def error_answer(page: Page, error: QuorepoError) -> web.Response:
     """A page for a browser, and the text and challenge that git gets for all other clients."""
-    if not is_browser(page.request):
+    is_stranger = isinstance(error, Unauthenticated)
+    if not is_browser(page.request) or (is_stranger and "Authorization" in page.request.headers):
         return error_response(error)
-    if isinstance(error, Unauthenticated) and "Authorization" not in page.request.headers:
+    if is_stranger:
         return page.redirect(page.urls.site("sign-in", next=page.target))
-    if isinstance(error, Unauthenticated):
-        return error_response(error)
     title = _TITLES.get(error.http_status, "Something went wrong")
     code = error.http_status
     response = await page.render("error.html", code, code=code, title=title, error=error)

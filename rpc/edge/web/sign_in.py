@@ -8,6 +8,7 @@ from urllib.parse import parse_qs, urlsplit
 from aiohttp import web
 
 from quorepo.rpc.edge.access.cookies import LIFE_S, Cookies
+from quorepo.rpc.edge.access.demo_link import DemoLink
 from quorepo.rpc.edge.access.logins import HEADER_CHARACTERS_MAX, Logins
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.http.base_urls import base_url
@@ -23,24 +24,29 @@ _OWN_TARGET = re.compile(r"/(?!/)[\w.~/%?&=+-]*", re.ASCII)
 class SignIn:
     """Turns a token into a cookie, and takes the cookie away."""
 
-    def __init__(self, cookies: Cookies, logins: Logins, refused_logins: RefusedLogins) -> None:
+    def __init__(
+        self, cookies: Cookies, demo_link: DemoLink, logins: Logins, refused_logins: RefusedLogins
+    ) -> None:
         self._cookies = cookies
+        self._demo_link = demo_link
         self._logins = logins
         self._refused_logins = refused_logins
 
     async def sign_in(self, page: Page) -> web.Response:
-        """The form, and its answer."""
-        if page.request.method != "POST":
-            return await _form(page)
-        _refuse_other_sites(page)
+        """The form and its answer, and the link of a demo."""
         try:
-            token = await _posted_token(page.request)
-            return await self._signed_in(page, await self._logins.by_header(f"Bearer {token}"))
+            if page.request.method == "POST":
+                _refuse_other_sites(page)
+                token = await _posted_token(page.request)
+                return await self._signed_in(page, await self._logins.by_header(f"Bearer {token}"))
+            if code := page.param_bytes("demo"):
+                return await self._signed_in(page, await self._demo_link.holder(code))
         except Unauthenticated as error:
-            self._refused_logins.tell("web", page.request.remote or "")
-            return await _form(page, 403, error.message)  # a 401 would need the browser's dialog
+            self._refused_logins.tell("http", page.request.remote or "")
+            return await _form(page, 403, error.message)  # a 401 would open the browser's dialog
         except Rejected as error:
             return await _form(page, error.http_status, str(error))
+        return await _form(page)
 
     async def sign_out(self, page: Page) -> web.Response:
         """Removes the cookie from this browser."""
@@ -54,6 +60,7 @@ class SignIn:
     async def _signed_in(self, page: Page, identity: Identity) -> web.Response:
         name, value = await self._cookies.sealed(identity)
         response = page.redirect(page.urls.prefix + _next(page))
+        response.headers["Cache-Control"] = "no-store"
         # The browser knows best: a proxy may hide TLS, and a node may be opened beside its proxy.
         origin = page.request.headers.get("Origin", page.urls.base)
         response.set_cookie(

@@ -118,7 +118,8 @@ class Site:
         before, separator, below = unquoted(request.rel_url.raw_path).partition(b".git/")
         asked = before.decode("utf-8", "surrogateescape").strip("/")
         first, _, rest = below.partition(b"/")
-        if separator and (route := self._routes.get(first.decode("ascii", "replace"))):
+        route = self._routes.get(first.decode("ascii", "replace")) if separator else None
+        if route is not None and (first or not rest):
             serve = partial(self._repository_page, route, asked, rest.strip(b"/"))
             return await self._answer(request, route.name or "front", serve, is_file=route.is_file)
         if site_route := self._site_routes.get(url):
@@ -171,11 +172,11 @@ class Site:
                 log_in = self._logins.for_fetch if path else self._logins.by_header
                 page.identity = await log_in(header, path)
             except Unauthenticated:
-                self._refused_logins.tell("web", client, path)
+                self._refused_logins.tell("http", client, path)
                 raise
         else:
             page.identity = await self._cookies.holder(request.cookies)
-        with self._auditor.visit(page.identity, action, "web", client, None) as visit:
+        with self._auditor.visit(page.identity, action, "http", client, None) as visit:
             visit.phases.arrived(arrived, request.headers.get("traceparent"))
             visit.is_read = bool(path)  # as with monitoring, no repository is handed out
             yield

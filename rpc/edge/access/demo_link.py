@@ -1,0 +1,39 @@
+"""The link of `quorepo demo` that signs in as its admin.
+
+The link holds a random code, which the demo writes beside its file of users. No key of the
+configuration switches this on, and a node that other machines can reach never looks for the file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+
+from quorepo.rpc.common.loopback import stays_here
+from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.edge.access.users_file import UsersFile
+from quorepo.rpc.edge.request.rights import Identity
+from quorepo.storage.errors import Unauthenticated
+
+CODE_FILE = "demo-link"
+_USER = "admin"
+
+
+class DemoLink:
+    """Judges the code of a link."""
+
+    def __init__(self, users_file: UsersFile, config: NodeConfig) -> None:
+        self._users_file = users_file
+        self._file = config.auth.tokens_file.with_name(CODE_FILE)
+        self._is_local = stays_here(config.listen.http)
+
+    async def holder(self, code: bytes) -> Identity:
+        """The demo's admin. Raises Unauthenticated."""
+        own = await asyncio.to_thread(self._code)
+        identity = self._users_file.users.with_token(_USER, b"")
+        if not own or not hmac.compare_digest(own, code) or identity is None:
+            raise Unauthenticated("this link works only in the demo that printed it")
+        return identity
+
+    def _code(self) -> bytes:
+        return self._file.read_bytes().strip() if self._is_local and self._file.exists() else b""

@@ -1,0 +1,153 @@
+"""The sign-in: what its cookie opens, when it ends, and who cannot make one."""
+
+import logging
+
+import pytest
+from support.access import add_user, create, mint, reading, revoke_token
+from support.edge import TOKEN, edge_config, running_edge
+from support.grpc_api import serving_api
+from support.levels import raise_level
+from support.pages import Browser
+from support.waiting import eventually
+
+from quorepo.rpc.edge.access.cookies import LIFE_S
+from quorepo.rpc.edge.access.demo_link import DemoLink
+from quorepo.storage.errors import Unauthenticated
+from quorepo.v1 import access_pb2
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _level(api):
+    raise_level(api.under_test)
+
+
+@pytest.fixture
+def browser(api):
+    return Browser(api.under_test.address)
+
+
+def is_signed_in(browser):
+    return "Sign out" in browser.get("/").text
+
+
+def test_the_cookie_holds_no_token_and_opens_only_pages(api, browser, path):
+    create(api, path)
+    cookie = browser.post("/-/sign-in", token=TOKEN).headers["Set-Cookie"]
+    assert {"HttpOnly", "SameSite=Lax", "Path=/"} <= set(cookie.split("; "))
+    assert TOKEN not in cookie
+    assert browser.get(f"/{path}.git/").headers["Cache-Control"] == "private, no-cache"
+    [value] = browser.cookies.values()
+    for below in ("info/refs?service=git-upload-pack", "info/lfs/locks"):
+        for headers in ({}, {"Authorization": f"Transfer {value}=="}):
+            assert browser.get(f"/{path}.git/{below}", headers).status == 401
+    assert reading(api, path, value) == "UNAUTHENTICATED"
+    with pytest.raises(Unauthenticated):
+        api.under_test.do(api.under_test.edge.cookies.ticket_holder(value))
+    browser.get("/-/sign-out")
+    assert is_signed_in(browser)
+    browser.post("/-/sign-out")
+    assert not browser.cookies
+
+
+def test_a_sign_in_has_the_limits_of_its_token_and_ends_with_it(api, browser, team):
+    for name in "ab":
+        create(api, f"{team}/{name}")
+    user = add_user(api, "read", f"{team}/")
+    browser.sign_in(user.token)
+    narrow = Browser(browser.address).sign_in(mint(api, f"{team}/a", user.token))
+    assert [narrow.get(f"/{team}/{name}.git/").status for name in "ab"] == [200, 404]
+    assert is_signed_in(browser)
+    revoke_token(api, user)
+    assert not is_signed_in(browser)
+    assert not is_signed_in(narrow)
+
+
+def test_a_sign_in_ends_after_its_time_and_with_the_key(api, browser, monkeypatch):
+    long_ago_ms = api.under_test.edge.directory.now_ms() - LIFE_S * 1000
+    with monkeypatch.context() as patch:
+        patch.setattr(api.under_test.edge.directory, "now_ms", lambda: long_ago_ms)
+        assert is_signed_in(browser.sign_in(TOKEN))
+    assert not is_signed_in(browser)
+    assert is_signed_in(browser.sign_in(TOKEN))
+    api.call(api.access.RotateSigningKey, access_pb2.RotateSigningKeyRequest())
+    assert not is_signed_in(browser)
+
+
+def test_a_damaged_cookie_is_no_sign_in(browser):
+    [(name, value)] = browser.sign_in(TOKEN).cookies.items()
+    for damaged in (value[:-3], value[:60] + value[60:].swapcase(), "é", ""):
+        browser.cookies[name] = damaged
+        assert "Sign in" in browser.get("/").text
+
+
+def test_a_wrong_token_is_refused_and_logged(browser, caplog):
+    with caplog.at_level(logging.INFO):
+        shown = browser.post("/-/sign-in", token="not-the-token")
+    assert (shown.status, "unknown token" in shown.text, browser.cookies) == (403, True, {})
+    assert "login refused" in caplog.text
+    assert "not-the-token" not in shown.text + caplog.text
+    assert browser.post("/-/sign-in", token="x" * 20_000).status == 400
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [{"Sec-Fetch-Site": "same-site"}, {"Origin": "http://127.0.0.1:1"}, {"Origin": "null"}],
+)
+def test_another_site_signs_nobody_in_or_out(browser, headers):
+    assert (browser.post("/-/sign-in", headers, token=TOKEN).status, browser.cookies) == (403, {})
+    browser.post("/-/sign-in", {"Origin": f"http://{browser.address}"}, token=TOKEN)
+    assert browser.post("/-/sign-out", headers).status == 403
+    assert is_signed_in(browser)
+
+
+def test_a_sign_in_leads_back_but_never_to_another_site(browser):
+    def leads_to(target):
+        return browser.post(target, token=TOKEN).headers["Location"]
+
+    asked = "/a%20b:c.git/search?q=%C3%A9+1&rev=x"
+    assert leads_to(browser.get(asked).headers["Location"]) == asked.replace(":", "%3A")
+    for other in ("//example.com", "/%5Cexample.com", "/%09/example.com", "https://example.com"):
+        assert leads_to(f"/-/sign-in?next={other}") == "/"
+
+
+def test_links_and_cookie_follow_the_public_url_and_clusters_keep_apart(browser, tmp_path):
+    advertise = {"public_url": "https://example.com/git"}
+    with serving_api(tmp_path / "data", advertise=advertise) as other:
+        raise_level(other.under_test)
+        first, browser.address = browser.sign_in(TOKEN).address, other.under_test.address
+        assert not is_signed_in(browser)
+        shown = browser.post("/-/sign-in", token=TOKEN)
+        assert {"Secure", "Path=/git/"} <= set(shown.headers["Set-Cookie"].split("; "))
+        create(other, "team/app")
+        for target in ("/", "/team/app.git/", "/no/such"):
+            assert all(url.startswith(("/git/", "#")) for url in browser.get(target).links())
+        assert is_signed_in(browser)
+    browser.address = first
+    assert is_signed_in(browser)
+
+
+def test_the_users_of_the_file_sign_in_without_a_majority_and_without_a_key(tmp_path):
+    with running_edge(edge_config(tmp_path / "data")) as server:
+        raise_level(server)
+        server.core.has_leader = False
+        browser = Browser(server.address).sign_in(TOKEN)
+        assert is_signed_in(browser)
+        server.core.has_leader = True  # now the digests in the file must open nothing
+        eventually(lambda: not is_signed_in(browser), what="the end of that sign-in")
+        browser.sign_in(TOKEN)
+        server.core.has_leader = False
+        eventually(lambda: "may be old" in browser.get("/").text, what="the loss is noticed")
+        assert is_signed_in(browser)
+
+
+def test_only_a_demo_takes_the_link_of_a_demo(api, browser):
+    edge = api.under_test.edge
+    assert browser.get("/-/sign-in?demo=code").status == 403
+    edge.config.auth.tokens_file.with_name("demo-link").write_text("code\n")
+    assert (browser.get("/-/sign-in?demo=other").status, browser.cookies) == (403, {})
+    browser.get("/-/sign-in?demo=code")
+    assert is_signed_in(browser)
+    listen = edge.config.listen.model_copy(update={"http": "0.0.0.0:1"})
+    reachable = DemoLink(edge.users_file, edge.config.model_copy(update={"listen": listen}))
+    with pytest.raises(Unauthenticated):
+        api.under_test.do(reachable.holder(b"code"))

@@ -1,0 +1,232 @@
+"""The door of the pages: routes, rights, headers, the list and the share of strangers."""
+
+import asyncio
+import concurrent.futures
+import re
+import threading
+from urllib.parse import quote
+
+import pytest
+from aiohttp import web
+from support.access import add_user, create, delete, grant, rename
+from support.edge import TOKEN, edge_config, running_edge
+from support.git import git
+from support.grpc_api import serving_api
+from support.levels import raise_level
+from support.pages import Browser
+from support.waiting import PATIENCE_S, eventually
+
+from quorepo.rpc.edge.web import text
+from quorepo.rpc.edge.web.page import Route
+from quorepo.rpc.edge.wiring import Edge
+
+CURL = {"Accept": "*/*"}
+BEARER = {"Authorization": f"Bearer {TOKEN}"}
+go_on = threading.Event()
+
+
+async def echo(page):
+    return web.Response(text=repr((page.path, page.rest, page.param_bytes("q"))))
+
+
+async def stream(page):
+    response = web.StreamResponse(headers={"Cache-Control": "public, max-age=60"})
+    await response.prepare(page.request)
+    await response.write(b"bytes")
+    return response
+
+
+async def held(page):
+    await asyncio.to_thread(go_on.wait, PATIENCE_S)
+    return web.Response()
+
+
+async def broken(page):
+    raise ValueError("a secret")
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    """An edge with the real pages, and with some that show what the door does."""
+    real = Edge._pages
+    more = [Route(each.__name__, each) for each in (echo, held, broken)]
+    more += [Route("stream", stream, is_file=True), Route("writers", echo, right="write")]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Edge, "_pages", lambda *given: [*real(*given), *more])
+        with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
+            raise_level(api.under_test)
+            yield api
+
+
+@pytest.fixture
+def stranger(api):
+    return Browser(api.under_test.address)
+
+
+@pytest.fixture
+def admin(api):
+    return Browser(api.under_test.address).sign_in(TOKEN)
+
+
+@pytest.fixture
+def public(api, path):
+    create(api, path)
+    grant(api, "@anyone", "read", path)
+    return path
+
+
+def listed(shown):
+    return [url[1:-5] for url in shown.links() if url.endswith(".git/")]
+
+
+@pytest.mark.parametrize(
+    "name",
+    [b"info/refs", b"git-upload-pack", b"x.git/info/refs", b"bundles/a", b"info/lfs/locks",
+     b"objects/HEAD", b"a\n%2F \xff?#"],
+)  # fmt: skip
+def test_a_file_may_have_any_name(stranger, public, name):
+    shown = stranger.get(f"/{public}.git/echo/main/{quote(name)}?service=git-upload-pack&q=%FF+a")
+    assert shown.text == repr((public, b"main/" + name, b"\xff a"))
+
+
+@pytest.mark.parametrize("name", ["-/static/x", "-/sign-in", "robots.txt", "a/echo", "a/objects/b"])
+def test_git_reaches_a_repository_that_is_named_like_a_page(api, admin, work, name):
+    commit = work.commit("first")
+    work.git("push", api.under_test.url(name), "main")
+    for url in (name, f"{name}.git", f"{name}.git/"):
+        assert commit in git("ls-remote", api.under_test.url(url)).stdout
+    assert admin.get(f"/{name}.git/").status == 200
+
+
+def test_programs_get_their_old_answers(stranger, public):
+    for target, status in {
+        "/healthz": 200,
+        "/metrics": 404,
+        "/no/such": 404,
+        f"/{public}.git/HEAD": 403,
+        f"/{public}/objects/info/packs": 403,
+        f"/{public}.git/info/lfs/other": 501,
+    }.items():
+        assert stranger.get(target, CURL).status == status, target
+    assert stranger.get("/", CURL, "PUT").status == 405
+    for target in ("/", f"/{public}", f"/{public}.git/", f"/{public}/echo"):
+        assert "go-import" in stranger.get(f"{target}?go-get=1", CURL).text
+
+
+def test_the_path_and_the_clone_url_lead_to_the_repository(api, stranger, public):
+    for target in (public, f"{public}/", f"{public}.git"):
+        assert stranger.get(f"/{target}").headers["Location"] == f"/{public}.git/"
+    rename(api, public, f"{public}-new")
+    assert stranger.get(f"/{public}").headers["Location"] == f"/{public}.git/"
+    moved = stranger.get(f"/{public}.git/echo/a%20b?q=1")
+    assert moved.headers["Location"] == f"/{public}-new.git/echo/a%20b?q=1"
+
+
+def test_a_private_repository_looks_like_a_missing_one(api, stranger, team):
+    user = Browser(stranger.address).sign_in(add_user(api).token)
+    targets = [f"/{team}/{end}" for end in ("", "a", "a.git", "a.git/", "a.git/echo", "old.git/")]
+
+    def answers():
+        asked = [(b, t, h) for b in (stranger, user) for t in targets for h in ({}, CURL)]
+        shown = [browser.get(target, headers) for browser, target, headers in asked]
+        return [(each.status, each.headers["Location"], each.text) for each in shown]
+
+    missing = answers()
+    create(api, f"{team}/old")
+    rename(api, f"{team}/old", f"{team}/a")
+    assert answers() == missing
+    assert user.get(f"/{team}/a.git/").status == 404
+    assert stranger.get(f"/{team}/a.git/").headers["Location"] == f"/-/sign-in?next=/{team}/a.git/"
+
+
+def test_a_route_may_need_more_than_reading(api, stranger, admin, public):
+    reader = Browser(stranger.address).sign_in(add_user(api).token)
+    target = f"/{public}.git/writers"
+    assert [each.get(target).status for each in (stranger, reader, admin)] == [303, 403, 200]
+
+
+def test_programs_are_challenged_and_private_files_are_marked(api, stranger, path):
+    create(api, path)
+    target = f"/{path}.git/stream"
+    for headers in (CURL, {"Authorization": "Bearer wrong"}):
+        refused = stranger.get(target, headers)
+        assert (refused.status, refused.headers["WWW-Authenticate"][:5]) == (401, "Basic")
+    headers = stranger.get(target, CURL | BEARER).headers
+    assert headers["Cache-Control"] == "private, max-age=60"
+    assert headers["Content-Security-Policy"].endswith("; sandbox")
+    assert headers["X-Content-Type-Options"] == "nosniff"
+
+
+def test_pages_and_refusals_are_audited(api, client, path):
+    create(api, path)
+    reader, other = add_user(api, "read", path), add_user(api)
+    for user in (reader, other):
+        Browser(api.under_test.address).sign_in(user.token).get(f"/{path}.git/echo")
+    records = [record for page in client.audit.pages(path) for record in page.records]
+    found = {(r.user, r.reason) for r in records if r.action == "page"}
+    assert found == {(reader.user, ""), (other.user, "PERMISSION_DENIED")}
+
+
+def test_a_page_allows_no_script_and_its_styles_are_kept_for_ever(stranger):
+    page, head = stranger.get("/"), stranger.get("/", method="HEAD")
+    assert (head.status, head.body) == (200, b"")
+    assert page.headers["Content-Security-Policy"].startswith("default-src 'none'; style-src")
+    sheet = stranger.get(re.search(r'stylesheet" href="(.*?)"', page.text)[1])
+    assert "immutable" in sheet.headers["Cache-Control"]
+    of_another_version = stranger.get("/-/static/0.css")
+    assert of_another_version.body == sheet.body
+    assert of_another_version.headers["Cache-Control"] == "no-cache"
+    assert "Disallow: /*.git/\n" in stranger.get("/robots.txt", CURL).text
+
+
+def test_an_error_page_names_its_cause_and_no_more(api, admin, public, monkeypatch):
+    shown = admin.get(f"/{public}.git/broken")
+    assert (shown.status, "see its log" in shown.text, "secret" in shown.text) == (500, True, False)
+    monkeypatch.setattr(api.under_test.core, "has_leader", False)
+    shown = admin.get(f"/{public}.git/echo")
+    assert (shown.status, "no leader" in shown.text) == (503, True)
+    monkeypatch.undo()
+    eventually(lambda: not api.under_test.edge.directory.is_cut_off, what="the majority is back")
+
+
+def test_the_list_has_pages_a_search_and_only_what_the_visitor_reads(api, stranger, admin, team):
+    paths = [f"{team}/r{number:02}" for number in range(53)]
+    for path in (*paths, f"{team}/gone", f"{team}/<b>&"):
+        create(api, path)
+    delete(api, f"{team}/gone")
+    first = admin.get(f"/{team}")
+    assert "&lt;b&gt;&amp;" in first.text
+    assert listed(first)[1:] + listed(admin.get(first.links()[-1])) == paths
+    assert listed(admin.get(f"/?q={team.upper()}/R5")) == paths[50:]
+    user = add_user(api, "read", f"{team}/")
+    grant(api, user.user, "none", paths[51])
+    grant(api, "@anyone", "read", paths[7])
+    assert listed(stranger.get(f"/?q={team}")) == paths[7:8]
+    assert listed(stranger.sign_in(user.token).get(f"/{team}/?q=r5")) == [paths[50], paths[52]]
+
+
+def test_a_flood_of_strangers_is_refused_and_others_are_served(api, stranger, admin, public):
+    with concurrent.futures.ThreadPoolExecutor(40) as pool:
+        flood = [pool.submit(stranger.get, f"/{public}.git/held") for _ in range(40)]
+        try:
+            refused = next(concurrent.futures.as_completed(flood)).result()
+            assert (refused.status, "without a sign-in" in refused.text) == (503, True)
+            assert admin.get(f"/{public}.git/echo").status == 200
+            git("ls-remote", f"http://{stranger.address}/{public}.git")
+        finally:
+            go_on.set()
+    assert stranger.get(f"/{public}.git/echo").status == 200
+
+
+def test_pages_can_be_turned_off(tmp_path):
+    with running_edge(edge_config(tmp_path / "data", web={"enabled": False})) as server:
+        browser = Browser(server.address)
+        for target in ("/", "/-/sign-in", "/a.git/", "/a.git/raw/main/b"):
+            assert browser.get(target, BEARER).status == 404
+        assert browser.post("/-/sign-in", token=TOKEN).status == 404
+
+
+def test_text_shows_what_would_be_unseen():
+    assert text.text("é\n\u202e\x1b".encode() + b"\xff") == r"é\x0a\u202e\x1b\xff"
+    assert text.lines(b"a\r\n\tb\r") == "a\n\tb\\x0d"
+    assert text.age(2**62) == text.date(-(2**62)) == "unknown date"
