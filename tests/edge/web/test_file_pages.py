@@ -76,6 +76,13 @@ def get(api, commits):
     )
 
 
+@pytest.fixture(autouse=True)
+def _patience(monkeypatch):
+    """A slow machine must not make a page lack a part."""
+    monkeypatch.setattr(optional_answers, "_WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(last_commits, "_SEARCH_S", PATIENCE_S)
+
+
 def row_of(page, name: str) -> str:
     [row] = [row for row in page.text.split("<tr>") if f">{name}</a>" in row]
     return row.partition("</tr>")[0]
