@@ -1,33 +1,35 @@
 """The `OTEL_*` variables of a real node reach its edge, and a receiver cannot hold the node."""
 
-import signal
-
 import pytest
+from support.demo import Demo
 from support.otlp import TRACE_ID, TRACEPARENT, receiving
-from support.waiting import PATIENCE_S, eventually
+from support.waiting import eventually
+
+pytestmark = pytest.mark.system
 
 
-@pytest.mark.parametrize("protocol", ["grpc", "http/protobuf"])
-def test_a_node_serves_and_stops_while_its_receiver_hangs(reused_cluster, work, path, protocol):
-    cluster = reused_cluster
+@pytest.mark.parametrize(
+    "protocol", ["grpc", pytest.param("http/protobuf", marks=pytest.mark.slow)]
+)
+def test_a_node_serves_and_stops_while_its_receiver_hangs(tmp_path, work, monkeypatch, protocol):
     with receiving(protocol) as receiver:
-        cluster.kill("n1")
-        cluster.restart("n1", **receiver.variables, OTEL_EXPORTER_OTLP_TIMEOUT="100000")
-        cluster.wait_until_serving("n1")
-        work.commit("first")
-        header = f"http.extraHeader=traceparent: {TRACEPARENT}"
-        work.git("-c", header, "push", cluster.url("n1", path), "main")
-        assert receiver.request("push", path=path, outcome="applied").trace_id.hex() == TRACE_ID
+        for name, value in (receiver.variables | {"OTEL_EXPORTER_OTLP_TIMEOUT": "100000"}).items():
+            monkeypatch.setenv(name, value)
+        with Demo(tmp_path / "demo", nodes=1) as demo:
+            url = demo.url("n1", "app")
+            work.commit("first")
+            work.git("-c", f"http.extraHeader=traceparent: {TRACEPARENT}", "push", url, "main")
+            assert (
+                receiver.request("push", path="app", outcome="applied").trace_id.hex() == TRACE_ID
+            )
 
-        receiver.answers.clear()
-        taken = len(receiver.exports)
-        work.git("ls-remote", cluster.url("n1", path))
-        eventually(lambda: len(receiver.exports) > taken, what="an export hangs")
-        work.commit("second")
-        work.git("push", cluster.url("n1", path), "main")
-        node = cluster.process_of("n1")
-        node.send_signal(signal.SIGTERM)
-        assert node.wait(PATIENCE_S) == 0
-    log = (cluster.directory.parent / "n1.restart.log").read_text()
-    assert "killed" not in log
+            receiver.answers.clear()
+            taken = len(receiver.exports)
+            work.git("ls-remote", url)
+            eventually(lambda: len(receiver.exports) > taken, what="an export hangs")
+            work.commit("second")
+            work.git("push", url, "main")
+    log = "".join(file.read_text() for file in demo.directory.rglob("n*.log"))
+    assert "edge is stopping" in log
+    assert "did not end in time" not in log
     assert "Traceback" not in log
