@@ -15,6 +15,7 @@ from quorepo.rpc.edge.reads.archives import Archive
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.reply import Reply
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.git.fetch_answer import sideband
@@ -46,7 +47,8 @@ async def send_archive(
         begin = encode(b"ACK\n") + FLUSH
         async for part in parts:
             assert isinstance(part, bytes)
-            await reply.write(begin + sideband(part, _BAND_DATA, _PACKET_BYTES_MAX))
+            with Phase("send"):
+                await reply.write(begin + sideband(part, _BAND_DATA, _PACKET_BYTES_MAX))
             begin = b""
     await reply.write(begin + FLUSH)
 

@@ -25,6 +25,7 @@ from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.visible_commits import VisibleCommits
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.visits import count_sent, user_served
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
@@ -199,7 +200,8 @@ async def _sent(
     try:
         chunk: bytes | None = first
         while chunk is not None:
-            await response.write(chunk)
+            with Phase("send"):
+                await response.write(chunk)
             count_sent(len(chunk))
             chunk = await anext(rest, None)
     except BaseException:

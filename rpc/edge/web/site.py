@@ -32,6 +32,7 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.failures import Failures
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Place
 from quorepo.rpc.edge.web.answers import add_headers, error_answer, robots, static_file
 from quorepo.rpc.edge.web.page import Page, RepositoryPage, Route, SiteRoute, is_browser, unquoted
@@ -189,7 +190,8 @@ class Site:
                 try:
                     async with asyncio.timeout(_STRANGERS_WAIT_S):
                         place = self._strangers.place(page.request.remote or "")
-                        await stack.enter_async_context(place)
+                        with Phase("wait"):
+                            await stack.enter_async_context(place)
                 except (Unavailable, TimeoutError):
                     self._metrics.busy_refusals.labels("pages").inc()
                     raise Unavailable(
