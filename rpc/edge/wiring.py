@@ -637,9 +637,9 @@ class Edge:
     def grpc_server(self, address: str, tls: grpc.ServerCredentials | None = None) -> GrpcServer:
         """The public API."""
         methods = Methods(
-            self.auditor, self.directory, self.guard, self.logins, self.push_slots, self.reads,
-            self.refused_logins, self.repeats, self.failures, self.stopping, self.metrics,
-            self.config.api, self.config,
+            self.auditor, self.cookies, self.directory, self.guard, self.logins, self.push_slots,
+            self.reads, self.refused_logins, self.repeats, self.failures, self.stopping,
+            self.metrics, self.config.api, self.config,
         )
         return GrpcServer(
             methods, self.services, self.transfers, self.readiness, self.config.api, address, tls

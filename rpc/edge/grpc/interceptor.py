@@ -25,6 +25,7 @@ from google.protobuf.message import DecodeError, Message
 from quorepo.rpc.common.methods import PACKAGE, method_named
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.config.sections import ApiSection
+from quorepo.rpc.edge.access.cookies import Cookies
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
@@ -33,6 +34,7 @@ from quorepo.rpc.edge.audit.auditor import AuditedVisit, Auditor
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.call_record import address_of, answered, describe
 from quorepo.rpc.edge.grpc.error_status import Context, abort
+from quorepo.rpc.edge.health.activity import GET_ACTIVITY, SIGN_IN_SCHEME
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S, Reads
@@ -106,6 +108,7 @@ class Methods(grpc.GenericRpcHandler):
     def __init__(
         self,
         auditor: Auditor,
+        cookies: Cookies,
         directory: Directory,
         guard: Guard,
         logins: Logins,
@@ -120,6 +123,7 @@ class Methods(grpc.GenericRpcHandler):
         config: NodeConfig,
     ) -> None:
         self._auditor = auditor
+        self._cookies = cookies
         self._directory = directory
         self._guard = guard
         self._logins = logins
@@ -250,7 +254,10 @@ class Methods(grpc.GenericRpcHandler):
         authorization = metadata.get("authorization")
         text = authorization if isinstance(authorization, str) else None
         try:
-            identity = await self._logins.by_header(text, lambda: named_repository(request))
+            if facts.name == GET_ACTIVITY and text and text.startswith(SIGN_IN_SCHEME):
+                identity = await self._cookies.ticket_holder(text.removeprefix(SIGN_IN_SCHEME))
+            else:
+                identity = await self._logins.by_header(text, lambda: named_repository(request))
             if change is not None and identity.is_replicated and self._directory.is_cut_off:
                 # A proposal could outwait the cut, and with it a revocation that this node missed.
                 await self._reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))

@@ -24,7 +24,7 @@ from quorepo.rpc.edge.request.visits import Visit
 from quorepo.storage.errors import CancelledByAdmin, InvalidArgument, NotFound, Unavailable
 from quorepo.v1 import observation_pb2 as pb
 
-# A page has no token. It shows its visitor's sign-in to the other nodes, for this one call.
+# A page has no token. It shows other nodes a ticket (`access/cookies.py`), good for this one call.
 SIGN_IN_SCHEME = "Sign-in "
 GET_ACTIVITY = "GetActivity"
 _METHOD = f"/quorepo.v1.ObservationService/{GET_ACTIVITY}"
