@@ -34,6 +34,7 @@ _COMMIT_LINK = re.compile(r'href="[^"]*/commit/([0-9a-f]{40,64})"')
 # Gitea gives up on last commits after a second, and the browser then asks for them.
 _SECOND_REQUEST = re.compile(r'hx-post="([^"]*/lastcommit/[^"]*)"')
 _ITS_TOKEN = re.compile(r'"x-csrf-token": "([^"]*)"')
+_GOES_ON = ">Search on.</a>"  # our link for the same case
 _DIRECT = urllib.request.build_opener(
     urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor()
 )
@@ -92,8 +93,10 @@ def _pages(source: Path, branch: str, samples: int) -> Iterator[Page]:
 def _load(url: str, page: Page) -> float:
     """Seconds until the page is whole."""
     began = time.monotonic()
-    with _DIRECT.open(url, timeout=_PATIENCE_S) as answer:
-        body = answer.read().decode()
+    body = _GOES_ON
+    while _GOES_ON in body:
+        with _DIRECT.open(url, timeout=_PATIENCE_S) as answer:
+            body = answer.read().decode()
     if second := _SECOND_REQUEST.search(body):
         headers = {"X-Csrf-Token": _ITS_TOKEN.findall(body)[0]}
         rest = urllib.request.Request(urljoin(url, html.unescape(second[1])), b"", headers)
