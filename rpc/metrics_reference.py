@@ -42,10 +42,11 @@ def reference() -> str:
     """The page."""
     edge = EdgeMetrics()
     edge.registry.unregister(edge.backup)
-    group = backup_pb2.BackupGroup(base_time={"seconds": 1})
+    group = backup_pb2.BackupGroup()  # with every figure known
+    group.base_time.seconds = 1
     edge.backup.status = backup_pb2.BackupStatus(groups=[group], behind_s=0, size_bytes=1)
     core_up = GaugeMetricFamily("quorepo_core_up", "Whether this node's core process answered.")
-    sections = (
+    sections: tuple[tuple[str, str, list[Any], list[Any]], ...] = (
         ("Processes", _PROCESSES, [ProcessMetrics()], []),
         ("Edge", "Requests of clients, and upkeep.", _collectors(edge.registry), [core_up]),
         ("Core", _CORE, _collectors(ClusterMetrics(CollectorRegistry()).registry), []),

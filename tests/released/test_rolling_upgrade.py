@@ -108,6 +108,12 @@ def check_lfs_is_refused(demo: MixedDemo, name: str) -> None:
         assert not client.repositories.exists(ART)
 
 
+def check_profile_is_refused(demo: MixedDemo, new: str, old: str) -> None:
+    for endpoint, told in ((new, f"node {old} runs an older release"), (old, "needs an upgrade")):
+        ran = demo.cli("profile", old, node=endpoint, check=False)
+        assert (ran.returncode, told in ran.stderr) == (1, True), ran.stderr
+
+
 def test_nodes_of_both_programs_work_together_until_the_last_is_upgraded(
     released: Program, release: Release, tmp_path: Path
 ) -> None:
@@ -123,6 +129,8 @@ def test_nodes_of_both_programs_work_together_until_the_last_is_upgraded(
             demo.switch("n1", OURS)
             lead(demo, "n1", ask="n1")  # a new node leads old ones
             users.work_at("n1", "n2")
+            if release.version.startswith(("0.1.", "0.2.", "0.3.", "0.4.")):
+                check_profile_is_refused(demo, "n1", "n2")
             kill_the_leader(demo, "n1", pusher)
             demo.start_node("n1", released)  # and goes back, on the disk that ours wrote
             demo.wait_ready("n1")
