@@ -77,7 +77,9 @@ def site(tmp_path_factory) -> Iterator[SimpleNamespace]:
         api.call(api.repositories.ForkRepository, fork)
         visitors = {"reader": READER, "writer": WRITER, "admin": TOKEN}
         browsers = {name: Browser(edge.address).sign_in(token) for name, token in visitors.items()}
-        yield SimpleNamespace(ids=ids, old=old, main=main, side=side, **browsers)
+        yield SimpleNamespace(
+            ids=ids, old=old, main=main, side=side, work=work, url=url, **browsers
+        )
 
 
 def visit(browser: Browser, page: str, revision: str, path: str = "team/app"):
@@ -115,6 +117,23 @@ def test_a_writer_sees_old_commits_by_their_whole_ids_but_none_of_a_forks_source
         for visitor in (site.reader, site.writer):
             assert visit(visitor, page, oid, "team/fork").status == 404
     assert visit(site.writer, page, site.side, "team/fork").status == 200
+
+
+def test_a_commit_that_a_reader_saw_is_gone_after_a_force_push(site):
+    site.work.git("reset", "--hard", site.main)
+    oid = site.work.commit("a mistake")
+    for branch in ("main", "other"):
+        site.work.git("push", site.url, f"{oid}:refs/heads/{branch}")
+        assert visit(site.reader, "commit/{}", oid).status == 200
+        site.work.git("push", site.url, f"+{site.main}:refs/heads/{branch}")
+        assert visit(site.reader, "commit/{}", oid).status == 404
+
+
+def test_a_worker_gives_the_same_answers_for_a_long_history(site, monkeypatch):
+    monkeypatch.setattr("quorepo.rpc.edge.reads.history._BUDGET", -1)
+    site.work.git("push", site.url, f"{site.old}:refs/tags/new")  # no walk of these refs is cached
+    assert visit(site.reader, "commit/{}", site.side).status == 200
+    assert visit(site.reader, "commit/{}", site.ids["forced"]).status == 404
 
 
 def test_an_unreachable_commit_makes_no_short_id_ambiguous(site):
