@@ -249,11 +249,11 @@ class Site:
             path = asked and normalize_path(asked)
         except InvalidArgument:
             return await self._none(page)
-        front = page.redirect(page.urls.repository(path)) if path else None
-        if front is not None and asked.endswith(".git"):
+        front = page.redirect(page.urls.repository(path))
+        if asked.endswith(".git"):
             return front
         async with self._visit(page, "page"), self._share(page):
-            if front is None:
+            if not path:
                 return await self._list.page(page, "")
             is_repository = await self._list.leads_to_repository(page.identity, path)
             wants_folder = not is_repository or page.request.path.endswith("/")
