@@ -37,7 +37,7 @@ class _Row(NamedTuple):
 
 class _Listing(NamedTuple):
     rows: list[_Row]
-    count: int  # of all pages
+    total: int  # of all pages
     readme: Spot | None
 
 
