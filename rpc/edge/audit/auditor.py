@@ -93,7 +93,8 @@ class AuditedVisit(Visit):
         if change is None:
             what = (self.repository, "", *read_outcome(error))
         else:
-            what = (change.path, request_text(change.request_id), change.outcome, change.reason)
+            outcome = "ok" if change.is_read and change.outcome == "applied" else change.outcome
+            what = (change.path, request_text(change.request_id), outcome, change.reason)
         path, *rest = what
         ended = Ended(self.action, self.identity.user, self.via, self.client, _text(path), *rest)
         self._auditor.timings.tell(ended, self.phases, change)

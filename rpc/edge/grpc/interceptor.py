@@ -63,7 +63,7 @@ _OPEN_SERVICES = frozenset(
         "grpc.reflection.v1alpha.ServerReflection",
     }
 )
-_WAITING_METHODS = frozenset({"Profile", "WaitOperation", "Watch"})  # long on purpose
+_WAITING_METHODS = frozenset({"WaitOperation", "Watch"})  # long on purpose
 _WRITE_TIMEOUT_S = 60.0  # a client that reads nothing for so long loses its stream
 _HEADER_TIMEOUT_S = 10.0
 

@@ -5,7 +5,6 @@ import contextlib
 import json
 import logging
 import re
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -100,8 +99,13 @@ def test_a_push_tells_of_a_slow_callback_whether_or_not_it_is_refused(
     url = server.url(path) if via == "http" else f"ssh://git@{server.edge.config.listen.ssh}/{path}"
     work.commit("first")
     before_s = observed(api, "push", "callback"), observed(api, "push", "commit")
+
+    def has_waited():
+        visits = list(server.edge.guard.visits)
+        return any(visit.phases.seconds().get("callback", 0) >= DELAY_S for visit in visits)
+
     with serving_hook() as hook:
-        hook.answer = lambda asked: time.sleep(DELAY_S) or answer
+        hook.answer = lambda asked: eventually(has_waited) and answer
         client.callbacks.set(f"{team}/", hook.url, secret=SECRET, timeout_s=60)
         pushed = work.git(
             "push", "-q", "-o", "timing", url, "main", check=False, environment=api.ssh_environment
@@ -161,8 +165,8 @@ def test_calls_and_lfs_transfers_have_phases(api, client, pushed, lines):
     client.refs.update(pushed, [RefUpdate("refs/heads/new", tip, expected_oid=None)])
     lines(having="commit", via="grpc", path=pushed, outcome="applied")
     with pytest.raises(quorepo.errors.NotFound):
-        client.refs.get(pushed, "refs/heads/none")
-    lines(having="confirm", via="grpc", path=pushed, outcome="refused")
+        client.repositories.get(f"{pushed}-none")
+    lines(having="confirm", via="grpc", action="GetRepository", outcome="refused")
     lfs = Lfs(api.under_test.address, pushed, TOKEN)
     lfs.upload(b"content")
     lfs.download(b"content")

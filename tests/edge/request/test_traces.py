@@ -53,6 +53,7 @@ def test_a_push_continues_the_trace_of_its_caller(api, receiver, work, path, cap
     header = f"http.extraHeader=traceparent: {TRACEPARENT}"
     work.git("-c", header, "push", "-o", "key=a-secret", api.under_test.url(path), "main")
     push = receiver.request("push", path=path, outcome="applied")
+    receiver.request("push", path=path, outcome="ok")  # git's request for the refs applies nothing
     assert (push.trace_id.hex(), push.parent_span_id.hex()) == (TRACE_ID, CALLER_ID)
     assert (push.kind, push.status.code) == (push.SPAN_KIND_SERVER, 0)
     phases = [span for span in receiver.spans() if span.parent_span_id == push.span_id]
