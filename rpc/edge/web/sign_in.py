@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from urllib.parse import parse_qs, urlsplit
 
@@ -17,6 +18,7 @@ from quorepo.rpc.edge.web.page import Page
 from quorepo.storage.errors import InvalidArgument, PermissionDenied, Rejected, Unauthenticated
 
 _FORM_BYTES_MAX = 3 * HEADER_CHARACTERS_MAX  # every character may be quoted
+_FORM_WAIT_S = 30.0
 # What `Page.target` gives. Browsers take `//host` and `/\host` for another site.
 _OWN_TARGET = re.compile(r"/(?!/)[\w.~/%?&=+-]*", re.ASCII)
 
@@ -87,7 +89,11 @@ def _next(page: Page) -> str:
 async def _posted_token(request: web.Request) -> str:
     if not 0 < (request.content_length or 0) <= _FORM_BYTES_MAX:
         raise InvalidArgument("the form is empty, or too long to hold a token")
-    form = (await request.read()).decode("ascii", "replace")
+    try:
+        async with asyncio.timeout(_FORM_WAIT_S):
+            form = (await request.read()).decode("ascii", "replace")
+    except (TimeoutError, web.RequestPayloadError) as error:
+        raise InvalidArgument("the form did not arrive whole") from error
     return parse_qs(form).get("token", [""])[0]
 
 
