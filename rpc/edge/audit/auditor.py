@@ -13,10 +13,10 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.audit.audit_entries import Entry
 from quorepo.rpc.edge.audit.trail import Trail
 from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.phases import Ended
 from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.rights import Identity, Place, normalize_scope
 from quorepo.rpc.edge.request.timings import Timings, read_outcome
-from quorepo.rpc.edge.request.traces import Ended
 from quorepo.rpc.edge.request.visits import Visit
 from quorepo.storage.errors import (
     CancelledByAdmin,

@@ -20,8 +20,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from quorepo.rpc.edge.request.phases import Phases
-from quorepo.rpc.edge.request.traces import Ended
+from quorepo.rpc.edge.request.phases import Ended, Phases
 from quorepo.storage.logs import fields
 from quorepo.version import __version__
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextvars
 from collections.abc import Callable, Sequence
 from time import perf_counter
+from typing import NamedTuple
 
 OTHER = "other"  # no phase is open
 _STEPS_MAX = 64  # a stream changes its phase without end
@@ -17,6 +18,19 @@ _STEPS_MAX = 64  # a stream changes its phase without end
 # The requests that the running task works for: one, or several that share the work.
 current_phases: contextvars.ContextVar[Sequence[Phases]]
 current_phases = contextvars.ContextVar("phases", default=())
+
+
+class Ended(NamedTuple):
+    """What a trace and a line may tell of a request: no secret. An empty text is left out."""
+
+    action: str
+    user: str
+    via: str
+    client: str
+    path: str
+    request: str  # the id, of a write
+    outcome: str  # as in the record of changes; of a read: ok, refused, cancelled or failed
+    reason: str
 
 
 class Phases:

@@ -8,9 +8,9 @@ from __future__ import annotations
 import logging
 import time
 
-from quorepo.rpc.edge.request.phases import Phases
+from quorepo.rpc.edge.request.phases import Ended, Phases
 from quorepo.rpc.edge.request.record import Change, outcome_of
-from quorepo.rpc.edge.request.traces import Ended, Traces
+from quorepo.rpc.edge.request.traces import Traces
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.logs import request_text
 

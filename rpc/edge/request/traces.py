@@ -9,27 +9,14 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
-from quorepo.rpc.edge.request.phases import Phases
+from quorepo.rpc.edge.request.phases import Ended, Phases
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
 
 _PROTOCOLS = ("http/protobuf", "grpc")  # the first is the specification's default
-
-
-class Ended(NamedTuple):
-    """What a trace and a line may tell of a request: no secret. An empty text is left out."""
-
-    action: str
-    user: str
-    via: str
-    client: str
-    path: str
-    request: str  # the id, of a write
-    outcome: str  # as in the record of changes; of a read: ok, refused, cancelled or failed
-    reason: str
 
 
 class Traces(Protocol):

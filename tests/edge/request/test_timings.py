@@ -17,9 +17,8 @@ from support.ssh import make_key, with_key
 from support.waiting import eventually
 
 import quorepo
-from quorepo.rpc.edge.request.phases import Phase, Phases, current_phases
+from quorepo.rpc.edge.request.phases import Ended, Phase, Phases, current_phases
 from quorepo.rpc.edge.request.timings import Timings
-from quorepo.rpc.edge.request.traces import Ended
 from quorepo.types import RefUpdate
 from quorepo.v1 import event_pb2
 

@@ -12,8 +12,8 @@ from support.edge import TOKEN
 from support.grpc_api import serving_api
 from support.waiting import PATIENCE_S, eventually
 
-from quorepo.rpc.edge.request.phases import Phases
-from quorepo.rpc.edge.request.traces import Ended, open_traces
+from quorepo.rpc.edge.request.phases import Ended, Phases
+from quorepo.rpc.edge.request.traces import open_traces
 from quorepo.v1 import repository_pb2
 
 pytest.importorskip("opentelemetry.sdk", reason="the extra otel is not installed")
