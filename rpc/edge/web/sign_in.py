@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import parse_qs
 
 from aiohttp import web
 
@@ -104,7 +104,7 @@ def _refuse_other_sites(page: Page) -> None:
     if "Sec-Fetch-Site" in headers:
         is_own = headers["Sec-Fetch-Site"] in ("same-origin", "none")
     else:
-        own = (base_url(page.request, "").partition("://")[2], urlsplit(page.urls.base).netloc)
+        own = [url.split("/")[2] for url in (base_url(page.request, ""), page.urls.base)]
         is_own = "Origin" not in headers or headers["Origin"].partition("://")[2] in own
     if not is_own:
         raise PermissionDenied(

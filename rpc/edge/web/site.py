@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import logging
 import re
 import time
@@ -221,7 +220,9 @@ class Site:
         view = await self._stale_reads.open(path)
         place, ssh = Place(path, view.repository_id), self._advertise.ssh_address
         return RepositoryPage(
-            *(getattr(page, field.name) for field in dataclasses.fields(Page)),
+            page.request,
+            page.identity,
+            page.urls,
             path=path,
             view=self._visible_refs.shown_to(page.identity, view),
             name=name,

@@ -84,7 +84,6 @@ def test_an_unknown_repository_is_a_text_that_git_shows(server: EdgeUnderTest, p
         ("GET", "/team/x.git/HEAD", 403),
         ("GET", "/team/x.git/objects/info/packs", 403),
         ("GET", "/team/x.git/objects/ab/" + "c" * 38, 403),
-        ("GET", "/", 404),
         ("GET", "/team/x", 404),
         ("HEAD", "/team/x", 404),
         ("POST", "/team/x/git-upload-archive", 404),
@@ -106,15 +105,6 @@ def test_what_is_no_git_request_is_answered_clearly(
     answer = request(server, method, target)
     assert answer.status == status, answer.body
     assert answer.headers["Content-Type"].startswith("text/plain")
-
-
-def test_a_browser_at_a_clone_url_is_told_what_the_url_is_for(server: EdgeUnderTest) -> None:
-    for target in ("/team/x.git", "/team/x.git/?tab=readme"):
-        answer = request(server, "GET", target)
-        assert answer.status == 404
-        assert answer.body.endswith(b"/team/x.git\n"), answer.body
-        assert b"git clone http://" in answer.body
-    assert request(server, "GET", "/x.git", headers={"Host": "[::"}).status == 404
 
 
 def test_a_post_of_another_content_type_is_refused(server: EdgeUnderTest, path: str) -> None:

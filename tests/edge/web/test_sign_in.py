@@ -92,7 +92,11 @@ def test_a_wrong_token_is_refused_and_logged(browser, caplog):
 
 @pytest.mark.parametrize(
     "headers",
-    [{"Sec-Fetch-Site": "same-site"}, {"Origin": "http://127.0.0.1:1"}, {"Origin": "null"}],
+    [
+        {"Sec-Fetch-Site": "same-site"},
+        {"Origin": "http://127.0.0.1:1"},
+        {"Origin": "null", "Host": "[::"},
+    ],
 )
 def test_another_site_signs_nobody_in_or_out(browser, headers):
     assert (browser.post("/-/sign-in", headers, token=TOKEN).status, browser.cookies) == (403, {})

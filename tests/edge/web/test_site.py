@@ -224,6 +224,9 @@ def test_pages_can_be_turned_off(tmp_path):
         for target in ("/", "/-/sign-in", "/a.git/", "/a.git/raw/main/b"):
             assert browser.get(target, BEARER).status == 404
         assert browser.post("/-/sign-in", token=TOKEN).status == 404
+        for target in ("/team/x.git", "/team/x.git/?tab=readme"):
+            assert browser.get(target).text.endswith(f"clone http://{server.address}/team/x.git\n")
+        assert browser.get("/x.git", {"Host": "[::"}).status == 404
 
 
 def test_text_shows_what_would_be_unseen():
