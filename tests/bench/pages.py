@@ -9,6 +9,7 @@ import argparse
 import collections
 import dataclasses
 import html
+import itertools
 import re
 import statistics
 import tempfile
@@ -18,7 +19,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import quote, urljoin
 
-from support.demo import Demo
+from support.demo import Demo, free_base_port
 from support.git import WorkTree, git
 from support.waiting import eventually
 
@@ -27,6 +28,7 @@ from bench.gitea import Gitea
 _AIM = 1.0  # of Gitea's time
 _PATIENCE_S = 3600.0
 _STORAGE = 1
+_REQUESTS_MAX = 50  # for one page
 _FILE_BYTES_MAX = 100_000  # both show such a file whole
 _FILES_OF_COMMIT_MAX = 10
 _COMMITS_LISTED_MIN = 30
@@ -52,7 +54,7 @@ class Page:
 
     def is_whole(self, body: str) -> bool:
         has_links = len(_COMMIT_LINK.findall(body)) >= self.commit_links
-        return has_links and all(text in body for text in self.texts)
+        return has_links and _GOES_ON not in body and all(text in body for text in self.texts)
 
 
 def _lines(source: Path, *arguments: str) -> list[str]:
@@ -83,20 +85,22 @@ def _pages(source: Path, branch: str, samples: int) -> Iterator[Page]:
             "history of a file", f"/commits/{place}", f"/commits/branch/{place}", commit_links=1
         )
         yield Page("blame", f"/blame/{place}", f"/blame/branch/{place}", last, commit_links=1)
-    for commit in _lines(source, "rev-list", "--no-merges", f"--max-count={samples}", "HEAD"):
-        changed = _lines(source, "show", "--format=", "--name-only", commit)
-        if len(changed) <= _FILES_OF_COMMIT_MAX:
-            names = tuple(html.escape(name) for name in changed)
-            yield Page("commit", f"/commit/{commit}", f"/commit/{commit}", names)
+    commits = _lines(source, "rev-list", "--no-merges", "--max-count=200", "HEAD")
+    changed = ((one, _lines(source, "show", "--format=", "--name-only", one)) for one in commits)
+    small = ((one, names) for one, names in changed if len(names) <= _FILES_OF_COMMIT_MAX)
+    for commit, names in itertools.islice(small, samples):
+        place = f"/commit/{commit}"
+        yield Page("commit", place, place, tuple(map(html.escape, names)))
 
 
 def _load(url: str, page: Page) -> float:
     """Seconds until the page is whole."""
     began = time.monotonic()
-    body = _GOES_ON
-    while _GOES_ON in body:
+    for _ in range(_REQUESTS_MAX):
         with _DIRECT.open(url, timeout=_PATIENCE_S) as answer:
             body = answer.read().decode()
+        if _GOES_ON not in body:
+            break
     if second := _SECOND_REQUEST.search(body):
         headers = {"X-Csrf-Token": _ITS_TOKEN.findall(body)[0]}
         rest = urllib.request.Request(urljoin(url, html.unescape(second[1])), b"", headers)
@@ -151,7 +155,11 @@ def main() -> None:
         data.mkdir(parents=True, exist_ok=True)
         small = WorkTree(Path(temporary, "small"))
         small.commit("starts workers and compiles templates", {"a.c": "a;\n", "README.md": "a\n"})
-        with Demo(data / "demo") as demo, Gitea(data / "gitea") as gitea:
+        port = data / "base-port"  # a demo keeps its ports
+        if not port.exists():
+            port.write_text(str(free_base_port(3)))
+        nodes = Demo(data / "demo", base_port=int(port.read_text()))
+        with nodes as demo, Gitea(data / "gitea") as gitea:
             _measure(demo, gitea, small.path, f"warm-{small.head()}", 1, 2)
             name = source.name.removesuffix(".git")
             times = _measure(demo, gitea, source, name, options.samples, options.repeats)

@@ -53,7 +53,6 @@ class ClusterPage:
             requests=[one for one in activity.requests if _is_work(one)] if activity else [],
             requests_shown=_REQUESTS_SHOWN,
             paused=is_paused,
-            refresh_s=_REFRESH_S,
             clock=_clock,
             prose_and_commands=prose_and_commands,
         )

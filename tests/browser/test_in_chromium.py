@@ -1,0 +1,254 @@
+"""Every page works in a real browser: in both themes, on a phone, by keyboard and without scripts.
+
+The tests share one cluster, and the last ones break it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import os
+import select
+import signal
+import socket
+from urllib.parse import quote, urlsplit
+
+import pytest
+from support.demo import Demo
+from support.waiting import eventually
+
+from browser.hostile import BRANCH, LONG, SCRIPT, hostile_repository
+from browser.visitor import Visitor, running_chromium
+
+HOSTILE, EMPTY = "team/hostile", f"team/{'empty' * 16}"
+PAUSED = "/-/cluster?paused=1"
+NO_PAGES = ("raw", "archive", "info", "sign-out")
+PAGES = {
+    *("/", "cluster", "front", "tree", "blob", "blame", "commits", "commit", "compare"),
+    *("branches", "tags", "search", "ref-log", "lfs"),
+}
+
+
+@pytest.fixture(scope="module")
+def chromium():
+    with running_chromium() as browser:
+        yield browser
+
+
+@pytest.fixture(scope="module")
+def elsewhere():
+    """The server from which the hostile repository wants to load."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield listener
+
+
+@pytest.fixture(scope="module")
+def cluster(chromium, elsewhere, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("browser")
+    with Demo(folder / "demo", f"--set=backup.url={(folder / 'archive').as_uri()}") as demo:
+        work = hostile_repository(folder / "work", f"http://127.0.0.1:{elsewhere.getsockname()[1]}")
+        work.git("push", demo.url("n1", HOSTILE), "main")
+        work.git("push", "--tags", demo.url("n1", HOSTILE), BRANCH)
+        demo.cli("repo", "create", EMPTY)
+        yield demo
+
+
+@pytest.fixture(scope="module")
+def signed_in(chromium, cluster):
+    """The admin's tab. Most tests share it, because a new one costs a second of CPU."""
+    with contextlib.closing(Visitor(chromium)) as visitor:
+        visitor.open(cluster.nodes["n1"].http, "/-/sign-in")
+        visitor.sign_in(cluster.token)
+        yield visitor
+
+
+@pytest.fixture
+def visit(request, chromium, cluster, elsewhere):
+    """Opens a URL as the admin, or as a stranger. The test fails if a page had a fault."""
+    faults = []
+    with contextlib.ExitStack() as stack:
+
+        def visit(url, *, node="n1", stranger=False, scripts=True):
+            if stranger:
+                visitor = stack.enter_context(
+                    contextlib.closing(Visitor(chromium, scripts=scripts))
+                )
+            else:
+                visitor = request.getfixturevalue("signed_in")
+            visitor.faults = faults
+            visitor.open(cluster.nodes[node].http, url)
+            return visitor
+
+        yield visit
+    assert not faults, "\n".join(faults)
+    assert not select.select([elsewhere], [], [], 0)[0], "a page has called another server"
+
+
+def kind_of(url):
+    """The name of a URL's page."""
+    path = urlsplit(url).path
+    if ".git" in path:
+        return path.partition(".git")[2].strip("/").partition("/")[0] or "front"
+    return path.removeprefix("/-/")
+
+
+def test_clicks_lead_to_every_page_and_none_has_a_fault(visit):
+    visitor = visit("/")
+    tab, seen, to_leave = visitor.tab, {"/"}, [visitor.tab.url]
+    visitor.inspect()
+    while to_leave and not seen >= PAGES:
+        tab.goto(start := to_leave.pop(0))
+        links = tab.locator("a[href^='/']:visible")
+        for number, href in enumerate(links.evaluate_all("all => all.map(a => a.href)")):
+            if (kind := kind_of(href)) in seen or kind in NO_PAGES or EMPTY in href:
+                continue
+            seen.add(kind)
+            with tab.expect_navigation() as navigation:
+                links.nth(number).click()
+            assert navigation.value.status == 200, href
+            if kind == "cluster":
+                visitor.follow("Pause")
+            visitor.inspect()
+            to_leave.append(tab.url)
+            tab.goto(start)
+    assert seen >= PAGES
+
+
+@pytest.mark.parametrize(
+    ("place", "text"),
+    [
+        ("blob/main/src/main.py#L8", "</pre></td><script>alert(3)</script>"),
+        ("blame/main/src/main.py", "</pre></td><script>alert(3)</script>"),
+        ("blob/main/picture.svg", "picture.svg"),
+        (f"tree/{quote(BRANCH)}/{quote(SCRIPT)}/{LONG}", SCRIPT),
+        ("commit/main~1", "<script>alert(5)</script>"),
+        (f"compare/main~1...{quote(BRANCH)}", SCRIPT),
+        ("search?q=alert", "<script>alert(3)</script>"),
+        (f"tree/main/{quote(SCRIPT)}/missing", "missing"),
+    ],
+    ids=lambda value: value[:20],
+)
+def test_a_repositorys_text_stays_text(visit, place, text):
+    visitor = visit(f"/{HOSTILE}.git/{place}")
+    assert text in visitor.text()
+    visitor.inspect()
+
+
+def test_the_readme_shows_its_own_pictures(visit):
+    picture = visit(f"/{HOSTILE}").tab.get_by_alt_text("own picture")
+    picture.scroll_into_view_if_needed()
+    assert picture.evaluate("image => image.decode().then(() => image.naturalWidth)") == 40
+
+
+@pytest.mark.parametrize("name", ["page.html", "picture.svg"])
+def test_a_raw_file_runs_nothing_and_loads_nothing(visit, name):
+    visitor = visit(f"/{HOSTILE}.git/raw/main/{name}")
+    assert visitor.tab.url.endswith(name)
+    visitor.tab.goto("about:blank")
+    # A raw file cannot be cleaned, so Chromium reports what the policy has blocked.
+    visitor.faults[:] = [fault for fault in visitor.faults if "a dialog" in fault]
+
+
+def test_an_empty_repository_has_its_pages(visit):
+    visitor = visit(f"/{EMPTY}")
+    assert "git push" in visitor.text()
+    visitor.inspect()
+    for place in ("commits", "branches", "tags", "search?q=a", "ref-log", "lfs"):
+        assert visitor.tab.goto(f"{visitor.base_url}/{EMPTY}.git/{place}").status == 200, place
+    visitor.inspect()
+
+
+def test_a_stranger_sees_nothing_and_is_told_of_a_wrong_token(visit):
+    visitor = visit("/", stranger=True)
+    assert HOSTILE not in visitor.text()
+    visitor.inspect()
+    visitor.follow("Sign in")
+    visitor.sign_in("wrong")
+    assert kind_of(visitor.tab.url) == "sign-in"
+    visitor.inspect()
+
+
+def test_the_keyboard_alone_signs_in_and_opens_a_file_without_scripts(visit, cluster):
+    tab = visit(f"/{HOSTILE}.git", stranger=True, scripts=False).tab
+
+    def enter(selector, text=""):
+        for _ in range(100):
+            if tab.locator(f"{selector}:focus").count():
+                break
+            tab.keyboard.press("Tab")
+        assert tab.locator(f"{selector}:focus-visible").is_visible()
+        tab.keyboard.insert_text(text)
+        with tab.expect_navigation():
+            tab.keyboard.press("Enter")
+
+    enter("input[name=token]", cluster.token)
+    enter("a[href$='/page.html']")
+    assert "<script>alert(4)</script>" in tab.locator("main").inner_text()
+
+
+def words_of_health(cluster, node):
+    """The lines of `cluster health`, without their labels."""
+    lines = cluster.cli("cluster", "health", node=node, check=False).stdout.splitlines()
+    assert lines
+    return [line.removesuffix(f" (as {node} sees it)").partition(": ")[2] for line in lines]
+
+
+def wait_for(visitor, *texts):
+    def shows():
+        visitor.tab.reload()
+        return all(text in visitor.text() for text in texts)
+
+    eventually(shows, what=f"the page shows {texts}")
+
+
+def test_the_cluster_page_shows_the_backup_and_a_push_that_runs_on_another_node(visit, cluster):
+    visitor = visit(PAUSED)
+    other = http.client.HTTPConnection(urlsplit(cluster.nodes["n2"].http).netloc)
+    with contextlib.closing(other):
+        headers = {
+            "Authorization": f"Bearer {cluster.token}",
+            "Content-Type": "application/x-git-receive-pack-request",
+            "Content-Length": "1000",
+        }
+        other.request("POST", f"/{HOSTILE}.git/git-receive-pack", b"00", headers)  # never ends
+        wait_for(visitor, f"push {HOSTILE} admin n2", "Oldest moment")
+    visitor.inspect()
+
+
+def test_the_cluster_page_shows_by_itself_that_the_leader_died(visit, cluster):
+    leader = cluster.leader(1)
+    survivor = cluster.follower(1)
+    visitor = visit("/-/cluster", node=survivor, stranger=True, scripts=False)
+    visitor.sign_in(cluster.token)
+    won = visitor.tab.get_by_role("listitem").filter(has_text="won group 1")
+    won.filter(has_text=leader).first.wait_for()
+    cluster.kill(leader)
+    won.filter(has_text=cluster.leader(1, survivor)).first.wait_for()
+    visitor.tab.get_by_role("heading", name="degraded").wait_for()
+    won.filter(has_text=leader).first.wait_for()  # the others remember the dead node's election
+
+
+def test_without_a_majority_the_cluster_page_has_the_words_of_cluster_health(visit, cluster):
+    survivor, *others = [name for name, node in cluster.nodes.items() if node.alive()]
+    for name in others:
+        cluster.kill(name)
+    visitor = visit(PAUSED, node=survivor, stranger=True)
+    visitor.sign_in(cluster.token)
+    wait_for(visitor, "no majority (3 voters, 1 reachable", "are missing")
+    eventually(
+        lambda: visitor.tab.reload()
+        and all(line in visitor.text() for line in words_of_health(cluster, survivor)),
+        what="the same words",
+    )  # fmt: skip
+    assert "quorepo cluster recover --force --config FILE" in (
+        visitor.tab.locator("code").all_inner_texts()
+    )
+    visitor.inspect()
+
+    core = cluster.child_pid(survivor, "core")
+    os.kill(core, signal.SIGSTOP)
+    try:
+        wait_for(visitor, "core is not running", "role not known")
+        visitor.inspect()
+    finally:
+        os.kill(core, signal.SIGCONT)
