@@ -106,7 +106,7 @@ def full(stored: EdgeUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def full_disk(path: Path) -> DiskReserve:
-    nothing: Any = SimpleNamespace(f_bavail=0, f_frsize=4096, f_files=0)
+    nothing: Any = SimpleNamespace(f_bavail=0, f_blocks=1, f_frsize=4096, f_files=0)
     return DiskReserve(path, MIB, statvfs=lambda _path: nothing)
 
 
