@@ -16,6 +16,7 @@ from quorepo.cluster.state.access_schema import has_access_tables
 from quorepo.cluster.state.lfs_schema import has_lfs_tables
 from quorepo.cluster.state.path_schema import has_path_tables
 from quorepo.cluster.state.recovery_schema import has_recovery_tables
+from quorepo.cluster.state.work_schema import has_work_tables
 
 _QUERIES = (
     (
@@ -122,6 +123,9 @@ _LFS_QUERIES = (
     ("removed_lfs_files", "SELECT * FROM removed_lfs_files ORDER BY repository_id, oid"),
     ("lfs_locks", "SELECT * FROM lfs_locks ORDER BY repository_id, path"),
 )
+_WORK_QUERIES = (
+    ("ends", "SELECT * FROM ends ORDER BY repository_id"),
+)  # fmt: skip
 
 
 def export_lines(connection: sqlite3.Connection) -> Iterator[bytes]:
@@ -133,6 +137,7 @@ def export_lines(connection: sqlite3.Connection) -> Iterator[bytes]:
         *(_RECOVERY_QUERIES if has_recovery_tables(connection) else ()),
         *(_PATH_QUERIES if has_path_tables(connection) else ()),
         *(_LFS_QUERIES if has_lfs_tables(connection) else ()),
+        *(_WORK_QUERIES if has_work_tables(connection) else ()),
     ):
         for row in connection.execute(query):
             line = json.dumps([table, *row], default=_hex, separators=(",", ":"))
