@@ -561,6 +561,7 @@ class ListCommitsRequest(_message.Message):
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     MESSAGE_CONTAINS_FIELD_NUMBER: _builtins.int
     PARENTS_MAX_FIELD_NUMBER: _builtins.int
+    FOREIGN_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     author: _builtins.bytes
     """only commits whose author, "Name <email>", has this text"""
@@ -596,6 +597,10 @@ class ListCommitsRequest(_message.Message):
     def until(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def consistency(self) -> _common_pb2.Consistency: ...
+    @_builtins.property
+    def foreign(self) -> _common_pb2.ForeignRevision:
+        """in place of an empty name among `revisions` or `exclusions`"""
+
     def __init__(
         self,
         *,
@@ -614,10 +619,11 @@ class ListCommitsRequest(_message.Message):
         consistency: _common_pb2.Consistency | None = ...,
         message_contains: _builtins.bytes = ...,
         parents_max: _builtins.int = ...,
+        foreign: _common_pb2.ForeignRevision | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "since", b"since", "until", b"until"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "foreign", b"foreign", "since", b"since", "until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "consistency", b"consistency", "exclusions", b"exclusions", "first_parent", b"first_parent", "ignore_case", b"ignore_case", "message_contains", b"message_contains", "order", b"order", "page_size", b"page_size", "page_token", b"page_token", "parents_max", b"parents_max", "paths", b"paths", "repository", b"repository", "revisions", b"revisions", "since", b"since", "until", b"until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "consistency", b"consistency", "exclusions", b"exclusions", "first_parent", b"first_parent", "foreign", b"foreign", "ignore_case", b"ignore_case", "message_contains", b"message_contains", "order", b"order", "page_size", b"page_size", "page_token", b"page_token", "parents_max", b"parents_max", "paths", b"paths", "repository", b"repository", "revisions", b"revisions", "since", b"since", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -664,6 +670,7 @@ class CountCommitsRequest(_message.Message):
     FIRST_PARENT_FIELD_NUMBER: _builtins.int
     COUNT_MAX_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    FOREIGN_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     first_parent: _builtins.bool
     count_max: _builtins.int
@@ -682,6 +689,10 @@ class CountCommitsRequest(_message.Message):
     def until(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def consistency(self) -> _common_pb2.Consistency: ...
+    @_builtins.property
+    def foreign(self) -> _common_pb2.ForeignRevision:
+        """as in ListCommitsRequest"""
+
     def __init__(
         self,
         *,
@@ -694,10 +705,11 @@ class CountCommitsRequest(_message.Message):
         first_parent: _builtins.bool = ...,
         count_max: _builtins.int = ...,
         consistency: _common_pb2.Consistency | None = ...,
+        foreign: _common_pb2.ForeignRevision | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "since", b"since", "until", b"until"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "foreign", b"foreign", "since", b"since", "until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "count_max", b"count_max", "exclusions", b"exclusions", "first_parent", b"first_parent", "paths", b"paths", "repository", b"repository", "revisions", b"revisions", "since", b"since", "until", b"until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "count_max", b"count_max", "exclusions", b"exclusions", "first_parent", b"first_parent", "foreign", b"foreign", "paths", b"paths", "repository", b"repository", "revisions", b"revisions", "since", b"since", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -735,6 +747,7 @@ class CountDivergingCommitsRequest(_message.Message):
     RIGHT_FIELD_NUMBER: _builtins.int
     COUNT_MAX_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    FOREIGN_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     left: _builtins.bytes
     """revisions"""
@@ -743,6 +756,10 @@ class CountDivergingCommitsRequest(_message.Message):
     """counting stops when both counts add up to this; 0: no bound"""
     @_builtins.property
     def consistency(self) -> _common_pb2.Consistency: ...
+    @_builtins.property
+    def foreign(self) -> _common_pb2.ForeignRevision:
+        """in place of `left` or `right`"""
+
     def __init__(
         self,
         *,
@@ -751,10 +768,11 @@ class CountDivergingCommitsRequest(_message.Message):
         right: _builtins.bytes = ...,
         count_max: _builtins.int = ...,
         consistency: _common_pb2.Consistency | None = ...,
+        foreign: _common_pb2.ForeignRevision | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "foreign", b"foreign"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "count_max", b"count_max", "left", b"left", "repository", b"repository", "right", b"right"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "count_max", b"count_max", "foreign", b"foreign", "left", b"left", "repository", b"repository", "right", b"right"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

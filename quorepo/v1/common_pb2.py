@@ -22,9 +22,10 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorepo/v1/common.proto\x12\nquorepo.v1\"0\n\x08Revision\x12\x13\n\x0bincarnation\x18\x01 \x01(\x04\x12\x0f\n\x07\x63ounter\x18\x02 \x01(\x04\"\xc7\x01\n\x0b\x43onsistency\x12<\n\x0clinearizable\x18\x01 \x01(\x0b\x32$.quorepo.v1.Consistency.LinearizableH\x00\x12(\n\x08\x61t_least\x18\x02 \x01(\x0b\x32\x14.quorepo.v1.RevisionH\x00\x12.\n\x05local\x18\x03 \x01(\x0b\x32\x1d.quorepo.v1.Consistency.LocalH\x00\x1a\x0e\n\x0cLinearizable\x1a\x07\n\x05LocalB\x07\n\x05level*_\n\x0cObjectFormat\x12\x1d\n\x19OBJECT_FORMAT_UNSPECIFIED\x10\x00\x12\x16\n\x12OBJECT_FORMAT_SHA1\x10\x01\x12\x18\n\x14OBJECT_FORMAT_SHA256\x10\x02*\x82\x01\n\nObjectType\x12\x1b\n\x17OBJECT_TYPE_UNSPECIFIED\x10\x00\x12\x16\n\x12OBJECT_TYPE_COMMIT\x10\x01\x12\x14\n\x10OBJECT_TYPE_TREE\x10\x02\x12\x14\n\x10OBJECT_TYPE_BLOB\x10\x03\x12\x13\n\x0fOBJECT_TYPE_TAG\x10\x04\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorepo/v1/common.proto\x12\nquorepo.v1\x1a\x18quorepo/v1/options.proto\"0\n\x08Revision\x12\x13\n\x0bincarnation\x18\x01 \x01(\x04\x12\x0f\n\x07\x63ounter\x18\x02 \x01(\x04\"\xc7\x01\n\x0b\x43onsistency\x12<\n\x0clinearizable\x18\x01 \x01(\x0b\x32$.quorepo.v1.Consistency.LinearizableH\x00\x12(\n\x08\x61t_least\x18\x02 \x01(\x0b\x32\x14.quorepo.v1.RevisionH\x00\x12.\n\x05local\x18\x03 \x01(\x0b\x32\x1d.quorepo.v1.Consistency.LocalH\x00\x1a\x0e\n\x0cLinearizable\x1a\x07\n\x05LocalB\x07\n\x05level\"=\n\x0f\x46oreignRevision\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x16\n\x08revision\x18\x02 \x01(\x0c\x42\x04\xe0\x84\x1c\x01*_\n\x0cObjectFormat\x12\x1d\n\x19OBJECT_FORMAT_UNSPECIFIED\x10\x00\x12\x16\n\x12OBJECT_FORMAT_SHA1\x10\x01\x12\x18\n\x14OBJECT_FORMAT_SHA256\x10\x02*\x82\x01\n\nObjectType\x12\x1b\n\x17OBJECT_TYPE_UNSPECIFIED\x10\x00\x12\x16\n\x12OBJECT_TYPE_COMMIT\x10\x01\x12\x14\n\x10OBJECT_TYPE_TREE\x10\x02\x12\x14\n\x10OBJECT_TYPE_BLOB\x10\x03\x12\x13\n\x0fOBJECT_TYPE_TAG\x10\x04\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,16 +33,20 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorepo.v1.common_pb2', _gl
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\024quorepo/v1;quorepov1'
-  _globals['_OBJECTFORMAT']._serialized_start=291
-  _globals['_OBJECTFORMAT']._serialized_end=386
-  _globals['_OBJECTTYPE']._serialized_start=389
-  _globals['_OBJECTTYPE']._serialized_end=519
-  _globals['_REVISION']._serialized_start=39
-  _globals['_REVISION']._serialized_end=87
-  _globals['_CONSISTENCY']._serialized_start=90
-  _globals['_CONSISTENCY']._serialized_end=289
-  _globals['_CONSISTENCY_LINEARIZABLE']._serialized_start=257
-  _globals['_CONSISTENCY_LINEARIZABLE']._serialized_end=271
-  _globals['_CONSISTENCY_LOCAL']._serialized_start=273
-  _globals['_CONSISTENCY_LOCAL']._serialized_end=280
+  _globals['_FOREIGNREVISION'].fields_by_name['revision']._loaded_options = None
+  _globals['_FOREIGNREVISION'].fields_by_name['revision']._serialized_options = b'\340\204\034\001'
+  _globals['_OBJECTFORMAT']._serialized_start=380
+  _globals['_OBJECTFORMAT']._serialized_end=475
+  _globals['_OBJECTTYPE']._serialized_start=478
+  _globals['_OBJECTTYPE']._serialized_end=608
+  _globals['_REVISION']._serialized_start=65
+  _globals['_REVISION']._serialized_end=113
+  _globals['_CONSISTENCY']._serialized_start=116
+  _globals['_CONSISTENCY']._serialized_end=315
+  _globals['_CONSISTENCY_LINEARIZABLE']._serialized_start=283
+  _globals['_CONSISTENCY_LINEARIZABLE']._serialized_end=297
+  _globals['_CONSISTENCY_LOCAL']._serialized_start=299
+  _globals['_CONSISTENCY_LOCAL']._serialized_end=306
+  _globals['_FOREIGNREVISION']._serialized_start=317
+  _globals['_FOREIGNREVISION']._serialized_end=378
 # @@protoc_insertion_point(module_scope)

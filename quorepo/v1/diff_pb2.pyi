@@ -229,6 +229,7 @@ class DiffRequest(_message.Message):
     FORMAT_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     GROUPED_FIELD_NUMBER: _builtins.int
+    FOREIGN_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     format: Global___DiffFormat.ValueType
     grouped: _builtins.bool
@@ -239,6 +240,10 @@ class DiffRequest(_message.Message):
     def options(self) -> Global___DiffOptions: ...
     @_builtins.property
     def consistency(self) -> _common_pb2.Consistency: ...
+    @_builtins.property
+    def foreign(self) -> _common_pb2.ForeignRevision:
+        """in place of `range.head`"""
+
     def __init__(
         self,
         *,
@@ -248,10 +253,11 @@ class DiffRequest(_message.Message):
         format: Global___DiffFormat.ValueType = ...,
         consistency: _common_pb2.Consistency | None = ...,
         grouped: _builtins.bool = ...,
+        foreign: _common_pb2.ForeignRevision | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "options", b"options", "range", b"range"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "foreign", b"foreign", "options", b"options", "range", b"range"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "format", b"format", "grouped", b"grouped", "options", b"options", "range", b"range", "repository", b"repository"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "foreign", b"foreign", "format", b"format", "grouped", b"grouped", "options", b"options", "range", b"range", "repository", b"repository"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -406,6 +412,7 @@ class ListChangedPathsRequest(_message.Message):
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    FOREIGN_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     page_size: _builtins.int
     """default 100, at most api.page_size_max"""
@@ -417,6 +424,10 @@ class ListChangedPathsRequest(_message.Message):
     def options(self) -> Global___DiffOptions: ...
     @_builtins.property
     def consistency(self) -> _common_pb2.Consistency: ...
+    @_builtins.property
+    def foreign(self) -> _common_pb2.ForeignRevision:
+        """in place of `range.head`"""
+
     def __init__(
         self,
         *,
@@ -426,10 +437,11 @@ class ListChangedPathsRequest(_message.Message):
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
         consistency: _common_pb2.Consistency | None = ...,
+        foreign: _common_pb2.ForeignRevision | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "options", b"options", "range", b"range"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "foreign", b"foreign", "options", b"options", "range", b"range"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "options", b"options", "page_size", b"page_size", "page_token", b"page_token", "range", b"range", "repository", b"repository"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "foreign", b"foreign", "options", b"options", "page_size", b"page_size", "page_token", b"page_token", "range", b"range", "repository", b"repository"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -477,6 +489,7 @@ class GetDiffStatsRequest(_message.Message):
     RANGE_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    FOREIGN_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     @_builtins.property
     def range(self) -> Global___DiffRange: ...
@@ -484,6 +497,10 @@ class GetDiffStatsRequest(_message.Message):
     def options(self) -> Global___DiffOptions: ...
     @_builtins.property
     def consistency(self) -> _common_pb2.Consistency: ...
+    @_builtins.property
+    def foreign(self) -> _common_pb2.ForeignRevision:
+        """in place of `range.head`"""
+
     def __init__(
         self,
         *,
@@ -491,10 +508,11 @@ class GetDiffStatsRequest(_message.Message):
         range: Global___DiffRange | None = ...,
         options: Global___DiffOptions | None = ...,
         consistency: _common_pb2.Consistency | None = ...,
+        foreign: _common_pb2.ForeignRevision | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "options", b"options", "range", b"range"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "foreign", b"foreign", "options", b"options", "range", b"range"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "options", b"options", "range", b"range", "repository", b"repository"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "foreign", b"foreign", "options", b"options", "range", b"range", "repository", b"repository"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -565,6 +565,7 @@ class MergeRequest(_message.Message):
     AUTHOR_FIELD_NUMBER: _builtins.int
     COMMITTER_FIELD_NUMBER: _builtins.int
     ALLOW_UNRELATED_HISTORIES_FIELD_NUMBER: _builtins.int
+    FOREIGN_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     repository: _builtins.str
@@ -587,6 +588,10 @@ class MergeRequest(_message.Message):
     def committer(self) -> _commit_pb2.Signature:
         """not set: the author"""
 
+    @_builtins.property
+    def foreign(self) -> _common_pb2.ForeignRevision:
+        """in place of `source`"""
+
     def __init__(
         self,
         *,
@@ -600,10 +605,11 @@ class MergeRequest(_message.Message):
         author: _commit_pb2.Signature | None = ...,
         committer: _commit_pb2.Signature | None = ...,
         allow_unrelated_histories: _builtins.bool = ...,
+        foreign: _common_pb2.ForeignRevision | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "committer", b"committer", "expected", b"expected"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "committer", b"committer", "expected", b"expected", "foreign", b"foreign"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_unrelated_histories", b"allow_unrelated_histories", "author", b"author", "branch", b"branch", "committer", b"committer", "expected", b"expected", "message", b"message", "mode", b"mode", "repository", b"repository", "request_id", b"request_id", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_unrelated_histories", b"allow_unrelated_histories", "author", b"author", "branch", b"branch", "committer", b"committer", "expected", b"expected", "foreign", b"foreign", "message", b"message", "mode", b"mode", "repository", b"repository", "request_id", b"request_id", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -670,6 +676,7 @@ class MergeCheckRequest(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     ALLOW_UNRELATED_HISTORIES_FIELD_NUMBER: _builtins.int
+    FOREIGN_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     target: _builtins.bytes
     """the side that would be changed: a branch as in Merge, else a revision"""
@@ -678,6 +685,10 @@ class MergeCheckRequest(_message.Message):
     allow_unrelated_histories: _builtins.bool
     @_builtins.property
     def consistency(self) -> _common_pb2.Consistency: ...
+    @_builtins.property
+    def foreign(self) -> _common_pb2.ForeignRevision:
+        """in place of `source`"""
+
     def __init__(
         self,
         *,
@@ -686,10 +697,11 @@ class MergeCheckRequest(_message.Message):
         source: _builtins.bytes = ...,
         consistency: _common_pb2.Consistency | None = ...,
         allow_unrelated_histories: _builtins.bool = ...,
+        foreign: _common_pb2.ForeignRevision | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "foreign", b"foreign"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_unrelated_histories", b"allow_unrelated_histories", "consistency", b"consistency", "repository", b"repository", "source", b"source", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_unrelated_histories", b"allow_unrelated_histories", "consistency", b"consistency", "foreign", b"foreign", "repository", b"repository", "source", b"source", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -766,6 +778,7 @@ class CherryPickRequest(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     COMMITTER_FIELD_NUMBER: _builtins.int
     ALLOW_EMPTY_FIELD_NUMBER: _builtins.int
+    FOREIGN_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     repository: _builtins.str
@@ -785,6 +798,10 @@ class CherryPickRequest(_message.Message):
     def committer(self) -> _commit_pb2.Signature:
         """required; the author stays"""
 
+    @_builtins.property
+    def foreign(self) -> _common_pb2.ForeignRevision:
+        """in place of `commit`"""
+
     def __init__(
         self,
         *,
@@ -797,10 +814,11 @@ class CherryPickRequest(_message.Message):
         message: _builtins.bytes = ...,
         committer: _commit_pb2.Signature | None = ...,
         allow_empty: _builtins.bool = ...,
+        foreign: _common_pb2.ForeignRevision | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["committer", b"committer", "expected", b"expected"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["committer", b"committer", "expected", b"expected", "foreign", b"foreign"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_empty", b"allow_empty", "branch", b"branch", "commit", b"commit", "committer", b"committer", "expected", b"expected", "mainline", b"mainline", "message", b"message", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_empty", b"allow_empty", "branch", b"branch", "commit", b"commit", "committer", b"committer", "expected", b"expected", "foreign", b"foreign", "mainline", b"mainline", "message", b"message", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -940,6 +958,7 @@ class RebaseRequest(_message.Message):
     UPSTREAM_FIELD_NUMBER: _builtins.int
     EXPECTED_FIELD_NUMBER: _builtins.int
     COMMITTER_FIELD_NUMBER: _builtins.int
+    FOREIGN_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     repository: _builtins.str
@@ -955,6 +974,10 @@ class RebaseRequest(_message.Message):
     def committer(self) -> _commit_pb2.Signature:
         """required; authors stay"""
 
+    @_builtins.property
+    def foreign(self) -> _common_pb2.ForeignRevision:
+        """in place of `onto`"""
+
     def __init__(
         self,
         *,
@@ -965,10 +988,11 @@ class RebaseRequest(_message.Message):
         upstream: _builtins.bytes = ...,
         expected: Global___BranchExpectation | None = ...,
         committer: _commit_pb2.Signature | None = ...,
+        foreign: _common_pb2.ForeignRevision | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["committer", b"committer", "expected", b"expected"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["committer", b"committer", "expected", b"expected", "foreign", b"foreign"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch", b"branch", "committer", b"committer", "expected", b"expected", "onto", b"onto", "repository", b"repository", "request_id", b"request_id", "upstream", b"upstream"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch", b"branch", "committer", b"committer", "expected", b"expected", "foreign", b"foreign", "onto", b"onto", "repository", b"repository", "request_id", b"request_id", "upstream", b"upstream"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -580,6 +580,7 @@ class FindMergeBaseRequest(_message.Message):
     REPOSITORY_FIELD_NUMBER: _builtins.int
     COMMITS_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    FOREIGN_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     @_builtins.property
     def commits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
@@ -587,16 +588,21 @@ class FindMergeBaseRequest(_message.Message):
 
     @_builtins.property
     def consistency(self) -> _common_pb2.Consistency: ...
+    @_builtins.property
+    def foreign(self) -> _common_pb2.ForeignRevision:
+        """in place of an empty name among `commits`"""
+
     def __init__(
         self,
         *,
         repository: _builtins.str = ...,
         commits: _abc.Iterable[_builtins.bytes] | None = ...,
         consistency: _common_pb2.Consistency | None = ...,
+        foreign: _common_pb2.ForeignRevision | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "foreign", b"foreign"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commits", b"commits", "consistency", b"consistency", "repository", b"repository"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commits", b"commits", "consistency", b"consistency", "foreign", b"foreign", "repository", b"repository"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

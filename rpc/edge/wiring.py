@@ -131,8 +131,10 @@ from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
 from quorepo.rpc.edge.grpc.import_service import ImportService
 from quorepo.rpc.edge.grpc.interceptor import Methods
 from quorepo.rpc.edge.grpc.lfs_service import LfsService
+from quorepo.rpc.edge.grpc.merge_calls import MergeCalls
 from quorepo.rpc.edge.grpc.observation_service import ObservationService
 from quorepo.rpc.edge.grpc.operation_service import OperationService
+from quorepo.rpc.edge.grpc.operation_steps import OperationSteps
 from quorepo.rpc.edge.grpc.ref_log import RefLog
 from quorepo.rpc.edge.grpc.ref_restore import RefRestores
 from quorepo.rpc.edge.grpc.ref_service import RefService
@@ -503,12 +505,21 @@ class Edge:
                 ref_restores, ref_updates, self.repository_rules, self.room, self.transactions,
                 self.views, self.visible_refs, self.origins, config.api, config.limits,
             ),
-            OperationService(
-                self.disk, self.guard, self.history, self.operations, self.reads, self.views,
-                self.visible_refs, self.origins, self.clock, self.metrics, config.api,
-                config.limits,
-            ),
+            self._operation_service(config),
         ]
+
+    def _operation_service(self, config: NodeConfig) -> OperationService:
+        steps = OperationSteps(
+            self.guard, self.history, self.operations, self.visible_refs, self.origins, self.clock,
+            config.limits,
+        )  # fmt: skip
+        merges = MergeCalls(
+            self.guard, self.operations, steps, self.views, self.visible_refs, config.api
+        )
+        return OperationService(
+            self.disk, self.guard, self.history, merges, self.operations, self.reads, steps,
+            self.views, self.visible_refs, self.metrics, config.api, config.limits,
+        )  # fmt: skip
 
     def _repository_services(self, config: NodeConfig) -> list[object]:
         purges = RepositoryPurges(self.core, self.guard, self.reads, self.origins, config.backup)

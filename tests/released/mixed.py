@@ -22,8 +22,8 @@ class MixedDemo(Demo):
     The nodes have the key of the cluster's CA, so that they make tokens with which others join.
     """
 
-    def __init__(self, directory: Path, program: Program, *options: str) -> None:
-        super().__init__(directory, *options)
+    def __init__(self, directory: Path, program: Program, *options: str, nodes: int = 3) -> None:
+        super().__init__(directory, *options, nodes=nodes)
         self.settings = {
             "QUOREPO_CLUSTER__TLS__CA_KEY_FILE": str(directory / "secrets/ca.key"),
         }

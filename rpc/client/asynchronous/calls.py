@@ -19,6 +19,7 @@ from quorepo.rpc.client.asynchronous.transport import Transport
 from quorepo.rpc.client.attempts import Attempts, outcome_unknown
 from quorepo.rpc.client.errors import ApiError, InvalidArgument, Unavailable
 from quorepo.rpc.client.literals import Consistency
+from quorepo.rpc.client.new_options import explaining_refusal
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.common.methods import Method
 
@@ -76,7 +77,8 @@ class Calls:
         method = requests.method_of(request)
         request = self._prepared(method, request, consistency)
         attempts = attempts or self._attempts(method, request, timeout_s)
-        answer = await self._transport.unary(method, request, attempts)
+        with explaining_refusal(request):
+            answer = await self._transport.unary(method, request, attempts)
         requests.keep_doubts(request, answer, attempts)
         self._session.learn(method, request, answer)
         return answer
@@ -92,7 +94,8 @@ class Calls:
         """A call that sends a stream: see `Transport.upload`. `first` has the request id."""
         method, header = requests.method_of(first), requests.header_of(first)
         attempts = self._attempts(method, header, timeout_s)
-        answer = await self._transport.upload(method, header, messages, attempts, whole=whole)
+        with explaining_refusal(header):
+            answer = await self._transport.upload(method, header, messages, attempts, whole=whole)
         self._session.learn(method, header, answer)
         return answer
 
@@ -130,13 +133,15 @@ class Calls:
         attempts = self._attempts(method, header, timeout_s)
         if attempts.changes:  # the stream may break off before it tells the new revision
             self._session.moved(requests.repository_of(method, header))
-        stream = self._transport.stream(
-            method, header, attempts, messages=messages, repeatable=repeatable, timeout_s=timeout_s
-        )
-        async with contextlib.aclosing(stream) as answers:
-            async for answer in answers:
-                self._session.learn(method, header, answer)
-                yield answer
+        with explaining_refusal(header):
+            stream = self._transport.stream(
+                method, header, attempts, messages=messages, repeatable=repeatable,
+                timeout_s=timeout_s,
+            )  # fmt: skip
+            async with contextlib.aclosing(stream) as answers:
+                async for answer in answers:
+                    self._session.learn(method, header, answer)
+                    yield answer
 
     async def follow(
         self, request: Message, *, timeout_s: float | None = None

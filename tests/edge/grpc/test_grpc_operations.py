@@ -154,7 +154,7 @@ def test_building_takes_nothing_from_the_time_to_commit(
 ) -> None:
     """What took ten seconds to build had a millisecond left to reach the log."""
     monkeypatch.setattr("quorepo.rpc.edge.writes.server_commits.PROPOSE_TIMEOUT_S", 1.0)
-    monkeypatch.setattr("quorepo.rpc.edge.grpc.operation_service.PROPOSE_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("quorepo.rpc.edge.grpc.operation_steps.PROPOSE_TIMEOUT_S", 1.0)
     core, given = api.under_test.core, []
     make, propose = Operations.make, core.propose
 

@@ -1,0 +1,34 @@
+"""Explains why a node of an older release refused a request.
+
+Such a node drops a field that it does not know. So a new field takes the place of one that the node
+requires, and the node complains about the missing one. Uses no network.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+from google.protobuf.message import Message
+
+from quorepo.rpc.client.errors import ApiError, node_too_old
+
+# By the name of a request's field: the option in words, and a part of the older node's refusal.
+# A node that knows the field must not use that part for a request that sets the field.
+_OPTIONS = {
+    "foreign": ("a revision of another repository", "a revision must have 1 to"),
+}
+
+
+@contextlib.contextmanager
+def explaining_refusal(header: Message) -> Iterator[None]:
+    """Turns the refusal of a new option into NODE_TOO_OLD."""
+    try:
+        yield
+    except ApiError as error:
+        for field, _ in header.ListFields():
+            option, refusal = _OPTIONS.get(field.name, ("", ""))
+            if option and refusal in str(error):
+                what = f"the node does not know {option} in this call"
+                raise node_too_old(what, error.conclusion, error.request_id) from error
+        raise

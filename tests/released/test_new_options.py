@@ -1,0 +1,66 @@
+"""A node of the last release refuses each option that it does not know, and changes nothing."""
+
+import pytest
+
+from quorepo import errors
+from quorepo.types import FileAction, Signature
+from quorepo.v1 import commit_pb2, common_pb2, diff_pb2, operation_pb2, ref_pb2
+from released.mixed import MixedDemo
+from released.program import RELEASES, provide
+
+pytestmark = pytest.mark.system
+
+RELEASE = next(release for release in RELEASES if release.version == "0.4.0")
+ADA = Signature("Ada", "ada@example.org")
+PERSON = commit_pb2.Signature(name=b"Ada", email=b"ada@example.org")
+FOREIGN = {
+    "repository": "app",
+    "foreign": common_pb2.ForeignRevision(repository="fork", revision=b"topic"),
+}
+RANGE = diff_pb2.DiffRange(base=b"main")
+
+# A row is a request, or a function of the client. `app` has the branches `main` and `topic`, each
+# with a commit that the other lacks; `fork` is its fork.
+ROWS = {
+    "foreign Merge": operation_pb2.MergeRequest(branch=b"main", author=PERSON, **FOREIGN),
+    "foreign MergeCheck": operation_pb2.MergeCheckRequest(target=b"main", **FOREIGN),
+    "foreign CherryPick": operation_pb2.CherryPickRequest(
+        branch=b"main", committer=PERSON, **FOREIGN
+    ),
+    "foreign Rebase": operation_pb2.RebaseRequest(branch=b"main", committer=PERSON, **FOREIGN),
+    "foreign Diff": lambda client: list(client.call(diff_pb2.DiffRequest(range=RANGE, **FOREIGN))),
+    "foreign ListChangedPaths": diff_pb2.ListChangedPathsRequest(range=RANGE, **FOREIGN),
+    "foreign GetDiffStats": diff_pb2.GetDiffStatsRequest(range=RANGE, **FOREIGN),
+    "foreign ListCommits": commit_pb2.ListCommitsRequest(revisions=[b""], **FOREIGN),
+    "foreign CountCommits": commit_pb2.CountCommitsRequest(exclusions=[b""], **FOREIGN),
+    "foreign CountDivergingCommits": commit_pb2.CountDivergingCommitsRequest(
+        left=b"main", **FOREIGN
+    ),
+    "foreign FindMergeBase": ref_pb2.FindMergeBaseRequest(commits=[b"main", b""], **FOREIGN),
+}
+
+
+@pytest.fixture(scope="module")
+def client(pytestconfig, tmp_path_factory):
+    program = provide(RELEASE, pytestconfig.cache.mkdir("released"))
+    folder = tmp_path_factory.mktemp("options") / "demo"
+    with MixedDemo(folder, program, nodes=1) as demo, demo.client("n1") as client:
+        client.repositories.create("app")
+        for number, branch in enumerate(("main", "topic", "main")):
+            action = FileAction("write", f"file{number}", b"text\n")
+            client.operations.commit_files("app", branch, [action], message="add", author=ADA)
+        client.repositories.fork("app", "fork")
+        yield client
+
+
+def state(client):
+    return list(client.repositories.list())
+
+
+@pytest.mark.parametrize("name", ROWS)
+def test_a_released_node_refuses_a_new_option(client, name):
+    row, before = ROWS[name], state(client)
+    with pytest.raises(errors.ApiError) as refused:
+        row(client) if callable(row) else client.call(row)
+    assert (refused.value.reason, refused.value.conclusion) == ("NODE_TOO_OLD", "rejected")
+    assert state(client) == before
