@@ -5,10 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 from support.git import WorkTree
+from support.lfs_pointers import pointer
 
 SCRIPT = "\"'><img src=x onerror=alert(1)>"
 BRANCH = "topic/<svg/onload=alert(2)>\"'#%41&" + "w" * 80
 LONG = "W" * 200
+LARGE_FILE = b"\0kept in Git LFS"
 PICTURE = """<svg xmlns="http://www.w3.org/2000/svg" width="40" height="40" onload="{script}">
 <script>{script}</script><image href="{elsewhere}/in-svg.png" width="9" height="9"/>
 <circle cx="20" cy="20" r="15" fill="teal"/></svg>"""
@@ -70,6 +72,8 @@ def hostile_repository(path: Path, elsewhere: str) -> WorkTree:
         "info/refs": "a file\n",
         "binary": bytes(range(256)),
         "empty": "",
+        f"{SCRIPT}{LONG}.bin": pointer(LARGE_FILE),
+        ".gitattributes": "*.bin filter=lfs -text\n",
     }
     work.commit(f"{SCRIPT}{LONG}\n\n<script>alert(5)</script>\n{LONG}", files)
     work.git("tag", "--annotate", f"--message={SCRIPT}{LONG}", f"v1<b>{LONG[:80]}")

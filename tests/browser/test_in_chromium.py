@@ -15,9 +15,10 @@ from urllib.parse import quote, urlsplit
 
 import pytest
 from support.demo import Demo
+from support.lfs_http import lfs_at
 from support.waiting import eventually
 
-from browser.hostile import BRANCH, LONG, SCRIPT, hostile_repository
+from browser.hostile import BRANCH, LARGE_FILE, LONG, SCRIPT, hostile_repository
 from browser.visitor import Visitor, running_chromium
 
 HOSTILE, EMPTY = "team/hostile", f"team/{'empty' * 16}"
@@ -47,9 +48,10 @@ def cluster(chromium, elsewhere, tmp_path_factory):
     folder = tmp_path_factory.mktemp("browser")
     with Demo(folder / "demo", f"--set=backup.url={(folder / 'archive').as_uri()}") as demo:
         work = hostile_repository(folder / "work", f"http://127.0.0.1:{elsewhere.getsockname()[1]}")
-        work.git("push", demo.url("n1", HOSTILE), "main")
-        work.git("push", "--tags", demo.url("n1", HOSTILE), BRANCH)
-        demo.cli("repo", "create", EMPTY)
+        for path in (HOSTILE, EMPTY):
+            demo.cli("repo", "create", path)
+        lfs_at(demo, "n1", HOSTILE).upload(LARGE_FILE)
+        work.git("push", "--tags", demo.url("n1", HOSTILE), "main", BRANCH)
         yield demo
 
 
@@ -102,12 +104,15 @@ def test_clicks_lead_to_every_page_and_none_has_a_fault(visit):
         for number, href in enumerate(links.evaluate_all("all => all.map(a => a.href)")):
             if (kind := kind_of(href)) in seen or kind in NO_PAGES or EMPTY in href:
                 continue
+            if kind == "blob" and not href.endswith("README.md"):  # only a text leads to a blame
+                continue
             seen.add(kind)
             with tab.expect_navigation() as navigation:
                 links.nth(number).click()
             assert navigation.value.status == 200, href
             if kind == "cluster":
                 visitor.follow("Pause")
+                tab.wait_for_url(lambda url: url.endswith(PAUSED))  # a refresh may have come first
             visitor.inspect()
             to_leave.append(tab.url)
             tab.goto(start)
@@ -123,6 +128,8 @@ def test_clicks_lead_to_every_page_and_none_has_a_fault(visit):
         (f"tree/{quote(BRANCH)}/{quote(SCRIPT)}/{LONG}", SCRIPT),
         ("commit/main~1", "<script>alert(5)</script>"),
         (f"compare/main~1...{quote(BRANCH)}", SCRIPT),
+        ("lfs", f"{SCRIPT}{LONG}.bin"),
+        (f"blob/main/{quote(SCRIPT)}{LONG}.bin", "LFS"),
         ("search?q=alert", "<script>alert(3)</script>"),
         (f"tree/main/{quote(SCRIPT)}/missing", "missing"),
     ],
