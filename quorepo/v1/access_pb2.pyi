@@ -357,22 +357,55 @@ class MintTokenRequest(_message.Message):
 
     PATH_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
+    LIMITED_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     @_builtins.property
     def options(self) -> Global___MintOptions: ...
+    @_builtins.property
+    def limited(self) -> Global___RefsOfPath:
+        """In place of `path`, so that a node before 0.5.0 refuses the request."""
+
     def __init__(
         self,
         *,
         path: _builtins.str = ...,
         options: Global___MintOptions | None = ...,
+        limited: Global___RefsOfPath | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["limited", b"limited", "options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["options", b"options", "path", b"path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limited", b"limited", "options", b"options", "path", b"path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MintTokenRequest: _TypeAlias = MintTokenRequest  # noqa: Y015
+
+@_typing.final
+class RefsOfPath(_message.Message):
+    """A path on which a token may change only some refs. The token still reads all refs."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    REFS_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    @_builtins.property
+    def refs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """1 to 100 patterns as in rules, but a short name means only branches; `HEAD` opens SetHead"""
+
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        refs: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "refs", b"refs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RefsOfPath: _TypeAlias = RefsOfPath  # noqa: Y015
 
 @_typing.final
 class MintedToken(_message.Message):

@@ -7,6 +7,7 @@ machine. Errors never repeat the text.
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import get_args
 
 from quorepo.rpc.client.choices import choice
@@ -34,6 +35,15 @@ def lifetime_s(asked_s: float | None) -> float:
 def mint_options(write: bool, as_name: str, ttl_s: float | None) -> access_pb2.MintOptions:
     """Raises InvalidArgument."""
     return access_pb2.MintOptions(write=write, as_name=as_name, ttl_s=lifetime_s(ttl_s))
+
+
+def ref_patterns(name: str, patterns: str | Sequence[str] | None) -> list[str]:
+    """None means all refs. Raises InvalidArgument for an empty list, which must not mean all."""
+    if patterns is None:
+        return []
+    if not (listed := [patterns] if isinstance(patterns, str) else list(patterns)):
+        raise InvalidArgument.unsent(f"{name} is empty: give a pattern, or None for all refs")
+    return listed
 
 
 def ssh_public_key(content: str | bytes) -> str:

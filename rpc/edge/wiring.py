@@ -315,7 +315,8 @@ class Edge:
             self.core, self.directory, self.guard, self.logins, self.reads, self.clock, config.node
         )
         self.minter = Minter(
-            self.access_changes, self.directory, self.guard, self.logins, config.advertise
+            self.access_changes, self.directory, self.guard, self.logins, config.advertise,
+            config.git,
         )
         self.cookies = Cookies(self.access_changes, self.directory, self.logins, self.users_file)
         self.trail = Trail(

@@ -22,6 +22,7 @@ RANGE = diff_pb2.DiffRange(base=b"main")
 # A row is a request, or a function of the client. `app` has the branches `main` and `topic`, each
 # with a commit that the other lacks; `fork` is its fork.
 ROWS = {
+    "limited MintToken": lambda client: client.access.mint_token("app", write=True, refs="topic"),
     "foreign Merge": operation_pb2.MergeRequest(branch=b"main", author=PERSON, **FOREIGN),
     "foreign MergeCheck": operation_pb2.MergeCheckRequest(target=b"main", **FOREIGN),
     "foreign CherryPick": operation_pb2.CherryPickRequest(

@@ -8,7 +8,7 @@ import click
 
 from quorepo.rpc.cli.access.callback import callback
 from quorepo.rpc.cli.access.issuer import issuer
-from quorepo.rpc.cli.access.options import ROLE, minting_options
+from quorepo.rpc.cli.access.options import ROLE, minting_options, ref_option
 from quorepo.rpc.cli.access.reports import (
     emit_change,
     emit_removal,
@@ -158,9 +158,17 @@ def check(name: str, path: str, settings: Settings) -> None:
 @command.command("token")
 @click.argument("path", shell_complete=complete_repository)
 @click.option("--write", is_flag=True, help="Let the token write too.")
+@ref_option
 @minting_options
 @common_options
-def token(path: str, write: bool, as_name: str, ttl_s: float | None, settings: Settings) -> None:
+def token(
+    path: str,
+    write: bool,
+    refs: tuple[str, ...],
+    as_name: str,
+    ttl_s: float | None,
+    settings: Settings,
+) -> None:
     """Mints a short-lived token for one path, and prints it.
 
     The token opens no more than you may at the moment of its use, and it ends with your own token
@@ -170,14 +178,18 @@ def token(path: str, write: bool, as_name: str, ttl_s: float | None, settings: S
     Examples:
       quorepo access token team/app
       quorepo access token team/app --write --as agent-7 --ttl 15m -o json
+      quorepo access token team/app --write --ref 'agent-7/*'
     """
     with api_client(settings) as client:
-        minted = client.access.mint_token(path, write=write, as_name=as_name, ttl_s=ttl_s)
+        minted = client.access.mint_token(
+            path, write=write, refs=refs or None, as_name=as_name, ttl_s=ttl_s
+        )
     expires = moment(minted.expire_time)
+    opened = f"{', '.join(refs)} of " * bool(refs) + (minted.url or path)
     emit_token(
         {"token": minted.token, "expires": expires},
         settings.output,
-        f"this token may {'write' if write else 'read'} {minted.url or path} until {expires}",
+        f"this token may {'write' if write else 'read'} {opened} until {expires}",
     )
 
 

@@ -31,6 +31,16 @@ def minting_options(function: Callable[..., Any]) -> Callable[..., Any]:
     return named(ttl(function))
 
 
+ref_option = click.option(
+    "--ref",
+    "refs",
+    multiple=True,
+    metavar="PATTERN",
+    help="Let the token change only these refs, such as 'agent-7/*'; repeatable. "
+    "It still reads all refs.",
+)
+
+
 def read_key(given: str) -> bytes:
     """The content of a file, of standard input (`-`), or of an argument that is the key itself.
 

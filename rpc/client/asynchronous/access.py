@@ -12,6 +12,7 @@ from quorepo.rpc.client.access_arguments import (
     lifetime_s,
     mint_options,
     pem_public_keys,
+    ref_patterns,
     role_value,
 )
 from quorepo.rpc.client.access_types import (
@@ -93,16 +94,27 @@ class Access:
         return found if answer.file_role else dataclasses.replace(found, file_role="")
 
     async def mint_token(
-        self, path: str, *, write: bool = False, as_name: str = "", ttl_s: float | None = None
+        self,
+        path: str,
+        *,
+        write: bool = False,
+        refs: str | Sequence[str] | None = None,
+        as_name: str = "",
+        ttl_s: float | None = None,
     ) -> MintedToken:
         """A token for one path. It opens no more than the caller may at the moment of its use.
 
         Args:
             write: False: the token only reads.
+            refs: patterns of the only refs that the token may change. It still reads all refs.
             as_name: changes are recorded as `CALLER:as_name`. It gives no rights.
             ttl_s: None: an hour. The token ends with the caller's own token at the latest.
         """
-        request = pb.MintTokenRequest(path=path, options=mint_options(write, as_name, ttl_s))
+        request = pb.MintTokenRequest(options=mint_options(write, as_name, ttl_s))
+        if patterns := ref_patterns("refs", refs):
+            request.limited.CopyFrom(pb.RefsOfPath(path=path, refs=patterns))
+        else:
+            request.path = path
         answer = await self._calls.unary(
             request, attempts=self._calls.attempts("")
         )  # stores nothing

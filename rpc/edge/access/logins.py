@@ -267,7 +267,7 @@ class Logins:
             maker,
             user=claims.sub,
             minted_by=maker.user,
-            limits=(*maker.limits, *(reach.limit() for reach in claims.reach)),
+            limits=(*maker.limits, *(r.limit()._replace(is_minted=True) for r in claims.reach)),
             expires_ms=claims.exp * 1000,
             is_replicated=True,
             proof=proof,

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Sequence
+from typing import Any
 from urllib.parse import quote
 
+from quorepo.cluster.state.work_schema import WORK_LEVEL
+from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import HEADER_CHARACTERS_MAX, Logins
+from quorepo.rpc.edge.access.ref_patterns import checked_patterns, is_all_hidden, may_overlap
 from quorepo.rpc.edge.access.signed_tokens import Minted, Reach, sign
+from quorepo.rpc.edge.core_client.rejections import MembersTooOld
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Identity, Place
 from quorepo.storage.disk.layout import new_repository_id
@@ -30,20 +36,24 @@ class Minting:
     claims: Minted
     key: bytes = dataclasses.field(repr=False)
     writes: bool
+    refs: tuple[str, ...]  # patterns; empty: all refs
     base_url: str
 
     def token(self, place: Place) -> access_pb2.MintedToken:
         """The token for a repository, by its id, or for all repositories below a path."""
         answer = access_pb2.MintedToken()
+        limit: dict[str, Any] = {"refs": [{"pattern": p} for p in self.refs]} if self.refs else {}
         if place.path.endswith("/"):
             reach = Reach(
                 repositories=(place.path,),
                 operations=("write", "create") if self.writes else ("read",),
+                **limit,
             )
         else:
             reach = Reach(
                 repository_ids=(place.repository_id,),
                 operations=("write",) if self.writes else ("read",),
+                **limit,
             )
             answer.url = f"{self.base_url.rstrip('/')}/{quote(place.path)}.git"
         claims = self.claims.model_copy(update={"reach": (*self.claims.reach, reach)})
@@ -62,15 +72,21 @@ class Minter:
         guard: Guard,
         logins: Logins,
         advertise: AdvertiseSection,
+        git: GitSection,
     ) -> None:
         self._access_changes = access_changes
         self._directory = directory
         self._guard = guard
         self._logins = logins
         self._advertise = advertise
+        self._git = git
 
     async def prepare(
-        self, maker: Identity, place: Place, options: access_pb2.MintOptions
+        self,
+        maker: Identity,
+        place: Place,
+        options: access_pb2.MintOptions,
+        refs: Sequence[str] = (),
     ) -> Minting:
         """Raises InvalidArgument, MembersTooOld, and what `Guard.require` raises."""
         self._guard.require(maker, "write" if options.write else "read", place)
@@ -80,19 +96,48 @@ class Minter:
                 f"as_name must be at most {_NAME_CHARACTERS_MAX} printable characters"
             )
         ttl_s = checked_ttl_s(options.ttl_s, _TTL_S)
+        refs = checked_patterns(refs)
+        if refs:
+            await self._check_refs(maker, options, refs)
         key = await self._access_changes.signing_key()
         exp = int(self._directory.now_ms() / 1000 + ttl_s) + 1
         if maker.expires_ms:
             exp = min(exp, maker.expires_ms // 1000)
         actor = f"{maker.user}:{name}" if name else maker.user
         claims = self._logins.as_maker(maker).model_copy(update={"sub": actor, "exp": exp})
-        minting = Minting(claims, key, options.write, self._advertise.base_url)
+        minting = Minting(claims, key, options.write, refs, self._advertise.base_url)
         if len(minting.token(Place(place.path, new_repository_id())).token) > _TOKEN_CHARACTERS_MAX:
             raise InvalidArgument(
-                "the token would be too long for an HTTP header, since it holds all of its makers",
-                next_step="mint it with a user's token, or with a shorter token",
+                "the token would be too long for an HTTP header, since it holds all of its makers"
+                + (" and its ref patterns" if refs else ""),
+                next_step="use fewer patterns"
+                if refs
+                else "mint it with a user's token, or with a shorter token",
             )
         return minting
+
+    async def _check_refs(
+        self, maker: Identity, options: access_pb2.MintOptions, patterns: Sequence[str]
+    ) -> None:
+        if not options.write:
+            raise InvalidArgument(
+                "ref patterns limit what a token changes, and this token only reads",
+                next_step="let it write; to limit what it reads, make a separate fork of some refs",
+            )
+        for pattern in patterns:
+            nothing = f"{pattern!r} would let the token change no ref"
+            if is_all_hidden(pattern, self._git.hidden_prefixes):
+                raise InvalidArgument(f"{nothing}: it matches only git.hidden_refs")
+            for refs in (limit.refs for limit in maker.limits if limit.refs is not None):
+                if not any(may_overlap(pattern, ref.pattern) for ref in refs):
+                    raise InvalidArgument(f"{nothing}: your own token is limited to other refs")
+        if self._directory.level < WORK_LEVEL:
+            await self._directory.confirm()  # it may have risen a moment ago
+        if self._directory.level < WORK_LEVEL:
+            raise MembersTooOld(
+                "no token can be limited to refs while a member runs a quorepo before 0.5.0",
+                next_step="upgrade all nodes; `quorepo status` shows their versions",
+            )
 
 
 def checked_ttl_s(asked_s: float, default_s: float) -> float:

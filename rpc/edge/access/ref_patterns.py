@@ -5,12 +5,15 @@ from __future__ import annotations
 import fnmatch
 import functools
 import re
+from collections.abc import Sequence
 
+from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.access.foreign_patterns import translated
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.git.refnames import check_ref_name
 
 _PATTERN_BYTES_MAX = 255
+_PATTERNS_MAX = 100
 _WILDCARD = re.compile(rb"[*?]|\[!?[\w.-]+\]")
 
 
@@ -34,10 +37,38 @@ def checked_pattern(pattern: str) -> str:
     return pattern
 
 
+def checked_patterns(patterns: Sequence[str]) -> tuple[str, ...]:
+    """The patterns of one request, each once. Raises InvalidArgument."""
+    if len(patterns) > _PATTERNS_MAX:
+        raise InvalidArgument(f"{len(patterns)} ref patterns, at most {_PATTERNS_MAX} are taken")
+    for pattern in map(checked_pattern, patterns):
+        if not pattern.isprintable() or "(?!)" in fnmatch.translate(pattern):
+            raise InvalidArgument(
+                f"{pattern!a} has an unprintable character or an empty range such as [z-a]"
+            )
+    return tuple(dict.fromkeys(patterns))
+
+
+def may_overlap(one: str, other: str) -> bool:
+    """False if no ref can match both patterns of a token."""
+    for literal, pattern in ((one, other), (other, one)):
+        if is_literal(literal):
+            name = starts_of(literal, with_tags=False)[0]
+            return bool(compile_patterns(pattern, with_tags=False).match(name))
+    shorter, longer = sorted(starts_of(each, with_tags=False)[0] for each in (one, other))
+    return longer.startswith(shorter)
+
+
 def meant_by(pattern: str) -> list[str]:
     """The patterns that together mean one in another tool's syntax; else empty."""
     meant = translated(pattern) if len(pattern) <= _PATTERN_BYTES_MAX else []
     return meant if all(map(_is_valid, meant)) else []
+
+
+def is_all_hidden(pattern: str, hidden: tuple[bytes, ...]) -> bool:
+    """Whether a token's pattern matches only refs of `git.hidden_refs`."""
+    start = starts_of(pattern, with_tags=False)[0]
+    return is_hidden(start if is_literal(pattern) else start + b"*", hidden)
 
 
 def advice_on(pattern: str) -> str:
@@ -51,9 +82,9 @@ def is_literal(pattern: str) -> bool:
     return not _WILDCARD.search(pattern.encode())
 
 
-def starts_of(pattern: str) -> list[bytes]:
+def starts_of(pattern: str, *, with_tags: bool = True) -> list[bytes]:
     """Every full name that a rule's pattern matches begins with one of these."""
-    return [_WILDCARD.split(glob.encode())[0] for glob in _in_full(pattern, with_tags=True)]
+    return [_WILDCARD.split(glob.encode())[0] for glob in _in_full(pattern, with_tags)]
 
 
 def _is_valid(pattern: str) -> bool:

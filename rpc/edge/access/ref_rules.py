@@ -28,6 +28,7 @@ class RefRule:
     scope: str = ""  # empty: it comes from the caller's token
     pattern: str = ""  # empty for an inverted rule
     is_inverted: bool = False  # it holds for the refs that do not match
+    is_minted: bool = False  # a minted token's limit, which also holds for the refs of a fork
     has_pushers: bool = False
     may_push: bool = True
     no_force: bool = False
@@ -101,8 +102,12 @@ def _of_token(identity: Identity) -> Iterator[RefRule]:
         if limit.refs is None:
             continue
         # A short name opens only branches, because a tag of the same name would hide the branch.
-        allowed = compile_patterns(*(ref.pattern for ref in limit.refs), with_tags=False)
-        yield RefRule("the token's claim 'refs'", allowed, is_inverted=True, may_push=False)
+        patterns = [ref.pattern for ref in limit.refs]
+        allowed = compile_patterns(*patterns, with_tags=False)
+        name = "the token's claim 'refs'"
+        if limit.is_minted:
+            name = f"the token's limit to {', '.join(map(repr, patterns))[:200]}"
+        yield RefRule(name, allowed, is_inverted=True, is_minted=limit.is_minted, may_push=False)
         for pattern, no_force, no_delete in limit.refs:
             if no_force or no_delete:
                 refs = compile_patterns(pattern, with_tags=True)

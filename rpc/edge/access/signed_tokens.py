@@ -30,6 +30,7 @@ Operation = Literal["read", "write", "create", "delete"]
 OPERATIONS: tuple[Operation, ...] = get_args(Operation)
 
 _OWN_ALGORITHM = "HS256"
+_WITH_REFS = b"tokens limited to refs"
 # RFC 9864 gives EdDSA on this curve the name Ed25519, which PyJWT does not know.
 _FOR_ED25519, _FOR_P256, _FOR_RSA = ("EdDSA", "Ed25519"), ("ES256",), ("RS256",)
 _ISSUED_ALGORITHMS = (*_FOR_ED25519, *_FOR_P256, *_FOR_RSA)
@@ -156,7 +157,7 @@ def check_issued(token: bytes, record: bytes) -> tuple[Issued, str]:
 @functools.lru_cache(maxsize=_VERIFIED_MAX)
 def check_minted(token: bytes, keys: Sequence[bytes]) -> Minted:
     """The claims of a token that this cluster signed. Raises Unauthenticated."""
-    for key in keys:
+    for key in (*keys, *(derived_key(key, _WITH_REFS) for key in keys)):
         if (claims := _verified(token, key, (_OWN_ALGORITHM,), Minted)) is not None:
             # A stolen key must not make an admin's token, or match a maker by an empty id.
             if not claims.reach or len(claims.maker_id) != 2 * ID_BYTES:
@@ -166,7 +167,10 @@ def check_minted(token: bytes, keys: Sequence[bytes]) -> Minted:
 
 
 def sign(claims: Minted, key: bytes) -> str:
-    """The token with these claims."""
+    """The token with these claims. A release before 0.5.0 would let a token with `refs` fork all
+    refs, so such a token gets a key that those releases do not know."""
+    if any(reach.refs is not None for reach in claims.reach):
+        key = derived_key(key, _WITH_REFS)
     return jwt.encode(claims.model_dump(mode="json", exclude_defaults=True), key, _OWN_ALGORITHM)
 
 

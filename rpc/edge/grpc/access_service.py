@@ -255,8 +255,11 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         self, request: access_pb2.MintTokenRequest, context: Context
     ) -> access_pb2.MintedToken:
         """A token for one repository goes by its id, as a grant does."""
-        place = self._guard.as_seen(caller(), await self._guard.named(request.path))
-        minting = await self._minter.prepare(caller(), place, request.options)
+        limited = request.limited
+        if request.HasField("limited") and (request.path or not (limited.path and limited.refs)):
+            raise InvalidArgument("limited takes the place of path, and needs a path and a pattern")
+        place = self._guard.as_seen(caller(), await self._guard.named(request.path or limited.path))
+        minting = await self._minter.prepare(caller(), place, request.options, limited.refs)
         self._guard.require_existing(place)
         return minting.token(place)
 

@@ -61,6 +61,7 @@ class Limit(NamedTuple):
     paths: frozenset[str] = frozenset()  # of repositories, or with a slash at their end
     repository_ids: frozenset[str] = frozenset()
     refs: tuple[RefLimit, ...] | None = None  # None: all refs
+    is_minted: bool = False  # the cluster signed it, not an issuer
 
     def allows(self, action: Action, place: Place) -> bool:
         """Whether the action on the place is within this limit."""

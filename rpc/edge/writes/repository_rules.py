@@ -196,7 +196,7 @@ class RepositoryRules:
 
         def new_rules() -> list[RefRule]:
             rules = rules_for(self._directory, visit.identity, Place(new_path))
-            return [rule for rule in rules if rule.scope and rule.scope not in source.scopes]
+            return [r for r in rules if r.is_minted or (r.scope and r.scope not in source.scopes)]
 
         rules = new_rules()
         for _round in range(_ROUNDS_MAX):

@@ -1,0 +1,151 @@
+"""A minted token with ref patterns changes only the refs that match, through every door."""
+
+import pytest
+from support.edge import TOKEN
+from support.git import refs_of
+from support.grpc_api import serving_api
+from support.levels import raise_level
+from support.pages import Browser
+
+import quorepo
+from quorepo import errors
+from quorepo.types import FileAction, RefUpdate, Signature
+from quorepo.v1 import access_pb2
+
+ANN = Signature("Ann", "ann@example.org")
+LIMIT = r"the token's limit to 'agent/\*'"
+
+
+def connect(api, token=TOKEN):
+    return quorepo.Client(api.under_test.edge.config.listen.grpc, token=token)
+
+
+@pytest.fixture(scope="module")
+def admin(api):
+    raise_level(api.under_test)
+    with connect(api) as client:
+        yield client
+
+
+def commit(client, path, branch, name, **options):
+    action = FileAction("write", name, b"text\n")
+    return client.operations.commit_files(
+        path, branch, [action], message=name, author=ANN, **options
+    )
+
+
+@pytest.fixture
+def app(admin, team):
+    """`main` and `topic` have diverged, and `agent/one` is where they parted."""
+    app = admin.repositories.create(f"{team}/app").path
+    commit(admin, app, "main", "first")
+    for branch in ("agent/one", "topic"):
+        admin.operations.create_branch(app, branch, "main")
+    admin.operations.create_tag(app, "v1", "main")
+    commit(admin, app, "topic", "second")
+    commit(admin, app, "main", "third")
+    return app
+
+
+def limited(client, path, refs="agent/*"):
+    return client.access.mint_token(path, write=True, refs=refs).token
+
+
+def test_a_push_changes_only_matching_refs_and_a_fetch_gets_all(api, admin, app, work):
+    url = api.under_test.url(app, limited(admin, app))
+    before, new = refs_of(url), work.commit("new")
+    assert "refs/heads/topic" in before
+    others = ["+main:main", "main:other", ":topic", ":v1", "main:refs/tags/agent/tag"]
+    pushed = work.git("push", url, "main:agent/two", ":agent/one", *others, check=False)
+    assert pushed.stderr.count("the token's limit to 'agent/*'") == len(others), pushed.stderr
+    del before["refs/heads/agent/one"]
+    assert refs_of(url) == before | {"refs/heads/agent/two": new}
+
+
+def test_every_writing_call_keeps_to_the_patterns(api, admin, app):
+    before, tip = admin.repositories.get(app), admin.refs.get(app, "refs/heads/topic").oid
+    with connect(api, limited(admin, app)) as agent:
+        do, refs = agent.operations, agent.refs
+        for call in (
+            lambda: commit(agent, app, "main", "file"),
+            lambda: do.create_branch(app, "other", "main"),
+            lambda: do.delete_branch(app, "topic"),
+            lambda: do.create_tag(app, "agent/tag", "main"),
+            lambda: do.delete_tag(app, "v1"),
+            lambda: do.merge(app, "main", "topic", author=ANN),
+            lambda: do.cherry_pick(app, "main", "topic", committer=ANN),
+            lambda: do.revert(app, "main", "main", author=ANN),
+            lambda: do.rebase(app, "topic", "main", committer=ANN),
+            lambda: refs.update(app, [RefUpdate("refs/notes/x", tip, "")]),
+            lambda: refs.delete(app, ["refs/heads/topic"]),
+            lambda: refs.restore(app, ["refs/heads/main"], before=before.revision),
+            lambda: refs.set_default_branch(app, "agent/one"),
+            lambda: refs.set_head(app, oid=tip),
+        ):
+            with pytest.raises(errors.PermissionDenied, match=LIMIT):
+                call()
+        with pytest.raises(errors.PermissionDenied):
+            agent.repositories.delete(app)
+        assert admin.repositories.get(app) == before
+        do.merge(app, "agent/one", "topic", author=ANN)
+    with connect(api, limited(admin, app, ["HEAD"])) as agent:
+        agent.refs.set_default_branch(app, "topic")
+
+
+def test_a_fork_may_not_bring_other_refs(api, admin, team, app):
+    token = limited(admin, f"{team}/")
+    with connect(api, token) as agent, pytest.raises(errors.PermissionDenied, match=LIMIT):
+        agent.repositories.fork(app, f"{team}/all")
+
+
+def test_what_derives_from_the_token_keeps_the_limit(api, admin, app):
+    token = limited(admin, app)
+    with connect(api, token) as agent:
+        children = [limited(agent, app, refs) for refs in (None, "*")]
+        for pattern in ("main", "release/*"):
+            with pytest.raises(errors.InvalidArgument, match="limited to other refs"):
+                limited(agent, app, pattern)
+    for number, child in enumerate(children):
+        with connect(api, child) as client:
+            commit(client, app, "agent/one", f"file{number}")
+            with pytest.raises(errors.PermissionDenied, match=LIMIT):
+                commit(client, app, "main", "file")
+    assert Browser(api.under_test.address).sign_in(token).get(f"/{app}.git/").status == 200
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"refs": "a..b"}, "is no ref pattern"),
+        ({"refs": ""}, "is no ref pattern"),
+        ({"refs": "^agent/.*$"}, "another tool's syntax"),
+        ({"refs": "v[9-0]"}, "empty range"),
+        ({"refs": "a\u200bb"}, "unprintable"),
+        ({"refs": []}, "refs is empty"),
+        ({"refs": "main", "write": False}, "only reads"),
+        ({"refs": ["main"] * 101}, "at most 100"),
+        ({"refs": [f"{n:0200}" for n in range(20)]}, "its ref patterns"),
+    ],
+)
+def test_a_limit_that_cannot_work_is_refused_with_its_cause(admin, options, words):
+    with pytest.raises(errors.InvalidArgument, match=words):
+        admin.access.mint_token("any/", **{"write": True} | options)
+
+
+def test_no_request_gets_an_unlimited_token_by_mistake(admin):
+    for path, refs in (("any/", ["main"]), ("", [])):
+        request = access_pb2.MintTokenRequest(
+            path=path, options={"write": True}, limited={"path": "any/", "refs": refs}
+        )
+        with pytest.raises(errors.InvalidArgument, match="takes the place of path"):
+            admin.call(request)
+
+
+def test_it_waits_for_the_upgrade_and_opens_no_hidden_ref(tmp_path):
+    with serving_api(tmp_path, git={"hidden_refs": ["refs/keep"]}) as api, connect(api) as client:
+        with pytest.raises(errors.ApiError, match=r"before 0\.5\.0"):
+            limited(client, "any/")
+        raise_level(api.under_test)
+        limited(client, "any/", "refs/keep*")
+        with pytest.raises(errors.InvalidArgument, match=r"only git\.hidden_refs"):
+            limited(client, "any/", "refs/keep/*")
