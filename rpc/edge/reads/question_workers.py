@@ -3,7 +3,8 @@
 Owns how many answer at a time. One worker of the node, if there are several, is left to pushes and
 fetches. A question that has waited a second for the other workers gets its own process, unless its
 caller already has such a process. So one user's slow questions, such as regular expressions, cannot
-take all capacity. Must not know what is asked.
+take all capacity. Callers without a credential get a small share of the workers. Must not know
+what is asked.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from typing import Final
 
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.visits import user_served
+from quorepo.rpc.edge.request.rights import ANYONE
+from quorepo.rpc.edge.request.visits import cpu_account, user_served
 from quorepo.storage.errors import DeadlineExceeded, LimitExceeded, QuorepoError
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.workers.shares import Places
@@ -22,6 +24,11 @@ from quorepo.storage.workers.worker_pool import WorkerPool
 
 _OWN_PROCESSES: Final = 2  # at a time; each costs half a second of CPU, and 20 MB
 _PATIENCE_S: Final = 1.0
+
+
+def places_of_strangers(workers: int) -> int:
+    """How much a node does at a time for all who have no credential, such as crawlers."""
+    return max(1, workers // 4)
 
 
 class QuestionWorkers:
@@ -43,16 +50,23 @@ class QuestionWorkers:
         self._places = Places(
             max(1, count - 1), queue_max, what, _OWN_PROCESSES, _PATIENCE_S, on_refusal
         )
+        self._strangers = Places(
+            places_of_strangers(count), queue_max, what, 1, _PATIENCE_S, on_refusal
+        )
 
     @contextlib.asynccontextmanager
     async def one(self) -> AsyncIterator[WorkerPool]:
         """Waits for a worker for one question. Raises Unavailable if too many wait already."""
         async with contextlib.AsyncExitStack() as stack:
-            workers = self._workers
+            workers, user = self._workers, user_served()
             with Phase("queue"):
-                if await stack.enter_async_context(self._places.place(user_served())):
-                    workers = WorkerPool(1, self._limits, 1)
+                if user == ANYONE:
+                    await stack.enter_async_context(self._strangers.place(user))
+                if await stack.enter_async_context(self._places.place(user)):
+                    workers = WorkerPool(1, self._limits, 1, account=cpu_account)
                     stack.push_async_callback(workers.close)
+                    self._own_pools.add(workers)
+                    stack.callback(self._own_pools.discard, workers)
                     await workers.start()
             with Phase("work"):
                 yield workers

@@ -29,6 +29,7 @@ from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.http.base_urls import base_url
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.question_workers import places_of_strangers
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.phases import Phase
@@ -51,9 +52,7 @@ from quorepo.storage.workers.shares import Places
 
 log = logging.getLogger(__name__)
 
-# Strangers together get a place for every fourth worker, and one more beside a slow page.
-_WORKERS_PER_PLACE = 4
-_SLOW_PAGE_S = 0.5
+_SLOW_PAGE_S = 0.5  # beside such a page, strangers get one more place
 _STRANGERS_WAITING_MAX = 32
 _STRANGERS_WAIT_S = 3.0
 
@@ -99,7 +98,7 @@ class Site:
         self._failures = failures
         self._metrics = metrics
         self._advertise = advertise
-        places = max(1, workers.count // _WORKERS_PER_PLACE)
+        places = places_of_strangers(workers.count)
         self._strangers = Places(places, _STRANGERS_WAITING_MAX, "pages wait", 1, _SLOW_PAGE_S)
 
     @property

@@ -1,0 +1,47 @@
+"""Crawlers get few workers, and `quorepo top` sees the CPU of every worker."""
+
+import asyncio
+import contextlib
+from unittest import mock
+
+from quorepo.rpc.edge.reads import question_workers
+from quorepo.rpc.edge.request.rights import ANYONE
+from quorepo.storage.limits import StorageLimits
+
+
+def questions(count):
+    return question_workers.QuestionWorkers(mock.Mock(), count, 64, StorageLimits(), lambda: None)
+
+
+async def test_strangers_get_a_quarter_of_the_workers_and_a_user_gets_the_rest(monkeypatch):
+    monkeypatch.setattr(question_workers, "_PATIENCE_S", 3600)
+    workers, working, end = questions(8), [], asyncio.Event()
+
+    async def ask(user):
+        monkeypatch.setattr(question_workers, "user_served", lambda: user)
+        async with workers.one():
+            working.append(user)
+            await end.wait()
+
+    async with asyncio.TaskGroup() as group:
+        for user in [ANYONE] * 7 + ["ada"] * 7:
+            group.create_task(ask(user))
+        while "ada" not in working:
+            await asyncio.sleep(0)
+        assert working == [ANYONE] * 2 + ["ada"] * 5
+        end.set()
+    assert len(working) == 14
+
+
+async def test_the_cpu_of_a_question_with_a_process_of_its_own_is_counted(monkeypatch):
+    monkeypatch.setattr(question_workers, "_PATIENCE_S", 0)
+    pool = mock.create_autospec(question_workers.WorkerPool)
+    monkeypatch.setattr(question_workers, "WorkerPool", pool)
+    workers = questions(2)
+    async with contextlib.AsyncExitStack() as stack:
+        for _ in range(2):
+            await stack.enter_async_context(workers.one())
+        workers.charge_running_jobs()
+    workers.charge_running_jobs()
+    assert pool.call_args.kwargs["account"] is question_workers.cpu_account
+    pool.return_value.charge_running_jobs.assert_called_once()
