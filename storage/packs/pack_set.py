@@ -148,6 +148,12 @@ class PackSet:
                 rest.append(pack)
         self._probes = tuple(rest)
 
+    def joined(self, other: PackSet) -> PackSet:
+        """The objects of both sets. Forks share packs, and each is listed once."""
+        digests = {pack.digest for pack in self.packs}
+        more = [pack for pack in other.packs if pack.digest not in digests]
+        return PackSet((*self.packs, *more), self.object_format, self._cache) if more else self
+
     def holds_any(self, packs: Set[PackFile]) -> bool:
         """Whether this set keeps any of these packs open. It keeps those of later revisions too."""
         return not packs.isdisjoint(self._list.packs)
@@ -374,6 +380,7 @@ class PackSetDescription(Struct, frozen=True):
     repository_id: str
     packs: tuple[bytes, ...]
     object_format: ObjectFormat
+    source: PackSetDescription | None = None  # another repository, whose packs are read too
 
     @property
     def layout(self) -> GroupLayout:
@@ -381,13 +388,16 @@ class PackSetDescription(Struct, frozen=True):
 
     @property
     def key(self) -> tuple[Path, int, str]:
-        """Identifies the repository across revisions."""
-        return self.data_dir, self.group, self.repository_id
+        """Identifies the objects across revisions. A cache must not show a source's objects to
+        the other readers of the repository."""
+        source = "" if self.source is None else f"+{self.source.repository_id}"
+        return self.data_dir, self.group, self.repository_id + source
 
     def open(self, cache: PackCache | None = None) -> PackSet:
         """Opens the packs in `cache`, or in this process's own."""
         cache = cache or process_cache()
-        return cache.open(self.layout, self.repository_id, self.packs, self.object_format)
+        own = cache.open(self.layout, self.repository_id, self.packs, self.object_format)
+        return own if self.source is None else own.joined(self.source.open(cache))
 
 
 def describe(
@@ -395,10 +405,11 @@ def describe(
     repository_id: str,
     digests: Sequence[bytes],
     object_format: ObjectFormat,
+    source: PackSetDescription | None = None,
 ) -> PackSetDescription:
     """Describes a PackSet for a worker process."""
     return PackSetDescription(
-        layout.data_dir, layout.group, repository_id, tuple(digests), object_format
+        layout.data_dir, layout.group, repository_id, tuple(digests), object_format, source
     )
 
 

@@ -99,13 +99,14 @@ class AuditedVisit(Visit):
         ended = Ended(self.action, self.identity.user, self.via, self.client, _text(path), *rest)
         self._auditor.timings.tell(ended, self.phases, change)
 
-    def _read(self, path: str, repository_id: str) -> None:
+    def _read(self, path: str, repository_id: str, other_path: str = "") -> None:
         user, trail = self.identity.user, self._auditor.trail
         entry = Entry(
             user=user,
             action=self.action,
             path=path,
             repository_id=repository_id,
+            other_path=other_path,
             via=self.via,
             client=self.client,
         )
@@ -114,12 +115,19 @@ class AuditedVisit(Visit):
     def _changed(self, change: Change) -> None:
         if change.outcome == "applied" and self.is_read:
             self._read(*self._auditor.place(self._path_of(change)))
+        # The history of a change does not name its source. A refusal may have shown a conflict.
+        if source := str(change.details.get("source", "")):
+            source = self._auditor.place(source).path
+        if source in self.used:
+            self._read(source, self.used[source], self._path_of(change))
         if change.has_parts or change.outcome not in ("refused", "partial"):
             return
         line: dict[str, Any] = change.line()
         path, reason, detail = self._path_of(change), change.reason, change.why
         if reason == NotFound.reason and path in self.lacked:  # only the caller must not know
             reason, detail = PermissionDenied.reason, f"lacks the right {self.lacked[path]!r}"
+        elif source in self.lacked:
+            reason, detail = PermissionDenied.reason, "lacks the right 'read' on the source"
         refs = tuple(
             (ref["name"], (ref["old"] or "")[:64], (ref["new"] or "")[:64])
             for ref in line.get("refs", ())
@@ -130,7 +138,7 @@ class AuditedVisit(Visit):
             reason,
             detail,
             subject=line.get("subject", ""),
-            other_path=self._auditor.place(line.get("new_path", "")).path,
+            other_path=self._auditor.place(line.get("new_path", "")).path or source,
             refs=refs,
             refs_more=max(0, (change.refs_refused or change.refs_count) - len(refs)),
         )

@@ -148,6 +148,13 @@ class LfsFiles:
         """`receive` without right, slot and rules. Raises LimitExceeded, and as `LfsUploads`."""
         await self._add(view, file, _pieces(incoming), actor)
 
+    async def copy(self, source: RepositoryView, view: RepositoryView, file: LfsFile) -> None:
+        """Uploads a file of a repository that the caller may read. Raises as `receive`."""
+        self._check_open(view.path, view)
+        async with self.open_in(source, file.oid) as opened:
+            incoming = Incoming(opened.pieces(), self.limits.request_idle_s)
+            await self._add(view, file, self._judged_at_the_end(view, incoming), caller().user)
+
     async def _add(
         self, view: RepositoryView, file: LfsFile, pieces: AsyncIterator[bytes], actor: str
     ) -> None:
@@ -172,6 +179,7 @@ class LfsFiles:
             _visit().require("write", Place(paths[0], view.repository_id))
         except RepositoryNotFound:  # the caller must not learn a new path
             raise RepositoryNotFound(view.path) from None
+        _visit().require_reads()
 
     @contextlib.asynccontextmanager
     async def open(self, path: str, oid: bytes) -> AsyncIterator[OpenFile]:

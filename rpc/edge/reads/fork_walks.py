@@ -43,7 +43,7 @@ class ForkWalks:
                 return await self._reads.in_thread(read)
             except NeedsLongWalk as need:
                 oids = list(need.oids)
-            await self._ask_worker(view, oids)
+            await self._ask_worker(view.foreign.own if view.foreign else view, oids)
 
     async def _ask_worker(self, view: RepositoryView, oids: list[bytes]) -> None:
         reads = self._reads

@@ -16,7 +16,7 @@ import contextlib
 import functools
 import threading
 import uuid
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Collection
 from pathlib import Path
 from typing import IO, TypeVar
 
@@ -28,7 +28,7 @@ from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.question_workers import QuestionWorkers, took_too_long
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.repository_view import Foreign, RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history import revisions
 from quorepo.storage.history.blame import BlameInterrupted, BlameState
@@ -70,6 +70,8 @@ def resolve(history: History, view: RepositoryView, text: bytes) -> bytes:
     Raises:
         InvalidArgument, NotFound
     """
+    if not text and view.foreign:
+        return view.foreign.oid
     # Each `^` and `~` looks at an object; the generations of `~N` are counted as they are passed.
     history.spend(text.count(b"^") + text.count(b"~"))
 
@@ -134,15 +136,27 @@ class HistoryReads:
         """What a view shows, with the caches of its repository. Opens pack indexes: call it off the
         event loop. Naming an object of a fork can raise NeedsLongWalk; the methods below handle it.
         """
+        foreign = view.foreign
+        # A cache must not show a source's objects to the other readers of the repository.
+        key = view.repository_id + (f"+{foreign.source.repository_id}" if foreign else "")
         with self._lock:
-            caches = self._caches.get(view.repository_id)
+            caches = self._caches.get(key)
             if caches is None or len(caches.commits) + caches.tree_entries // 2 > _CACHED_MAX:
-                caches = self._caches[view.repository_id] = Caches()
-            self._caches.move_to_end(view.repository_id)
+                caches = self._caches[key] = Caches()
+            self._caches.move_to_end(key)
             while len(self._caches) > _REPOSITORIES_CACHED_MAX:
                 self._caches.popitem(last=False)
+        if foreign:
+            return History(view.packs, caches, budget, functools.partial(self._nameable, foreign))
         reached = functools.partial(self._reads.forks.reached, view)
         return History(view.packs, caches, budget, reached if view.row.forked_from else None)
+
+    def _nameable(self, foreign: Foreign, oids: Collection[bytes]) -> set[bytes]:
+        """An id names a commit of the target, or the one commit that was checked in the source."""
+        own, source, named = foreign
+        checked = {named, revisions.peel(History(source.packs), named)[0]}.intersection(oids)
+        stored = {oid for oid in oids if oid in own.packs} - checked
+        return checked | (self._reads.forks.reached(own, stored) if own.row.forked_from else stored)
 
     async def read(
         self,

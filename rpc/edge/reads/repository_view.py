@@ -12,6 +12,7 @@ from __future__ import annotations
 import dataclasses
 import threading
 from collections.abc import Callable, Mapping, Set
+from typing import NamedTuple
 
 from quorepo.cluster.state.rows import (
     KnownPacks,
@@ -37,6 +38,14 @@ from quorepo.storage.packs.pack_set import (
 )
 from quorepo.storage.packs.packfile import PackFile
 from quorepo.storage.packs.read_budget import give_up
+
+
+class Foreign(NamedTuple):
+    """The parts of a `JoinedView`: the target alone, the source, and the object named there."""
+
+    own: RepositoryView
+    source: RepositoryView
+    oid: bytes
 
 
 class RepositoryView:
@@ -88,6 +97,7 @@ class RepositoryView:
         self._refs_view: RefsView | None = None
         self._git_view: RefsView | None = None
         self._encoded: dict[str, bytes] = {}
+        self.foreign: Foreign | None = None
         self.is_preview = False  # of a change that a callback is asked about
         self.is_being_opened = False  # a thread opens its packs; see `Reads.are_open`
         self.hides_refs = False  # from a caller of the API
@@ -166,7 +176,8 @@ class RepositoryView:
 
     def describe(self) -> PackSetDescription:
         """How this view is named to a worker process."""
-        return describe(self.layout, self.repository_id, self._digests, self.object_format)
+        source = self.foreign.source.describe() if self.foreign else None
+        return describe(self.layout, self.repository_id, self._digests, self.object_format, source)
 
     def refs_view(self) -> RefsView:
         """All refs, tags peeled. Reads packs: call it off the event loop."""

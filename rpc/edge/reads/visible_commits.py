@@ -78,9 +78,21 @@ class VisibleCommits:
         ref = dict(_refs_at_start(view, name)).get(name, b"")
         return await self._located(view, name, ref, b"", may_write)
 
+    async def fetchable(self, view: RepositoryView, name: bytes) -> bytes:
+        """The object that a REV names, if a fetch would give it. A tag is not peeled."""
+        if len(name) > revisions.REVISION_BYTES_MAX:
+            raise InvalidArgument(f"a revision has at most {revisions.REVISION_BYTES_MAX} bytes")
+        if _is_id(view, name):
+            oid = bytes.fromhex(name.decode())
+            if await self._history.read(view, lambda _: oid in view.refs_view().tips()):
+                return oid
+        ref = dict(_refs_at_start(view, name)).get(name, b"")
+        return (await self._located(view, name, ref, b"", False, peels=False)).commit
+
     async def _located(
-        self, view: RepositoryView, name: bytes, ref: bytes, path: bytes, may_write: bool
-    ) -> Located:
+        self, view: RepositoryView, name: bytes, ref: bytes, path: bytes, may_write: bool,
+        peels: bool = True,
+    ) -> Located:  # fmt: skip
         base = _without_steps(name)
         steps, is_id = name[len(base) :], _is_id(view, base)
         if base == b"HEAD":
@@ -103,7 +115,7 @@ class VisibleCommits:
             # Steps lead only to objects that `start` reaches.
             history.spend(len(steps))
             found = revisions.stepped(history, start, name, len(base))
-            return revisions.peel(history, found, COMMIT)[0]
+            return revisions.peel(history, found, COMMIT)[0] if peels else found
 
         commit = await self._history.read(view, follow, small=True)
         return Located(commit, path, name, b"" if steps else ref)
@@ -142,7 +154,8 @@ def _head(view: RepositoryView) -> bytes:
 
 
 def _tips(view: RepositoryView) -> bytes:
-    return view.encoded("tips", lambda refs: b"".join(refs.tips()))
+    key = "visible tips" if view.hides_refs else "tips"
+    return view.encoded(key, lambda _: b"".join(view.refs_view().tips()))
 
 
 def _refs_at_start(view: RepositoryView, text: bytes) -> Iterator[tuple[bytes, bytes]]:

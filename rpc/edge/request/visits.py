@@ -22,7 +22,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.request.phases import Phases, current_phases
 from quorepo.rpc.edge.request.rights import ANYONE, Action, Identity, Place
 from quorepo.rpc.edge.request.usage import RecentUsage, Used
-from quorepo.storage.errors import CancelledByAdmin, QuorepoError, Unavailable
+from quorepo.storage.errors import CancelledByAdmin, QuorepoError, RepositoryNotFound, Unavailable
 
 _DIGEST_BYTES = 16
 _DIGEST_LEVEL = 7
@@ -213,6 +213,16 @@ class Visit:
         for path, actions in self.allowed.items():
             for action, repository_id in actions.items():
                 self.require(action, Place(path, repository_id))
+
+    def require_reads(self) -> None:
+        """Judges anew each right to read, on the repository's present path. Raises as `require`."""
+        for path, actions in self.allowed.items():
+            if (repository_id := actions.get("read")) is not None:
+                now = self._guard.paths_of(repository_id) or [path]
+                try:
+                    self.require("read", Place(now[0], repository_id))
+                except RepositoryNotFound:  # the caller must not learn a new path
+                    raise RepositoryNotFound(path) from None
 
     def has_moved(self, path: str, repository_id: str) -> bool:
         """Whether the repository has another path now, at which other grants or rules may hold."""

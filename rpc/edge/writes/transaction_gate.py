@@ -162,6 +162,7 @@ class Gate:
                 visit.require("write", place)
             except RepositoryNotFound:  # the caller must not learn a new path
                 raise RepositoryNotFound(reservation.path) from None
+            visit.require_reads()  # the objects may come from another repository
         callbacks = callbacks_on(directory, place.scopes)
         return Terms(place, rules_for(directory, visit.identity, place), callbacks, uses_lfs)
 

@@ -1,0 +1,64 @@
+"""Gives a repository the LFS files that commits from another repository, the source, name.
+
+Each file is stored like an upload, before the transaction that brings its pointer. So a prune of
+the source cannot take a file between the two, and the gate judges the pointers as in a push.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+
+from quorepo.cluster.state.lock_lookups import uses_lfs
+from quorepo.rpc.edge.lfs.content import LfsFile
+from quorepo.rpc.edge.lfs.files import LfsFiles
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.storage.errors import QuorepoError
+from quorepo.storage.history.lfs_jobs import FindPointers
+from quorepo.storage.history.rule_jobs import NewPack
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.operations.operation_jobs import Made
+from quorepo.storage.workers.worker_pool import WorkerPool
+
+_COPIED_AT_ONCE = 8
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class ForeignFiles:
+    """Its method runs inside a visit that may read the source and write the target."""
+
+    lfs_files: LfsFiles
+    reads: Reads
+    workers: WorkerPool
+    limits: StorageLimits
+
+    async def bring(self, view: RepositoryView, ref: bytes, made: Made) -> None:
+        """Copies the files of the commits that `made` adds to `ref`, if the source has them.
+
+        Raises what an upload raises.
+        """
+        if view.foreign is None:
+            return
+        own, source, _ = view.foreign
+        if not await self.reads.quickly(
+            source.group, lambda state: uses_lfs(state, source.repository_id)
+        ):
+            return
+        packs = [NewPack(made.pack.digest, made.pack.pack, made.pack.index)] if made.pack else []
+        accepted = [own.refs[name] for name in (own.head, ref) if name in own.refs]
+        job = FindPointers(packs, [made.oid], accepted)
+        found = await self.workers.run(job, own.describe(), self.limits.worker_timeout_s)
+        sizes = await self.lfs_files.sizes(source, [pointer.oid for pointer in found])
+        files = [LfsFile(one.oid, one.size) for one in found if sizes.get(one.oid) == one.size]
+        verdicts = await self.lfs_files.verdicts(own.path, own, files)
+        for verdict in verdicts:
+            if isinstance(verdict, QuorepoError):
+                raise verdict
+        wanted = [file for file, is_wanted in zip(files, verdicts, strict=True) if is_wanted]
+        for start in range(0, len(wanted), _COPIED_AT_ONCE):
+            some = wanted[start : start + _COPIED_AT_ONCE]
+            copies = (self.lfs_files.copy(source, own, file) for file in some)
+            for result in await asyncio.gather(*copies, return_exceptions=True):
+                if result is not None:
+                    raise result
