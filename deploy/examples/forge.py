@@ -42,21 +42,22 @@ def push(asked: Json) -> Json:
     repository = asked["repository"]
     with quorepo.Client(asked["endpoint"], token=asked["token"]) as client:
         problems = [
-            problem
-            for ref in asked["refs"]
-            if ref["name"] == "refs/heads/main"
-            for problem in problems_of_main(client, repository, ref["old"], ref["new"])
+            f"commit {commit.oid[:8]} has no message"
+            for commit in client.commits.pushed(repository)
+            if not commit.message.strip()
         ]
+        for ref in asked["refs"]:
+            if ref["name"] == "refs/heads/main":
+                problems += problems_of_main(client, repository, ref)
     if problems:
         return {"allow": False, "message": "\n".join(problems)}
     return {"allow": True, "message": f"See https://forge.example/{repository}"}
 
 
-def problems_of_main(
-    client: quorepo.Client, repository: str, old: str | None, new: str | None
-) -> list[str]:
+def problems_of_main(client: quorepo.Client, repository: str, ref: Json) -> list[str]:
     """The branch main only grows, and takes no unfinished commits."""
-    if new is None or (old and not client.commits.is_ancestor(repository, old, new)):
+    old, new = ref["old"], ref["new"]
+    if new is None or ref["forced"]:
         return ["main keeps its history"]
     return [
         f"commit {commit.oid[:8]} is work in progress: push it to another branch"

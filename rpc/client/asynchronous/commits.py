@@ -120,6 +120,10 @@ class Commits:
         )
         return Listing(call)
 
+    def pushed(self, repository: str) -> Listing[Commit]:
+        """The commits that a change brings, and no visible ref had; needs a callback's token."""
+        return self.list(repository, "@{after}", exclusions=["@{before}"])
+
     async def count(
         self,
         repository: str,

@@ -119,6 +119,10 @@ class Commits:
         )
         return Listing(call)
 
+    def pushed(self, repository: str) -> Listing[Commit]:
+        """The commits that a change brings, and no visible ref had; needs a callback's token."""
+        return self.list(repository, "@{after}", exclusions=["@{before}"])
+
     def count(
         self,
         repository: str,

@@ -66,6 +66,7 @@ class _Visible(RepositoryView):
         self._without = hidden
         self.hides_refs = True
         self.refs = _Refs(whole.refs, hidden)
+        self.refs_before = _Refs(whole.refs_before, hidden)
 
     @property
     def head(self) -> bytes:

@@ -135,6 +135,9 @@ class Preview:
         view = reads.apart(path, RepositorySnapshot(row, rows, packs, 0, 0), layout)
         view.history_id = history_id
         view.is_preview = True
+        if real is not None and real.path == self.path:  # at a new path, all commits are new
+            head = before.repository.detached_head
+            view.refs_before = ({b"HEAD": head} if head else {}) | dict(before.refs)
         return view
 
     def _row(self, before: RepositorySnapshot, detached: bytes | None) -> RepositoryRow:

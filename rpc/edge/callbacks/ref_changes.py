@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import dataclasses
 import uuid
-from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Container, Iterable, Mapping, Sequence
 from typing import Literal
 
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
@@ -32,6 +32,7 @@ class RefQuestion:
     refs: Sequence[tuple[bytes, str | None, str | None]]  # name, old, new
     push_options: Sequence[str] = ()
     source: str | None = None  # of a fork or a rename
+    forced: Container[bytes] = ()  # names of refs
 
 
 class Callbacks:
@@ -58,7 +59,12 @@ class Callbacks:
         # Hidden refs are for admins of `/`, and only these two kinds of callback must be theirs.
         hidden = () if path == "/" or callback.authenticates else self._git.hidden_prefixes
         refs = [
-            {"name": name.decode("utf-8", "backslashreplace"), "old": old, "new": new}
+            {
+                "name": name.decode("utf-8", "backslashreplace"),
+                "old": old,
+                "new": new,
+                "forced": name in question.forced,
+            }
             for name, old, new in question.refs
             if not is_hidden(name, hidden)
         ]

@@ -34,6 +34,7 @@ from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.forks import NeedsLongWalk
 from quorepo.rpc.edge.reads.history import HistoryReads, commit_named, resolve, tree_of
+from quorepo.rpc.edge.reads.preview_ends import AFTER, BEFORE, preview_ends
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history import questions, streams
@@ -229,9 +230,10 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 )
             start["tips"] = [oid.hex() for oid in tips]
             start["exclusions"] = [oid.hex() for oid in exclusions]
+            after, before = preview_ends(history, view, request.revisions, request.exclusions)
             query = LogQuery(
-                tuple(tips),
-                tuple(exclusions),
+                (*tips, *after),
+                (*exclusions, *before),
                 tuple(paths),
                 author=request.author,
                 message=request.message_contains,
@@ -269,9 +271,10 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
 
         def prepare(history: History) -> questions.Count:
             tips, exclusions = _log_ends(history, view, request)
+            after, before = preview_ends(history, view, request.revisions, request.exclusions)
             query = LogQuery(
-                tuple(tips),
-                tuple(exclusions),
+                (*tips, *after),
+                (*exclusions, *before),
                 tuple(paths),
                 since=request.since.seconds if request.HasField("since") else None,
                 until=request.until.seconds if request.HasField("until") else None,
@@ -623,8 +626,9 @@ def _log_ends(
     request: commit_pb2.ListCommitsRequest | commit_pb2.CountCommitsRequest,
 ) -> tuple[list[bytes], list[bytes]]:
     names = list(request.revisions) or [b"HEAD"]
-    tips = [commit_named(history, view, name) for name in names]
-    return tips, [commit_named(history, view, name) for name in request.exclusions]
+    tips = [commit_named(history, view, name) for name in names if name != AFTER]
+    exclusions = [name for name in request.exclusions if name != BEFORE]
+    return tips, [commit_named(history, view, name) for name in exclusions]
 
 
 def _check_count_max(count_max: int) -> None:

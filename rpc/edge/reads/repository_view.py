@@ -99,6 +99,7 @@ class RepositoryView:
         self._encoded: dict[str, bytes] = {}
         self.foreign: Foreign | None = None
         self.is_preview = False  # of a change that a callback is asked about
+        self.refs_before: Mapping[bytes, bytes] = {}  # of a preview; with HEAD if it is detached
         self.is_being_opened = False  # a thread opens its packs; see `Reads.are_open`
         self.hides_refs = False  # from a caller of the API
         self.is_apart = False  # a preview, which the state does not have

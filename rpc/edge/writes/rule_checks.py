@@ -6,6 +6,7 @@ Must not know when rules are asked (`rpc/edge/writes/transaction_gate.py`) or wh
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
@@ -62,6 +63,25 @@ class RuleChecker:
     def begin(self, rules: Sequence[RefRule], changes: Sequence[RefChange]) -> RuleChecks:
         """The checks of these changes, none of them made yet."""
         return RuleChecks(self, rules, changes)
+
+    async def forced(
+        self,
+        view: RepositoryView | None,
+        changes: Sequence[RefChange],
+        packs: Sequence[log_pb2.PackAddition],
+    ) -> set[bytes]:
+        """The names of the refs that move as only `git push --force` moves them."""
+        moved = [change for change in changes if _moves(change)]
+        forced = {change.name for change in moved if change.name.startswith(b"refs/tags/")}
+        walked = [change for change in moved if change.name not in forced]
+        if view is None or not walked:
+            return forced
+        new = [
+            NewPack(p.digest, p.pack, p.index) for p in packs if p.digest not in view.pack_digests
+        ]
+        job = FindForced(new, [(change.expected or b"", change.new or b"") for change in walked])
+        found = await self.workers.run(job, view.describe(), self.limits.worker_timeout_s)
+        return forced | {change.name for change in itertools.compress(walked, found)}
 
     async def own_bytes(self, view: RepositoryView | None, rules: Sequence[RefRule]) -> int:
         """The size of a repository's packs and LFS files; 0 if no rule limits it. A fork got the

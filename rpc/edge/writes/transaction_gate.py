@@ -226,12 +226,16 @@ class Gate:
         """A no refuses all of these changes."""
         verified, new = proposal.verified, {change.name: change.new for change in changes}
         packs = () if proposal.is_begun else verified.packs
+        async with proposal.walks or contextlib.nullcontext():
+            with Phase("rules"), admitted():
+                forced = await self._rule_checker.forced(view, changes, packs)
         question = RefQuestion(
             proposal.origin,
             proposal.reservation.repository_id,
             self._previews.new(terms.place.path, view, verified.target.object_format, new, packs),
             [(change.name, _hex(change.expected), _hex(change.new)) for change in changes],
             proposal.push_options,
+            forced=forced,
         )
         reason = await self._callbacks.refusal_by(terms.callbacks, question)
         return dict.fromkeys(new, reason) if reason else {}

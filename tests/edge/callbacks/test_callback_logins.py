@@ -194,5 +194,10 @@ def test_the_example_forge(api, edge, example, admin, status, work, team, tmp_pa
     assert f"remote: commit {oid[:8]} is work" in work.git("push", ann, "main", check=False).stderr
     over_ssh = f"ssh://git@{edge.config.listen.ssh}/{path}"
     work.git("push", over_ssh, "main:draft", environment=with_key(tmp_path / "key"))
+    work.git("commit", "--amend", "--allow-empty", "--allow-empty-message", "-m", "")
+    assert "has no message" in work.git("push", ann, "main:other", check=False).stderr
+    work.git("checkout", "--orphan", "anew")
+    work.commit("anew")
+    assert "keeps its history" in work.git("push", ann, "+anew:main", check=False).stderr
     admin.callbacks.set(team, example, secret=SECRET[::-1], authenticates=True)
     assert status("ann", path) == 503

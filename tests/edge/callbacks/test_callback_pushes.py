@@ -41,7 +41,7 @@ def test_a_callback_is_told_the_push_and_its_text_reaches_the_terminal(
     first, second = hook.asked
     assert (first["creates"], first["refs"][0]["old"], second["creates"]) == (True, None, False)
     assert first["repository_id"] == second["repository_id"]
-    assert second["refs"] == [{"name": MAIN, "old": old, "new": new}]
+    assert second["refs"] == [{"name": MAIN, "old": old, "new": new, "forced": False}]
     assert (second["user"], second["repository"], second["path"]) == ("admin", app, team)
     assert second["push_options"] == ["ci.skip"]
 
@@ -136,7 +136,7 @@ def test_every_way_to_change_a_ref_asks(api, hook, admin, work, push, team, app,
     assert refs_of(api.under_test.url(app)) == before
     hook.answer = lambda asked: YES
     admin.refs.set_default_branch(app, "next")
-    head = {"name": "HEAD", "old": f"ref: {MAIN}", "new": "ref: refs/heads/next"}
+    head = {"name": "HEAD", "old": f"ref: {MAIN}", "new": "ref: refs/heads/next", "forced": False}
     assert hook.asked[-1]["refs"] == [head]
 
 
