@@ -57,6 +57,7 @@ CommandKind = Literal[
     "add_lfs_files",
     "lock_lfs_path",
     "unlock_lfs_path",
+    "set_end",
 ]
 _EVERY_GROUP_KINDS = ("begin_timeline", "cut_history")
 _JOIN_KINDS = ("add_join_token", "use_join_token", "revoke_join_token")
@@ -122,6 +123,8 @@ def command_scope(command: log_pb2.Command) -> str:
             return command.set_head.repository_id
         case "update_repository":
             return command.update_repository.repository_id
+        case "set_end":
+            return command.set_end.repository_id
         case "undelete_repository":
             return command.undelete_repository.repository_id
         case "fork_repository":

@@ -27,6 +27,7 @@ SINCE: Mapping[str, int] = {
     "add_lfs_files": 8,
     "lock_lfs_path": 8,
     "unlock_lfs_path": 8,
+    "set_end": 9,
 }
 
 _MARK = "+level."

@@ -308,6 +308,8 @@ def _dispatch(context: Context, kind: CommandKind, command: log_pb2.Command) -> 
             return machine_settings.set_head(context, command.set_head)
         case "update_repository":
             return machine_settings.update(context, command.update_repository)
+        case "set_end":
+            return machine_settings.set_end(context, command.set_end)
         case "undelete_repository":
             return machine_copies.undelete(context, command.undelete_repository)
         case "fork_repository":

@@ -15,7 +15,7 @@ from __future__ import annotations
 import dataclasses
 import sqlite3
 
-from quorepo.cluster.state import machine_lfs
+from quorepo.cluster.state import machine_ends, machine_lfs
 from quorepo.cluster.state import machine_repositories as repositories
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context, next_checksum, object_format_of
@@ -53,6 +53,7 @@ def undelete(context: Context, command: log_pb2.UndeleteRepository) -> Applied:
         )
     living = dataclasses.replace(repository, deleted_ms=None, purge_ms=None, deleted_path=None)
     living = repositories.advance(context, living, "undelete", [])
+    machine_ends.follow(context, command.repository_id, is_living=True)
     result = repositories.repository_result(living)
     result.repository.path = repository.deleted_path or ""
     return _with_packs(context, living, result)
@@ -96,7 +97,7 @@ def fork(context: Context, command: log_pb2.ForkRepository) -> Applied:
     )
     machine_lfs.copy_files(context, source.repository_id, fork_id)
     repositories.record_transaction(context, made, "fork")
-    result = repositories.repository_result(made)
+    result = repositories.repository_result(made, machine_ends.write(context, fork_id, command.end))
     result.repository.source_revision.CopyFrom(repositories.revision_of(source))
     return dataclasses.replace(_with_packs(context, made, result), source=source.repository_id)
 

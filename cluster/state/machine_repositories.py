@@ -14,6 +14,7 @@ import dataclasses
 import sqlite3
 from collections.abc import Iterable
 
+from quorepo.cluster.state import machine_ends
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context, next_checksum, object_format_of
 from quorepo.cluster.state.recovery_schema import current_timeline
@@ -198,7 +199,8 @@ def create(context: Context, command: log_pb2.CreateRepository) -> Applied:
     repository = new_repository(context, repository_id, command.object_format, branch)
     insert(context.connection, repository)
     record_transaction(context, repository, "create")
-    return Applied(repository_result(repository))
+    end_ms = machine_ends.write(context, repository_id, command.end)
+    return Applied(repository_result(repository, end_ms))
 
 
 def delete(context: Context, command: log_pb2.DeleteRepository) -> Applied:
@@ -212,6 +214,11 @@ def delete(context: Context, command: log_pb2.DeleteRepository) -> Applied:
         return Applied(
             rejection(log_pb2.REJECTION_REASON_INVALID, f"a retention of {command.retention_ms} ms")
         )
+    if command.end_ms and (
+        refused := machine_ends.problem_with_expiry(context, command.repository_id, command.end_ms)
+    ):
+        return Applied(refused)
+    machine_ends.follow(context, command.repository_id, is_living=False)
     tombstone = dataclasses.replace(
         repository,
         deleted_ms=context.time_ms,
@@ -242,10 +249,10 @@ def bury(context: Context, command: log_pb2.BuryRepository) -> Applied:
     return Applied(repository_result(tombstone))
 
 
-def repository_result(repository: Repository) -> log_pb2.Result:
+def repository_result(repository: Repository, end_ms: int = 0) -> log_pb2.Result:
     """The answer to a command on a whole repository."""
     return log_pb2.Result(
         repository=log_pb2.RepositoryResult(
-            repository_id=repository.repository_id, revision=revision_of(repository)
+            repository_id=repository.repository_id, revision=revision_of(repository), end_ms=end_ms
         )
     )

@@ -11,9 +11,11 @@ from __future__ import annotations
 
 import dataclasses
 
+from quorepo.cluster.state import machine_ends
 from quorepo.cluster.state import machine_repositories as repositories
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context, object_format_of
+from quorepo.cluster.state.end_lookups import ends_of
 from quorepo.cluster.state.repository_row import Repository
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.git.refnames import check_ref_name
@@ -110,3 +112,18 @@ def update(context: Context, command: log_pb2.UpdateRepository) -> Applied:
         effect = [changed.description.encode("utf-8"), b"%d" % changed.read_only]
         changed = repositories.advance(context, changed, "settings", effect)
     return Applied(repositories.repository_result(changed))
+
+
+def set_end(context: Context, command: log_pb2.SetEnd) -> Applied:
+    """Sets, moves or lifts the end. Lifting an end that is not there changes nothing."""
+    key = command.repository_id
+    repository = repositories.load(context.connection, key)
+    if repository is None:
+        return repositories.not_found(key)
+    if repository.deleted_ms is not None:
+        return repositories.deleted(key)
+    had_end = bool(ends_of(context.connection, [key]))
+    end_ms = machine_ends.write(context, key, command.end)
+    if end_ms or had_end:
+        repository = repositories.advance(context, repository, "settings", [b"end", b"%d" % end_ms])
+    return Applied(repositories.repository_result(repository, end_ms))

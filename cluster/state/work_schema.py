@@ -14,12 +14,14 @@ WORK_FORMAT = 7
 WORK_LEVEL = 9
 
 _STATEMENTS = (
-    """CREATE TABLE ends (                 -- of living repositories
+    """CREATE TABLE ends (                 -- when a repository is to be deleted
         repository_id  TEXT PRIMARY KEY,
         end_ms         INTEGER NOT NULL,
-        actor          TEXT NOT NULL       -- who set it
+        actor          TEXT NOT NULL,      -- who set it
+        admin_of       TEXT NOT NULL,      -- see `End` in log.proto
+        is_living      INTEGER NOT NULL    -- 0: kept for an undeletion
     ) STRICT, WITHOUT ROWID""",
-    "CREATE INDEX ends_by_time ON ends (end_ms)",
+    "CREATE INDEX ends_by_time ON ends (end_ms) WHERE is_living",
     f"PRAGMA user_version={WORK_FORMAT}",
 )
 

@@ -60,6 +60,7 @@ class Repository(_message.Message):
     READ_ONLY_FIELD_NUMBER: _builtins.int
     DETACHED_HEAD_OID_FIELD_NUMBER: _builtins.int
     FORKED_FROM_ID_FIELD_NUMBER: _builtins.int
+    EXPIRE_TIME_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     repository_id: _builtins.str
     """never reused, survives a rename"""
@@ -81,6 +82,10 @@ class Repository(_message.Message):
     def revision(self) -> _common_pb2.Revision: ...
     @_builtins.property
     def create_time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def expire_time(self) -> _timestamp_pb2.Timestamp:
+        """the cluster deletes it then; not set: never"""
+
     def __init__(
         self,
         *,
@@ -97,10 +102,11 @@ class Repository(_message.Message):
         read_only: _builtins.bool = ...,
         detached_head_oid: _builtins.str = ...,
         forked_from_id: _builtins.str = ...,
+        expire_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "revision", b"revision"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "create_time", b"create_time", "description", b"description", "detached_head_oid", b"detached_head_oid", "forked_from_id", b"forked_from_id", "head", b"head", "object_format", b"object_format", "pack_count", b"pack_count", "path", b"path", "read_only", b"read_only", "ref_count", b"ref_count", "repository_id", b"repository_id", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "create_time", b"create_time", "description", b"description", "detached_head_oid", b"detached_head_oid", "expire_time", b"expire_time", "forked_from_id", b"forked_from_id", "head", b"head", "object_format", b"object_format", "pack_count", b"pack_count", "path", b"path", "read_only", b"read_only", "ref_count", b"ref_count", "repository_id", b"repository_id", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -115,6 +121,7 @@ class CreateRepositoryRequest(_message.Message):
     DEFAULT_BRANCH_FIELD_NUMBER: _builtins.int
     OBJECT_FORMAT_FIELD_NUMBER: _builtins.int
     MINT_FIELD_NUMBER: _builtins.int
+    CREATE_TARGET_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     path: _builtins.str
@@ -125,6 +132,10 @@ class CreateRepositoryRequest(_message.Message):
     def mint(self) -> _access_pb2.MintOptions:
         """set: the answer has a token for the new repository, and its URL"""
 
+    @_builtins.property
+    def create_target(self) -> Global___CreateTarget:
+        """in the place of `path`, so that an older node refuses the request"""
+
     def __init__(
         self,
         *,
@@ -133,14 +144,42 @@ class CreateRepositoryRequest(_message.Message):
         default_branch: _builtins.bytes = ...,
         object_format: _common_pb2.ObjectFormat.ValueType = ...,
         mint: _access_pb2.MintOptions | None = ...,
+        create_target: Global___CreateTarget | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["mint", b"mint"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_target", b"create_target", "mint", b"mint"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["default_branch", b"default_branch", "mint", b"mint", "object_format", b"object_format", "path", b"path", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_target", b"create_target", "default_branch", b"default_branch", "mint", b"mint", "object_format", b"object_format", "path", b"path", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CreateRepositoryRequest: _TypeAlias = CreateRepositoryRequest  # noqa: Y015
+
+@_typing.final
+class CreateTarget(_message.Message):
+    """The path of a new repository, with the options that a node before 0.5.0 does not know."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    EXPIRES_IN_S_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    expires_in_s: _builtins.float
+    """as in ExpireRepository"""
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        expires_in_s: _builtins.float | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_in_s", b"_expires_in_s", "expires_in_s", b"expires_in_s"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_in_s", b"_expires_in_s", "expires_in_s", b"expires_in_s", "path", b"path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__expires_in_s: _TypeAlias = _typing.Literal["expires_in_s"]  # noqa: Y015
+    _WhichOneofArgType__expires_in_s: _TypeAlias = _typing.Literal["_expires_in_s", b"_expires_in_s"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expires_in_s) -> _WhichOneofReturnType__expires_in_s | None: ...
+
+Global___CreateTarget: _TypeAlias = CreateTarget  # noqa: Y015
 
 @_typing.final
 class CreateRepositoryResponse(_message.Message):
@@ -443,6 +482,7 @@ class ForkRepositoryRequest(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     NEW_PATH_FIELD_NUMBER: _builtins.int
     MINT_FIELD_NUMBER: _builtins.int
+    FORK_TARGET_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     path: _builtins.str
@@ -452,6 +492,10 @@ class ForkRepositoryRequest(_message.Message):
     def mint(self) -> _access_pb2.MintOptions:
         """set: the answer has a token for the fork, and its URL"""
 
+    @_builtins.property
+    def fork_target(self) -> Global___ForkTarget:
+        """in the place of `new_path`, so that an older node refuses the request"""
+
     def __init__(
         self,
         *,
@@ -459,14 +503,42 @@ class ForkRepositoryRequest(_message.Message):
         path: _builtins.str = ...,
         new_path: _builtins.str = ...,
         mint: _access_pb2.MintOptions | None = ...,
+        fork_target: Global___ForkTarget | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["mint", b"mint"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["fork_target", b"fork_target", "mint", b"mint"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["mint", b"mint", "new_path", b"new_path", "path", b"path", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fork_target", b"fork_target", "mint", b"mint", "new_path", b"new_path", "path", b"path", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ForkRepositoryRequest: _TypeAlias = ForkRepositoryRequest  # noqa: Y015
+
+@_typing.final
+class ForkTarget(_message.Message):
+    """The path of a fork, with the options that a node before 0.5.0 does not know."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    EXPIRES_IN_S_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    expires_in_s: _builtins.float
+    """as in ExpireRepository; a fork does not inherit an end"""
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        expires_in_s: _builtins.float | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_in_s", b"_expires_in_s", "expires_in_s", b"expires_in_s"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_in_s", b"_expires_in_s", "expires_in_s", b"expires_in_s", "path", b"path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__expires_in_s: _TypeAlias = _typing.Literal["expires_in_s"]  # noqa: Y015
+    _WhichOneofArgType__expires_in_s: _TypeAlias = _typing.Literal["_expires_in_s", b"_expires_in_s"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expires_in_s) -> _WhichOneofReturnType__expires_in_s | None: ...
+
+Global___ForkTarget: _TypeAlias = ForkTarget  # noqa: Y015
 
 @_typing.final
 class ForkRepositoryResponse(_message.Message):
@@ -477,6 +549,7 @@ class ForkRepositoryResponse(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     SOURCE_REVISION_FIELD_NUMBER: _builtins.int
     MINTED_FIELD_NUMBER: _builtins.int
+    EXPIRE_TIME_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     """of the fork"""
     path: _builtins.str
@@ -493,6 +566,10 @@ class ForkRepositoryResponse(_message.Message):
     def minted(self) -> _access_pb2.MintedToken:
         """if the request asked for it"""
 
+    @_builtins.property
+    def expire_time(self) -> _timestamp_pb2.Timestamp:
+        """if the request asked for an end"""
+
     def __init__(
         self,
         *,
@@ -501,10 +578,11 @@ class ForkRepositoryResponse(_message.Message):
         revision: _common_pb2.Revision | None = ...,
         source_revision: _common_pb2.Revision | None = ...,
         minted: _access_pb2.MintedToken | None = ...,
+        expire_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["minted", b"minted", "revision", b"revision", "source_revision", b"source_revision"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "minted", b"minted", "revision", b"revision", "source_revision", b"source_revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["minted", b"minted", "path", b"path", "repository_id", b"repository_id", "revision", b"revision", "source_revision", b"source_revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "minted", b"minted", "path", b"path", "repository_id", b"repository_id", "revision", b"revision", "source_revision", b"source_revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -564,6 +642,65 @@ class DeleteRepositoryResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DeleteRepositoryResponse: _TypeAlias = DeleteRepositoryResponse  # noqa: Y015
+
+@_typing.final
+class ExpireRepositoryRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    EXPIRES_IN_S_FIELD_NUMBER: _builtins.int
+    NEVER_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    """a UUID, the same when the request is repeated; empty: made by the server"""
+    path: _builtins.str
+    expires_in_s: _builtins.float
+    """from now, by the cluster's clock; above 0"""
+    never: _builtins.bool
+    """true"""
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.str = ...,
+        path: _builtins.str = ...,
+        expires_in_s: _builtins.float = ...,
+        never: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "expires_in_s", b"expires_in_s", "never", b"never"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "expires_in_s", b"expires_in_s", "never", b"never", "path", b"path", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_end: _TypeAlias = _typing.Literal["expires_in_s", "never"]  # noqa: Y015
+    _WhichOneofArgType_end: _TypeAlias = _typing.Literal["end", b"end"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_end) -> _WhichOneofReturnType_end | None: ...
+
+Global___ExpireRepositoryRequest: _TypeAlias = ExpireRepositoryRequest  # noqa: Y015
+
+@_typing.final
+class ExpireRepositoryResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REVISION_FIELD_NUMBER: _builtins.int
+    EXPIRE_TIME_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def revision(self) -> _common_pb2.Revision: ...
+    @_builtins.property
+    def expire_time(self) -> _timestamp_pb2.Timestamp:
+        """not set: never"""
+
+    def __init__(
+        self,
+        *,
+        revision: _common_pb2.Revision | None = ...,
+        expire_time: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "revision", b"revision"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExpireRepositoryResponse: _TypeAlias = ExpireRepositoryResponse  # noqa: Y015
 
 @_typing.final
 class UndeleteRepositoryRequest(_message.Message):

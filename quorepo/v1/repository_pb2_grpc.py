@@ -69,6 +69,11 @@ class RepositoryServiceStub:
                 request_serializer=quorepo_dot_v1_dot_repository__pb2.DeleteRepositoryRequest.SerializeToString,
                 response_deserializer=quorepo_dot_v1_dot_repository__pb2.DeleteRepositoryResponse.FromString,
                 _registered_method=True)
+        self.ExpireRepository = channel.unary_unary(
+                '/quorepo.v1.RepositoryService/ExpireRepository',
+                request_serializer=quorepo_dot_v1_dot_repository__pb2.ExpireRepositoryRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_repository__pb2.ExpireRepositoryResponse.FromString,
+                _registered_method=True)
         self.UndeleteRepository = channel.unary_unary(
                 '/quorepo.v1.RepositoryService/UndeleteRepository',
                 request_serializer=quorepo_dot_v1_dot_repository__pb2.UndeleteRepositoryRequest.SerializeToString,
@@ -177,6 +182,14 @@ class RepositoryServiceServicer:
     def DeleteRepository(self, request, context):
         """Deletes a repository and frees its path at once. UndeleteRepository can restore it until
         `purge_time`. Its id is never reused.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ExpireRepository(self, request, context):
+        """Sets, moves or lifts the time at which the cluster deletes a repository. Needs the right to
+        delete it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -300,6 +313,11 @@ def add_RepositoryServiceServicer_to_server(servicer, server):
                     servicer.DeleteRepository,
                     request_deserializer=quorepo_dot_v1_dot_repository__pb2.DeleteRepositoryRequest.FromString,
                     response_serializer=quorepo_dot_v1_dot_repository__pb2.DeleteRepositoryResponse.SerializeToString,
+            ),
+            'ExpireRepository': grpc.unary_unary_rpc_method_handler(
+                    servicer.ExpireRepository,
+                    request_deserializer=quorepo_dot_v1_dot_repository__pb2.ExpireRepositoryRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_repository__pb2.ExpireRepositoryResponse.SerializeToString,
             ),
             'UndeleteRepository': grpc.unary_unary_rpc_method_handler(
                     servicer.UndeleteRepository,
@@ -546,6 +564,33 @@ class RepositoryService:
             '/quorepo.v1.RepositoryService/DeleteRepository',
             quorepo_dot_v1_dot_repository__pb2.DeleteRepositoryRequest.SerializeToString,
             quorepo_dot_v1_dot_repository__pb2.DeleteRepositoryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExpireRepository(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.RepositoryService/ExpireRepository',
+            quorepo_dot_v1_dot_repository__pb2.ExpireRepositoryRequest.SerializeToString,
+            quorepo_dot_v1_dot_repository__pb2.ExpireRepositoryResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -54,6 +54,10 @@ class RepositoryServiceStub:
     """Deletes a repository and frees its path at once. UndeleteRepository can restore it until
     `purge_time`. Its id is never reused.
     """
+    ExpireRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.ExpireRepositoryRequest, _repository_pb2.ExpireRepositoryResponse]
+    """Sets, moves or lifts the time at which the cluster deletes a repository. Needs the right to
+    delete it.
+    """
     UndeleteRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.UndeleteRepositoryRequest, _repository_pb2.UndeleteRepositoryResponse]
     """Restores a deleted repository, at its old path or at another path. The caller needs the
     right to delete in the folder that it was deleted from, and to create where it goes.
@@ -110,6 +114,10 @@ class RepositoryServiceAsyncStub(RepositoryServiceStub):
     DeleteRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.DeleteRepositoryRequest, _repository_pb2.DeleteRepositoryResponse]  # type: ignore[assignment]
     """Deletes a repository and frees its path at once. UndeleteRepository can restore it until
     `purge_time`. Its id is never reused.
+    """
+    ExpireRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.ExpireRepositoryRequest, _repository_pb2.ExpireRepositoryResponse]  # type: ignore[assignment]
+    """Sets, moves or lifts the time at which the cluster deletes a repository. Needs the right to
+    delete it.
     """
     UndeleteRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.UndeleteRepositoryRequest, _repository_pb2.UndeleteRepositoryResponse]  # type: ignore[assignment]
     """Restores a deleted repository, at its old path or at another path. The caller needs the
@@ -206,6 +214,16 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_repository_pb2.DeleteRepositoryResponse, _abc.Awaitable[_repository_pb2.DeleteRepositoryResponse]]:
         """Deletes a repository and frees its path at once. UndeleteRepository can restore it until
         `purge_time`. Its id is never reused.
+        """
+
+    @_abc_1.abstractmethod
+    def ExpireRepository(
+        self,
+        request: _repository_pb2.ExpireRepositoryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_repository_pb2.ExpireRepositoryResponse, _abc.Awaitable[_repository_pb2.ExpireRepositoryResponse]]:
+        """Sets, moves or lifts the time at which the cluster deletes a repository. Needs the right to
+        delete it.
         """
 
     @_abc_1.abstractmethod

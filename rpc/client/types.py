@@ -123,6 +123,7 @@ class Revision:
         return f"{self.incarnation}.{self.counter}"
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class Repository:
     """A repository at one revision; `head` is empty when `detached_head_oid` is not."""
@@ -140,6 +141,7 @@ class Repository:
     read_only: bool
     detached_head_oid: str
     forked_from_id: str
+    expire_time: datetime | None = added(None)  # noqa: RUF009  it makes a field
 
 
 @with_added_fields
@@ -168,6 +170,7 @@ class RenamedRepository:
     revision: Revision
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class ForkedRepository:
     """A fork, and the revision of the other repository that it shows."""
@@ -176,6 +179,7 @@ class ForkedRepository:
     path: str
     revision: Revision
     source_revision: Revision
+    expire_time: datetime | None = added(None)  # noqa: RUF009  it makes a field
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -332,6 +332,13 @@ class EdgeMetrics:
             "kind",
             "result",
         )
+        self.expired = self._counter(
+            "quorepo_repositories_expired", "Repositories that this node deleted at their end."
+        )
+        self.end_overdue = self._gauge(
+            "quorepo_end_overdue_seconds",
+            "How long ago the earliest end of a living repository passed; 0: none has passed.",
+        )
         self.upkeep_retries = self._counter(
             "quorepo_upkeep_retries",
             "Consolidations and prunes that another change of the packs overtook.",

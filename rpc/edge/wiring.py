@@ -44,6 +44,7 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                operations            fsck, push_slots, questions, reads, transactions, workers
                repository_rules      callbacks, directory, guard, previews, reads, rule_checker,
                                      visible_refs, visible_repositories
+               ends                  core, guard, reads, repository_rules
                fork_room             core, reads
                lfs_uploads           core, disk
                staged                reads, reservations, transactions, verifier
@@ -57,6 +58,7 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
     imports    imports               disk, guard, lfs_files, new_repositories, reads, repeats,
                                      visible_repositories, workers
     upkeep     pack_switch           core, disk, reads
+               expiry                core, directory, reads, repositories
                pruning               core, disk, pack_switch, reads, room
                upkeep                core, pack_switch, pruning, reads
                derivation            reads
@@ -189,6 +191,7 @@ from quorepo.rpc.edge.ssh.lfs_session import LfsCommands
 from quorepo.rpc.edge.ssh.ssh_session import GitCommands
 from quorepo.rpc.edge.upkeep.consolidation import Upkeep
 from quorepo.rpc.edge.upkeep.derivation import Derivation
+from quorepo.rpc.edge.upkeep.expiry import Expiry
 from quorepo.rpc.edge.upkeep.history_cuts import HistoryCuts
 from quorepo.rpc.edge.upkeep.pack_switch import PackSwitch
 from quorepo.rpc.edge.upkeep.pruning import Pruning
@@ -214,6 +217,7 @@ from quorepo.rpc.edge.writes.lfs_uploads import LfsUploads
 from quorepo.rpc.edge.writes.new_repositories import NewRepositories
 from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.rpc.edge.writes.ref_parts import Room
+from quorepo.rpc.edge.writes.repository_ends import RepositoryEnds
 from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
 from quorepo.rpc.edge.writes.rule_checks import RuleChecker
@@ -375,6 +379,7 @@ class Edge:
             self.callbacks, self.directory, self.guard, self.previews, self.reads,
             self.rule_checker, self.visible_refs, self.visible_repositories, self.metrics,
         )
+        self.ends = RepositoryEnds(self.core, self.guard, self.reads, self.repository_rules)
         self.fork_room = ForkRoom(self.core, self.reads, config.node, config.storage)
         self.lfs_uploads = LfsUploads(
             self.core, self.disk, self.tasks, self.clock, config.node.data_dir
@@ -421,6 +426,10 @@ class Edge:
             self.stopping, self.metrics, config.node, config.storage,
         )
         self.derivation = Derivation(self.reads, self.metrics, config.limits)
+        self.expiry = Expiry(
+            self.core, self.directory, self.reads, self.repositories, self.clock, self.metrics,
+            config.node,
+        )
         self.history_cuts = HistoryCuts(
             self.core, self.reads, self.origins, self.clock, config.node, config.storage
         )
@@ -526,7 +535,7 @@ class Edge:
         purges = RepositoryPurges(self.core, self.guard, self.reads, self.origins, config.backup)
         return [
             RepositoryService(
-                self.access_changes, self.core, self.fork_room, self.guard, self.history,
+                self.access_changes, self.core, self.ends, self.fork_room, self.guard, self.history,
                 self.minter, purges, self.reads, self.repeats, self.repositories,
                 self.repository_rules, self.upkeep, self.views, self.visible_refs,
                 self.visible_repositories, self.tasks, self.origins, config.api, config.limits,

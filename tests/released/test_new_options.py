@@ -22,6 +22,9 @@ RANGE = diff_pb2.DiffRange(base=b"main")
 # A row is a request, or a function of the client. `app` has the branches `main` and `topic`, each
 # with a commit that the other lacks; `fork` is its fork.
 ROWS = {
+    "end at creation": lambda client: client.repositories.create("new", expires_in_s=60),
+    "end of a fork": lambda client: client.repositories.fork("app", "new", expires_in_s=60),
+    "end": lambda client: client.repositories.expire("app", 60),
     "limited MintToken": lambda client: client.access.mint_token("app", write=True, refs="topic"),
     "foreign Merge": operation_pb2.MergeRequest(branch=b"main", author=PERSON, **FOREIGN),
     "foreign MergeCheck": operation_pb2.MergeCheckRequest(target=b"main", **FOREIGN),

@@ -162,6 +162,7 @@ class _RejectionReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Rejec
     """no such user, credential, grant, rule or issuer"""
     REJECTION_REASON_ACCESS_EXISTS: _RejectionReason.ValueType  # 51
     """the name or the credential is taken"""
+    REJECTION_REASON_NOT_DUE: _RejectionReason.ValueType  # 60
     REJECTION_REASON_LOCK_NOT_FOUND: _RejectionReason.ValueType  # 85
     REJECTION_REASON_LOCKS_FULL: _RejectionReason.ValueType  # 86
 
@@ -213,6 +214,7 @@ REJECTION_REASON_ACCESS_NOT_FOUND: RejectionReason.ValueType  # 50
 """no such user, credential, grant, rule or issuer"""
 REJECTION_REASON_ACCESS_EXISTS: RejectionReason.ValueType  # 51
 """the name or the credential is taken"""
+REJECTION_REASON_NOT_DUE: RejectionReason.ValueType  # 60
 REJECTION_REASON_LOCK_NOT_FOUND: RejectionReason.ValueType  # 85
 REJECTION_REASON_LOCKS_FULL: RejectionReason.ValueType  # 86
 Global___RejectionReason: _TypeAlias = RejectionReason  # noqa: Y015
@@ -292,6 +294,7 @@ class Command(_message.Message):
     ADD_LFS_FILES_FIELD_NUMBER: _builtins.int
     LOCK_LFS_PATH_FIELD_NUMBER: _builtins.int
     UNLOCK_LFS_PATH_FIELD_NUMBER: _builtins.int
+    SET_END_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """format of this message, now 1"""
     request_id: _builtins.bytes
@@ -382,6 +385,10 @@ class Command(_message.Message):
     def unlock_lfs_path(self) -> Global___UnlockLfsPath:
         """level 8"""
 
+    @_builtins.property
+    def set_end(self) -> Global___SetEnd:
+        """level 9"""
+
     def __init__(
         self,
         *,
@@ -421,12 +428,13 @@ class Command(_message.Message):
         add_lfs_files: Global___AddLfsFiles | None = ...,
         lock_lfs_path: Global___LockLfsPath | None = ...,
         unlock_lfs_path: Global___UnlockLfsPath | None = ...,
+        set_end: Global___SetEnd | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "end_membership_change", b"end_membership_change", "fork_repository", b"fork_repository", "kind", b"kind", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "end_membership_change", b"end_membership_change", "fork_repository", b"fork_repository", "kind", b"kind", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "end_membership_change", b"end_membership_change", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_digest", b"request_digest", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "end_membership_change", b"end_membership_change", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_digest", b"request_digest", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["create_repository", "delete_repository", "transaction", "replace_packs", "prune", "set_head", "update_repository", "undelete_repository", "fork_repository", "bury_repository", "reserve_path", "release_path", "register_node", "add_join_token", "use_join_token", "revoke_join_token", "rename_path", "begin_membership_change", "end_membership_change", "set_node_draining", "raise_level", "change_access", "begin_timeline", "purge_repository", "cut_history", "shared_entry", "add_lfs_files", "lock_lfs_path", "unlock_lfs_path"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["create_repository", "delete_repository", "transaction", "replace_packs", "prune", "set_head", "update_repository", "undelete_repository", "fork_repository", "bury_repository", "reserve_path", "release_path", "register_node", "add_join_token", "use_join_token", "revoke_join_token", "rename_path", "begin_membership_change", "end_membership_change", "set_node_draining", "raise_level", "change_access", "begin_timeline", "purge_repository", "cut_history", "shared_entry", "add_lfs_files", "lock_lfs_path", "unlock_lfs_path", "set_end"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -439,24 +447,81 @@ class CreateRepository(_message.Message):
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     OBJECT_FORMAT_FIELD_NUMBER: _builtins.int
     DEFAULT_BRANCH_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     object_format: Global___ObjectFormat.ValueType
     default_branch: _builtins.bytes
     """full ref name; empty: follows the first push"""
+    @_builtins.property
+    def end(self) -> Global___End:
+        """level 9"""
+
     def __init__(
         self,
         *,
         repository_id: _builtins.str = ...,
         object_format: Global___ObjectFormat.ValueType = ...,
         default_branch: _builtins.bytes = ...,
+        end: Global___End | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["end", b"end"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["default_branch", b"default_branch", "object_format", b"object_format", "repository_id", b"repository_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["default_branch", b"default_branch", "end", b"end", "object_format", b"object_format", "repository_id", b"repository_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CreateRepository: _TypeAlias = CreateRepository  # noqa: Y015
+
+@_typing.final
+class End(_message.Message):
+    """When a repository is to be deleted."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IN_MS_FIELD_NUMBER: _builtins.int
+    ADMIN_OF_FIELD_NUMBER: _builtins.int
+    in_ms: _builtins.int
+    """after this entry's log time; 0: never"""
+    admin_of: _builtins.str
+    """The widest folder above the repository of which the actor was an admin, or empty. Rules there or below do not
+    hold the deletion back.
+    """
+    def __init__(
+        self,
+        *,
+        in_ms: _builtins.int = ...,
+        admin_of: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin_of", b"admin_of", "in_ms", b"in_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___End: _TypeAlias = End  # noqa: Y015
+
+@_typing.final
+class SetEnd(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORY_ID_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    repository_id: _builtins.str
+    @_builtins.property
+    def end(self) -> Global___End: ...
+    def __init__(
+        self,
+        *,
+        repository_id: _builtins.str = ...,
+        end: Global___End | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["end", b"end"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "repository_id", b"repository_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetEnd: _TypeAlias = SetEnd  # noqa: Y015
 
 @_typing.final
 class DeleteRepository(_message.Message):
@@ -465,21 +530,25 @@ class DeleteRepository(_message.Message):
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     RETENTION_MS_FIELD_NUMBER: _builtins.int
+    END_MS_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     path: _builtins.str
     """its path, kept for restoring it"""
     retention_ms: _builtins.int
     """how long it can be undeleted, in log time; 0: not at all"""
+    end_ms: _builtins.int
+    """level 9. Not 0: NOT_DUE unless this is the repository's end, and it has come"""
     def __init__(
         self,
         *,
         repository_id: _builtins.str = ...,
         path: _builtins.str = ...,
         retention_ms: _builtins.int = ...,
+        end_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "repository_id", b"repository_id", "retention_ms", b"retention_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_ms", b"end_ms", "path", b"path", "repository_id", b"repository_id", "retention_ms", b"retention_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -619,21 +688,27 @@ class ForkRepository(_message.Message):
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     SOURCE_ID_FIELD_NUMBER: _builtins.int
     JUDGED_COUNTER_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     """of the fork"""
     source_id: _builtins.str
     judged_counter: _builtins.int
     """Level 5: rules or callbacks judged the source at this revision counter. At another counter: REVERIFY."""
+    @_builtins.property
+    def end(self) -> Global___End:
+        """level 9"""
+
     def __init__(
         self,
         *,
         repository_id: _builtins.str = ...,
         source_id: _builtins.str = ...,
         judged_counter: _builtins.int | None = ...,
+        end: Global___End | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter", "judged_counter", b"judged_counter"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter", "end", b"end", "judged_counter", b"judged_counter"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter", "judged_counter", b"judged_counter", "repository_id", b"repository_id", "source_id", b"source_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter", "end", b"end", "judged_counter", b"judged_counter", "repository_id", b"repository_id", "source_id", b"source_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__judged_counter: _TypeAlias = _typing.Literal["judged_counter"]  # noqa: Y015
     _WhichOneofArgType__judged_counter: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter"]  # noqa: Y015
@@ -1735,6 +1810,7 @@ class RepositoryResult(_message.Message):
     PURGE_MS_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     SOURCE_REVISION_FIELD_NUMBER: _builtins.int
+    END_MS_FIELD_NUMBER: _builtins.int
     LFS_FILES_DROPPED_FIELD_NUMBER: _builtins.int
     LFS_BYTES_DROPPED_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
@@ -1742,6 +1818,8 @@ class RepositoryResult(_message.Message):
     """of a deletion: until when it can be taken back, log time"""
     path: _builtins.str
     """of an undeletion: where it was deleted"""
+    end_ms: _builtins.int
+    """that the command set, log time; 0: none"""
     lfs_files_dropped: _builtins.int
     """of a prune"""
     lfs_bytes_dropped: _builtins.int
@@ -1759,12 +1837,13 @@ class RepositoryResult(_message.Message):
         purge_ms: _builtins.int = ...,
         path: _builtins.str = ...,
         source_revision: Global___Revision | None = ...,
+        end_ms: _builtins.int = ...,
         lfs_files_dropped: _builtins.int = ...,
         lfs_bytes_dropped: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "source_revision", b"source_revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lfs_bytes_dropped", b"lfs_bytes_dropped", "lfs_files_dropped", b"lfs_files_dropped", "path", b"path", "purge_ms", b"purge_ms", "repository_id", b"repository_id", "revision", b"revision", "source_revision", b"source_revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_ms", b"end_ms", "lfs_bytes_dropped", b"lfs_bytes_dropped", "lfs_files_dropped", b"lfs_files_dropped", "path", b"path", "purge_ms", b"purge_ms", "repository_id", b"repository_id", "revision", b"revision", "source_revision", b"source_revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

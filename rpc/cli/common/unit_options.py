@@ -66,6 +66,22 @@ class Retention(Duration):
         return length_s
 
 
+class Lifetime(Duration):
+    """The time until a repository is deleted, which needs a unit; "never" gives `math.inf`."""
+
+    def __init__(self) -> None:
+        super().__init__(max_s=100 * 366 * DAY_S, or_never=True)
+
+    def _seconds(self, text: str) -> float:
+        refuse_unclear_minutes(text)
+        if is_bare_number(text):
+            raise ValueError(
+                f"{text!r} has no unit, and a wrong guess deletes data; write it as in "
+                "30min, 2h, 7d or never"
+            )
+        return parse_seconds(text)
+
+
 # gRPC takes a deadline after the year 2262 for one that has passed.
 TIMEOUT = Duration(min_s=0.1, max_s=100 * 365 * DAY_S)
 

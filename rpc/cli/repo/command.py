@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, TypedDict
 
@@ -29,6 +30,7 @@ from quorepo.rpc.cli.common.output import (
     say,
     text,
 )
+from quorepo.rpc.cli.common.unit_options import Lifetime
 from quorepo.rpc.cli.repo.deleted import deleted, purge, undelete
 from quorepo.rpc.cli.repo.import_export import (
     archive,
@@ -41,7 +43,12 @@ from quorepo.rpc.cli.repo.import_export import (
 from quorepo.rpc.cli.repo.upkeep import optimize, prune
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
     from quorepo.types import MintedToken, ObjectFormat, Repository
+
+
+_Function = Callable[..., Any]
 
 
 class Mint(TypedDict):
@@ -73,6 +80,22 @@ def mint_option(function: Callable[..., Any]) -> Callable[..., Any]:
         return function(mint=None, **kwargs)
 
     return wrapper
+
+
+def _lifetime_option(*names: str, **more: Any) -> Callable[[_Function], _Function]:
+    """The function gets `expires_in_s`, which is None for "never"."""
+    return click.option(
+        *names,
+        "expires_in_s",
+        type=Lifetime(),
+        callback=lambda _context, _parameter, value: None if value == math.inf else value,
+        help="Delete the repository after this time, such as 30min, 2h or 7d; or never.",
+        **more,
+    )
+
+
+def _ending(expire_time: datetime | None) -> str:
+    return f", which expires at {moment(expire_time)}" if expire_time else ""
 
 
 def emit_new_repository(
@@ -115,6 +138,7 @@ def command() -> None:
     show_default=True,
     help="Hash of the object ids; never changed afterwards.",
 )
+@_lifetime_option("--expires-in")
 @mint_option
 @request_id_option
 @common_options
@@ -122,6 +146,7 @@ def create(
     path: str,
     default_branch: str,
     object_format: ObjectFormat,
+    expires_in_s: float | None,
     mint: Mint | None,
     request_id: str | None,
     settings: Settings,
@@ -136,6 +161,7 @@ def create(
     options: dict[str, Any] = {
         "default_branch": default_branch,
         "object_format": object_format,
+        "expires_in_s": expires_in_s,
         "request_id": request_id,
     }
     with api_client(settings) as client:
@@ -143,7 +169,8 @@ def create(
             made, minted = client.repositories.create(path, **options), None
         else:
             made, minted = client.repositories.create_with_token(path, **mint, **options)
-    emit_new_repository(_document(made), minted, settings.output, f"created {made.path}")
+    sentence = f"created {made.path}{_ending(made.expire_time)}"
+    emit_new_repository(_document(made), minted, settings.output, sentence)
 
 
 @command.command("list")
@@ -172,14 +199,15 @@ def list_(
             prefix, path_contains=contains, read_only=read_only, is_fork=forks
         )
         documents = [_document(repository) for repository in listed]
-    keys = ("path", "revision", "ref_count", "pack_count", "head", "create_time")
+    keys = ["path", "revision", "ref_count", "pack_count", "head", "create_time"]
+    titles = ["path", "revision", "refs", "packs", "head", "created"]
+    if any("expire_time" in document for document in documents):
+        keys, titles = [*keys, "expire_time"], [*titles, "expires"]
     emit(
         documents,
         settings.output,
         lambda: print_table(
-            "",
-            ("path", "revision", "refs", "packs", "head", "created"),
-            [[document[key] for key in keys] for document in documents],
+            "", titles, [[document.get(key, "never") for key in keys] for document in documents]
         ),
     )
 
@@ -236,6 +264,35 @@ def delete(path: str, yes: bool, request_id: str | None, settings: Settings) -> 
     note(f"until {kept_until} it can be had back: quorepo repo undelete {deletion.repository_id}")
 
 
+@command.command("expire")
+@click.argument("path", shell_complete=complete_repository)
+@_lifetime_option("--in", required=True)
+@request_id_option
+@common_options
+def expire(
+    path: str, expires_in_s: float | None, request_id: str | None, settings: Settings
+) -> None:
+    """Sets, moves or lifts the end of a repository.
+
+    At its end the cluster deletes the repository, as `quorepo repo delete` does. So you need the
+    right to delete it.
+
+    \b
+    Examples:
+      quorepo repo expire agents/task-7 --in 2h
+      quorepo repo expire agents/task-7 --in never
+    """
+    with api_client(settings) as client:
+        end = client.repositories.expire(path, expires_in_s, request_id=request_id)
+    when = end and moment(end)
+    sentence = f"{path} expires at {when}" if when else f"{path} never expires"
+    emit_done({"path": path, "expire_time": when}, settings.output, sentence)
+
+
+def _end(expire_time: datetime | None) -> dict[str, str]:
+    return {"expire_time": moment(expire_time)} if expire_time else {}
+
+
 def _document(repository: Repository) -> dict[str, Any]:
     return {
         "path": repository.path,
@@ -247,6 +304,7 @@ def _document(repository: Repository) -> dict[str, Any]:
         "ref_count": repository.ref_count,
         "pack_count": repository.pack_count,
         "checksum": repository.checksum,
+        **_end(repository.expire_time),
     }
 
 
@@ -273,33 +331,40 @@ def rename(path: str, new_path: str, request_id: str | None, settings: Settings)
 @command.command("fork")
 @click.argument("path", shell_complete=complete_repository)
 @click.argument("new_path")
+@_lifetime_option("--expires-in")
 @mint_option
 @request_id_option
 @common_options
 def fork(
-    path: str, new_path: str, mint: Mint | None, request_id: str | None, settings: Settings
+    path: str,
+    new_path: str,
+    expires_in_s: float | None,
+    mint: Mint | None,
+    request_id: str | None,
+    settings: Settings,
 ) -> None:
     """Copies a repository; the copy shares the pack files until either side consolidates.
 
     \b
     Examples:
       quorepo repo fork team/app alice/app
-      quorepo repo fork team/app agents/task-7 --mint write --as agent-7 -o json
+      quorepo repo fork team/app agents/task-7 --mint write --as agent-7 --expires-in 2h -o json
     """
+    options: dict[str, Any] = {"expires_in_s": expires_in_s, "request_id": request_id}
     with api_client(settings) as client:
         if mint is None:
-            forked, minted = client.repositories.fork(path, new_path, request_id=request_id), None
+            forked, minted = client.repositories.fork(path, new_path, **options), None
         else:
-            forked, minted = client.repositories.fork_with_token(
-                path, new_path, request_id=request_id, **mint
-            )
+            forked, minted = client.repositories.fork_with_token(path, new_path, **mint, **options)
     document = {
         "repository_id": forked.repository_id,
         "path": forked.path,
         "forked_from": path,
         "source_revision": str(forked.source_revision),
+        **_end(forked.expire_time),
     }
-    emit_new_repository(document, minted, settings.output, f"forked {path} to {forked.path}")
+    sentence = f"forked {path} to {forked.path}{_ending(forked.expire_time)}"
+    emit_new_repository(document, minted, settings.output, sentence)
 
 
 @command.command("default-branch")

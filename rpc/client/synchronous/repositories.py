@@ -60,14 +60,17 @@ class Repositories:
         *,
         default_branch: str | bytes = "",
         object_format: ObjectFormat = "sha1",
+        expires_in_s: float | None = None,
         request_id: str | None = None,
     ) -> Repository:
         """Makes an empty repository; `object_format` is "sha1" or "sha256".
 
+        With `expires_in_s` it has an end from the start; see `expire`.
+
         Raises:
             AlreadyExists
         """
-        answer = self._create(path, default_branch, object_format, request_id)
+        answer = self._create(path, default_branch, object_format, expires_in_s, request_id)
         return codecs.repository(answer.repository)
 
     def create_with_token(
@@ -79,11 +82,12 @@ class Repositories:
         ttl_s: float | None = None,
         default_branch: str | bytes = "",
         object_format: ObjectFormat = "sha1",
+        expires_in_s: float | None = None,
         request_id: str | None = None,
     ) -> tuple[Repository, MintedToken]:
         """`create` and `access.mint_token` in one call."""
         mint = mint_options(write, as_name, ttl_s)
-        answer = self._create(path, default_branch, object_format, request_id, mint)
+        answer = self._create(path, default_branch, object_format, expires_in_s, request_id, mint)
         return codecs.repository(answer.repository), _minted(answer, path)
 
     def _create(
@@ -91,16 +95,20 @@ class Repositories:
         path: str,
         default_branch: str | bytes,
         object_format: ObjectFormat,
+        expires_in_s: float | None,
         request_id: str | None,
         mint: access_pb2.MintOptions | None = None,
     ) -> pb.CreateRepositoryResponse:
         request = pb.CreateRepositoryRequest(
             request_id=codecs.request_uuid(request_id),
-            path=path,
             default_branch=codecs.to_bytes(default_branch),
             object_format=choice("object_format", _FORMATS, object_format),
             mint=mint,
         )
+        if expires_in_s is None:
+            request.path = path
+        else:
+            request.create_target.CopyFrom(pb.CreateTarget(path=path, expires_in_s=expires_in_s))
         answer: pb.CreateRepositoryResponse = self._calls.unary(request)
         return answer
 
@@ -188,9 +196,20 @@ class Repositories:
             answer.repository_id, answer.path, codecs.revision(answer.revision)
         )
 
-    def fork(self, path: str, new_path: str, *, request_id: str | None = None) -> ForkedRepository:
-        """Copies a repository without copying its packs."""
-        return _forked(self._fork(path, new_path, request_id))
+    def fork(
+        self,
+        path: str,
+        new_path: str,
+        *,
+        expires_in_s: float | None = None,
+        request_id: str | None = None,
+    ) -> ForkedRepository:
+        """Copies a repository without copying its packs.
+
+        With `expires_in_s` the fork has an end from the start; see `expire`.
+        """
+        target = pb.ForkTarget(path=new_path, expires_in_s=expires_in_s)
+        return _forked(self._fork(path, target, request_id))
 
     def fork_with_token(
         self,
@@ -200,22 +219,28 @@ class Repositories:
         write: bool = False,
         as_name: str = "",
         ttl_s: float | None = None,
+        expires_in_s: float | None = None,
         request_id: str | None = None,
     ) -> tuple[ForkedRepository, MintedToken]:
         """`fork`, and `access.mint_token` for the fork, in one call."""
-        answer = self._fork(path, new_path, request_id, mint_options(write, as_name, ttl_s))
+        target = pb.ForkTarget(path=new_path, expires_in_s=expires_in_s)
+        answer = self._fork(path, target, request_id, mint_options(write, as_name, ttl_s))
         return _forked(answer), _minted(answer, new_path)
 
     def _fork(
         self,
         path: str,
-        new_path: str,
+        target: pb.ForkTarget,
         request_id: str | None,
         mint: access_pb2.MintOptions | None = None,
     ) -> pb.ForkRepositoryResponse:
         request = pb.ForkRepositoryRequest(
-            request_id=codecs.request_uuid(request_id), path=path, new_path=new_path, mint=mint
+            request_id=codecs.request_uuid(request_id), path=path, mint=mint
         )
+        if target == pb.ForkTarget(path=target.path):  # every release takes a plain fork
+            request.new_path = target.path
+        else:
+            request.fork_target.CopyFrom(target)
         answer: pb.ForkRepositoryResponse = self._calls.unary(request)
         return answer
 
@@ -232,6 +257,22 @@ class Repositories:
             purge_time=answer.purge_time.ToDatetime(UTC),
             revision=codecs.revision(answer.revision),
         )
+
+    def expire(
+        self, path: str, in_s: float | None, *, request_id: str | None = None
+    ) -> datetime | None:
+        """Has the cluster delete a repository `in_s` seconds from now; None: never.
+
+        Returns the time of that end. Needs the right to delete the repository.
+        """
+        request = pb.ExpireRepositoryRequest(
+            request_id=codecs.request_uuid(request_id),
+            path=path,
+            expires_in_s=in_s,
+            never=True if in_s is None else None,
+        )
+        answer: pb.ExpireRepositoryResponse = self._calls.unary(request)
+        return answer.expire_time.ToDatetime(UTC) if answer.HasField("expire_time") else None
 
     def undelete(self, repository_id: str, path: str = "", *, request_id: str | None = None) -> str:
         """Brings a deleted repository back, at its old path or another; returns the path."""
@@ -463,12 +504,7 @@ class Repositories:
 
 
 def _forked(answer: pb.ForkRepositoryResponse) -> ForkedRepository:
-    return ForkedRepository(
-        repository_id=answer.repository_id,
-        path=answer.path,
-        revision=codecs.revision(answer.revision),
-        source_revision=codecs.revision(answer.source_revision),
-    )
+    return taken(ForkedRepository, answer)
 
 
 def _minted(

@@ -70,6 +70,10 @@ class NotDeleted(Rejected):
     reason = "REPOSITORY_NOT_DELETED"
 
 
+class NotDue(Rejected):
+    """The repository's end was moved or lifted, or has not come in log time."""
+
+
 class RetentionOver(Rejected):
     """Too late: the repository can't be taken back any more."""
 
@@ -131,6 +135,7 @@ _REJECTIONS: dict[int, type[QuorepoError]] = {
     log_pb2.REJECTION_REASON_HEAD_STALE: HeadStale,
     log_pb2.REJECTION_REASON_READ_ONLY: ReadOnlyRepository,
     log_pb2.REJECTION_REASON_NOT_DELETED: NotDeleted,
+    log_pb2.REJECTION_REASON_NOT_DUE: NotDue,
     log_pb2.REJECTION_REASON_RETENTION_OVER: RetentionOver,
     log_pb2.REJECTION_REASON_PATH_EXISTS: AlreadyExists,
     log_pb2.REJECTION_REASON_TOMBSTONE: Overtaken,

@@ -47,6 +47,13 @@ def describe(change: Change, message: Any) -> None:
             change.details[told] = value if isinstance(value, int) else _text(value)
     if isinstance(message, callback_pb2.SetCallbackRequest):
         change.path = message.callback.path
+    if "create_target" in has and message.HasField("create_target"):
+        describe(change, message.create_target)
+    if "fork_target" in has and message.HasField("fork_target"):
+        describe(change, message.fork_target)
+        change.details["new_path"] = _text(message.fork_target.path)
+    if "expires_in_s" in has and message.HasField("expires_in_s"):
+        change.details["expires_in"] = f"{message.expires_in_s:.15g}s"
     if isinstance(message, import_pb2.CancelOperationRequest):
         change.details["operation"] = _text(message.name)
         change.details["request"] = _text(message.name.rpartition("/")[2])  # that it cancels

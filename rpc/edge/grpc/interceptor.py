@@ -429,4 +429,5 @@ async def named_repository(request: Any) -> str:
         request = getattr(await request.first(), "header", None)
     request = next(iter(getattr(request, "requests", ())), request)
     path = getattr(request, "repository", getattr(request, "path", ""))
+    path = path or getattr(getattr(request, "create_target", None), "path", "")
     return path if isinstance(path, str) else ""

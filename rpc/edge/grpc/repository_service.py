@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
+from typing import Any
 
 from quorepo.cluster.state.lfs_lookups import lfs_totals
 from quorepo.cluster.state.rows import RepositoryRow
+from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
@@ -57,6 +59,7 @@ from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.upkeep.consolidation import Upkeep
 from quorepo.rpc.edge.upkeep.pack_switch import Outcome
 from quorepo.rpc.edge.writes.fork_room import ForkRoom
+from quorepo.rpc.edge.writes.repository_ends import RepositoryEnds
 from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
 from quorepo.rpc.edge.writes.reservations import Reservation
@@ -95,6 +98,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self,
         access_changes: AccessChanges,
         core: Core,
+        ends: RepositoryEnds,
         fork_room: ForkRoom,
         guard: Guard,
         history: HistoryReads,
@@ -115,6 +119,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     ) -> None:
         self._access_changes = access_changes
         self._core = core
+        self._ends = ends
         self._fork_room = fork_room
         self._guard = guard
         self._history = history
@@ -139,27 +144,33 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     ) -> repository_pb2.CreateRepositoryResponse:
         """Idempotent by request id."""
         identity = caller()
-        await self._guard.authorize("create", request.path)
+        path = _target_path(request, "path", "create_target")
+        await self._guard.authorize("create", path)
         request_id = request_uuid(request.request_id)
         branch = request.default_branch
         with telling_request_id(request_id):
             if branch:
                 branch = branch_name(branch, self._limits)
-            minting = await self._minting(request, request.path)
+            minting = await self._minting(request, path)
+            end = self._end_of(request.create_target)
             origin = self._origins.new(identity.user, request_id.bytes)
             view = await self._repositories.create(
-                request.path,
+                path,
                 origin=origin,
                 default_branch=branch,
                 object_format=object_format_of(request.object_format),
                 timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S),
                 check=partial(self._repeats.check_answer, origin),
+                end=end,
             )
             place = Place(view.path, view.repository_id)
             await self._access_changes.make_creator_admin(origin, place)
+        made = repository_message(self._visible_refs.shown_to(identity, view))
+        if end is not None:
+            made.expire_time.FromMilliseconds(view.row.created_ms + end.in_ms)
         return repository_pb2.CreateRepositoryResponse(
             minted=minting.token(place) if minting else None,
-            repository=repository_message(self._visible_refs.shown_to(identity, view)),
+            repository=made,
             revision=revision_message(view),
         )
 
@@ -169,8 +180,9 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         """One repository by path."""
         await self._guard.authorize("read", request.path)
         view = await self._views.open(context, request.path, request.consistency)
+        [found] = await self._described([view])
         return repository_pb2.GetRepositoryResponse(
-            repository=self._described(view), revision=revision_message(view)
+            repository=found, revision=revision_message(view)
         )
 
     async def ListRepositories(
@@ -185,7 +197,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         views, following = await self._visible_repositories.readable_views(
             caller(), after, size, request.path_prefix
         )
-        found = [self._described(self._visible_refs.shown_to(caller(), view)) for view in views]
+        found = await self._described([self._visible_refs.shown_to(caller(), v) for v in views])
         if (count := fitting(found)) < len(found):
             found, following = found[:count], views[count - 1].path
         return repository_pb2.ListRepositoriesResponse(
@@ -266,13 +278,15 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     ) -> repository_pb2.ForkRepositoryResponse:
         """Reserves the path, then copies in one entry; packs are linked."""
         identity = caller()
+        new_path = _target_path(request, "new_path", "fork_target")
         await self._guard.authorize("read", request.path)
-        await self._guard.authorize("create", request.new_path)
+        await self._guard.authorize("create", new_path)
         request_id = request_uuid(request.request_id)
         origin = self._origins.new(identity.user, request_id.bytes)
         with telling_request_id(request_id):
-            new_path = normalize_path(request.new_path)
+            new_path = normalize_path(new_path)
             view = await self._views.open(context, request.path, common_pb2.Consistency())
+            end = self._end_of(request.fork_target)
             minting = await self._minting(request, new_path)
             last_check = await self._repository_rules.check_fork(origin, view, new_path)
 
@@ -280,6 +294,9 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                 command = (origin.step(f"fork {attempt}") if attempt else origin).command()
                 command.fork_repository.repository_id = repository_id
                 command.fork_repository.source_id = view.repository_id
+                if end is not None:
+                    command.fork_repository.end.CopyFrom(end)
+                    command.level = WORK_LEVEL
                 last_check(command.fork_repository)
                 return command
 
@@ -303,6 +320,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             path=new_path,
             revision=revision_of(made.revision),
             source_revision=revision_of(made.source_revision),
+            expire_time=timestamp(made.end_ms) if made.end_ms else None,
         )
 
     async def DeleteRepository(
@@ -334,6 +352,26 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                     revision=revision_message(view), repository_id=view.repository_id
                 )
         return done
+
+    async def ExpireRepository(
+        self, request: repository_pb2.ExpireRepositoryRequest, context: Context
+    ) -> repository_pb2.ExpireRepositoryResponse:
+        """A rule against deletion does not hinder the lifting of an end."""
+        await self._guard.authorize("delete", request.path)
+        request_id = request_uuid(request.request_id)
+        origin = self._origins.new(caller().user, request_id.bytes)
+        with telling_request_id(request_id):
+            if not (request.never or request.HasField("expires_in_s")):
+                raise InvalidArgument("nothing to change: set expires_in_s, or never to true")
+            view = await self._views.open(context, request.path, common_pb2.Consistency())
+            end = log_pb2.End()
+            if not request.never:
+                end = self._ends.judged(caller(), view.path, request.expires_in_s)
+            done = await self._ends.set(origin, view, end, time_left_s(context, PROPOSE_TIMEOUT_S))
+        return repository_pb2.ExpireRepositoryResponse(
+            revision=revision_of(done.revision),
+            expire_time=timestamp(done.end_ms) if done.end_ms else None,
+        )
 
     async def UndeleteRepository(
         self, request: repository_pb2.UndeleteRepositoryRequest, context: Context
@@ -629,14 +667,25 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             trailer=repository_pb2.CreateBundleResponse.Trailer(sha256=digest.digest(), size=size)
         )
 
-    def _described(self, view: RepositoryView) -> repository_pb2.Repository:
+    async def _described(self, views: Sequence[RepositoryView]) -> list[repository_pb2.Repository]:
         """A fork names its source only to a caller that may read the source."""
-        message = repository_message(view)
-        if message.forked_from_id and not self._visible_repositories.may_read(
-            caller(), message.forked_from_id
-        ):
-            message.forked_from_id = ""
-        return message
+        messages = [repository_message(view) for view in views]
+        ends_ms = await self._ends.times_ms([view.repository_id for view in views])
+        for message in messages:
+            if end_ms := ends_ms.get(message.repository_id):
+                message.expire_time.FromMilliseconds(end_ms)
+            if message.forked_from_id and not self._visible_repositories.may_read(
+                caller(), message.forked_from_id
+            ):
+                message.forked_from_id = ""
+        return messages
+
+    def _end_of(
+        self, target: repository_pb2.CreateTarget | repository_pb2.ForkTarget
+    ) -> log_pb2.End | None:
+        if not target.HasField("expires_in_s"):
+            return None
+        return self._ends.for_new(caller(), normalize_path(target.path), target.expires_in_s)
 
     async def _authorize_or_repeat(
         self,
@@ -704,6 +753,18 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         if result is None or result.WhichOneof("kind") != "repository":
             return None
         return _deleted(result.repository)
+
+
+def _target_path(request: Any, plain: str, target: str) -> str:
+    """The path of the repository to make, from the one of these two fields that is set."""
+    if not request.HasField(target):
+        return str(getattr(request, plain))
+    if getattr(request, plain):
+        raise InvalidArgument(f"{target} takes the place of {plain}; set only one of them")
+    path: str = getattr(request, target).path
+    if not (path and (plain == "path" or request.path)):  # in other words than an older node
+        raise InvalidArgument("a repository's path is missing")
+    return path
 
 
 def _deleted(deletion: log_pb2.RepositoryResult) -> repository_pb2.DeleteRepositoryResponse:

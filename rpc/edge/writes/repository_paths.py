@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.reads.reads import (
@@ -48,6 +49,7 @@ class Repositories:
         object_format: ObjectFormat = ObjectFormat.SHA1,
         timeout_s: float = PROPOSE_TIMEOUT_S,
         check: Callable[[str], Awaitable[None]] | None = None,
+        end: log_pb2.End | None = None,
     ) -> RepositoryView:
         """Creates an empty repository.
 
@@ -72,6 +74,9 @@ class Repositories:
             command.create_repository.repository_id = repository_id
             command.create_repository.object_format = object_format_message(object_format)
             command.create_repository.default_branch = default_branch
+            if end is not None:
+                command.create_repository.end.CopyFrom(end)
+                command.level = WORK_LEVEL
             return command
 
         made = await self.reservations.make(path, origin, command_for, timeout_s)
@@ -97,6 +102,10 @@ class Repositories:
             await self.reservations.delete(place, self._retention_ms, origin, timeout_s)
         except NotFound:
             raise RepositoryNotFound(path) from None
+
+    async def expire(self, place: Reservation, end_ms: int, origin: Origin) -> None:
+        """`delete` for a repository whose end has come. Also raises NotDue."""
+        await self.reservations.delete(place, self._retention_ms, origin, end_ms=end_ms)
 
     async def get(self, path: str, *, consistency: Consistency = "linearizable") -> RepositoryView:
         """The repository at a path as a client writes it.

@@ -121,6 +121,10 @@ class RepositoryRules:
         protects."""
         self._check_vacating(view.path, f"delete {view.path!r}")
 
+    def check_end(self, path: str) -> None:
+        """The same for an end, which is a deletion at a later time."""
+        self._check_vacating(path, f"give {path!r} an end")
+
     def check_undeletion(self, row: RepositoryRow, new_path: str) -> None:
         """A deleted repository cannot be examined, so it enters rules only as it leaves them.
 

@@ -25,6 +25,7 @@ import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 
+from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import (
@@ -136,8 +137,10 @@ class Reservations:
         retention_ms: int,
         origin: Origin,
         timeout_s: float = PROPOSE_TIMEOUT_S,
+        end_ms: int = 0,
     ) -> None:
-        """Deletes the repository, which can be taken back for `retention_ms`.
+        """Deletes the repository, which can be taken back for `retention_ms`. With `end_ms`, only
+        if that is its end and has come.
 
         Raises:
             NotFound: there is none, or its tombstone is all there is.
@@ -148,6 +151,8 @@ class Reservations:
         command.delete_repository.repository_id = place.repository_id
         command.delete_repository.path = place.path
         command.delete_repository.retention_ms = retention_ms
+        if end_ms:
+            command.delete_repository.end_ms, command.level = end_ms, WORK_LEVEL
         result = await self._core.propose(place.group, command, timeout_s)
         tombstone = result.repository.revision.counter
         try:

@@ -59,7 +59,8 @@ def answer(api, method, path, token):
     fields = request.DESCRIPTOR.fields_by_name
     for field in fields.values():  # a record that names its own path, such as a rule
         inner = field.message_type and field.message_type.fields_by_name.get("path")
-        if inner and inner.type == inner.TYPE_STRING and not field.is_repeated:
+        is_stand_in = field.name in ("create_target", "fork_target", "rule_with_quota")
+        if inner and inner.type == inner.TYPE_STRING and not (field.is_repeated or is_stand_in):
             getattr(request, field.name).path = path
     if "user" in fields:
         request.user = "admin"
@@ -116,6 +117,7 @@ def test_a_hidden_repository_answers_as_an_absent_one(api, tokens, method):
     [
         *("RepositoryService/GetRepository", "RepositoryService/DeleteRepository"),
         *("RepositoryService/UpdateRepository", "RefService/UpdateRefs", "RefService/ListRefs"),
+        "RepositoryService/ExpireRepository",
         *("OperationService/CreateBranch", "TransferService/UploadPack", "EventService/Watch"),
     ],
 )

@@ -75,6 +75,7 @@ def good_writes(path: str, oid: str) -> dict[str, Any]:
         "RenameRepository": rp.RenameRepositoryRequest(path=path, new_path="new/name"),
         "ForkRepository": rp.ForkRepositoryRequest(path=path, new_path="new/fork"),
         "DeleteRepository": rp.DeleteRepositoryRequest(path=path),
+        "ExpireRepository": rp.ExpireRepositoryRequest(path=path, expires_in_s=86_400),
         "UndeleteRepository": rp.UndeleteRepositoryRequest(repository_id="x", path="new/undeleted"),
         "PurgeRepository": rp.PurgeRepositoryRequest(path=path),
         "OptimizeRepository": rp.OptimizeRepositoryRequest(path=path),

@@ -206,6 +206,10 @@ def update_repository(_client: quorepo.Client, path: str, _demo: Demo) -> Any:
     return repository_pb2.UpdateRepositoryRequest(path=path, description="new")
 
 
+def expire(_client: quorepo.Client, path: str, _demo: Demo) -> Any:
+    return repository_pb2.ExpireRepositoryRequest(path=path, expires_in_s=86_400)
+
+
 def rename(_client: quorepo.Client, path: str, _demo: Demo) -> Any:
     return repository_pb2.RenameRepositoryRequest(path=path, new_path=f"{path}-renamed")
 
@@ -351,6 +355,7 @@ CASES = {
     "RepositoryService/UpdateRepository": Case(update_repository),
     "RepositoryService/RenameRepository": Case(rename, changes=0),
     "RepositoryService/ForkRepository": Case(fork),
+    "RepositoryService/ExpireRepository": Case(expire),
     "RepositoryService/DeleteRepository": Case(delete),
     "RepositoryService/UndeleteRepository": Case(undelete),
     "RepositoryService/PurgeRepository": Case(purge, changes=0),

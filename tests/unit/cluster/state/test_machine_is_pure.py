@@ -15,6 +15,7 @@ MODULES = [
     FOLDER / "access_schema.py",
     FOLDER / "commands.py",
     FOLDER / "effects.py",
+    FOLDER / "end_lookups.py",
     FOLDER / "export.py",
     FOLDER / "levels.py",
     FOLDER / "lfs_schema.py",
@@ -23,6 +24,7 @@ MODULES = [
     FOLDER / "recovery_schema.py",
     FOLDER / "repository_row.py",
     FOLDER / "shared_entries.py",
+    FOLDER / "work_schema.py",
 ]
 IMPORTS = {
     "__future__",
@@ -42,6 +44,7 @@ QUOREPO_IMPORTS = {
     "quorepo.cluster.state.access_schema",
     "quorepo.cluster.state.commands",
     "quorepo.cluster.state.effects",
+    "quorepo.cluster.state.end_lookups",
     "quorepo.cluster.state.lfs_lookups",
     "quorepo.cluster.state.lfs_schema",
     "quorepo.cluster.state.lock_lookups",
@@ -57,6 +60,7 @@ QUOREPO_IMPORTS = {
     "quorepo.cluster.state.recovery_schema",
     "quorepo.cluster.state.repository_row",
     "quorepo.cluster.state.shared_entries",
+    "quorepo.cluster.state.work_schema",
     "quorepo.internal.v1",
     "quorepo.storage.errors",
     "quorepo.storage.git.refnames",

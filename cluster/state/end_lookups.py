@@ -1,0 +1,43 @@
+"""Reads the ends of living repositories. Pure, see machine.py."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from quorepo.cluster.state.work_schema import has_work_tables
+
+_ROWS = "SELECT end_ms, repository_id, actor, admin_of FROM ends WHERE is_living"
+
+
+class EndRow(NamedTuple):
+    """When a repository is to be deleted, and who decided that."""
+
+    end_ms: int
+    repository_id: str
+    actor: str
+    admin_of: str  # see `End` in log.proto
+
+
+def ends_of(connection: sqlite3.Connection, repository_ids: Sequence[str]) -> dict[str, EndRow]:
+    """The ends of those repositories that have one."""
+    if not has_work_tables(connection):
+        return {}
+    query = f"{_ROWS} AND repository_id IN (SELECT value FROM json_each(?))"  # noqa: S608
+    rows = map(EndRow._make, connection.execute(query, (json.dumps(repository_ids),)))
+    return {row.repository_id: row for row in rows}
+
+
+def ends_until(
+    connection: sqlite3.Connection, until_ms: int, after: tuple[int, str], limit: int
+) -> list[EndRow]:
+    """The ends up to a time, the earliest first. `after` is the start of the last row seen."""
+    if not has_work_tables(connection):
+        return []
+    query = (
+        f"{_ROWS} AND (end_ms, repository_id) > (?, ?) AND end_ms <= ?"
+        " ORDER BY end_ms, repository_id LIMIT ?"
+    )
+    return [*map(EndRow._make, connection.execute(query, (*after, until_ms, limit)))]

@@ -1,0 +1,60 @@
+"""The machine's commands on the end of a repository. Pure, see machine.py.
+
+Apply only keeps the ends. A leader proposes each deletion, and `problem_with_expiry` decides.
+"""
+
+from __future__ import annotations
+
+from quorepo.cluster.state.commands import rejection
+from quorepo.cluster.state.effects import Context
+from quorepo.cluster.state.end_lookups import ends_of
+from quorepo.cluster.state.work_schema import add_work_tables, has_work_tables
+from quorepo.internal.v1 import log_pb2
+
+LIFE_MS_MAX = 100 * 366 * 86_400_000
+
+
+def write(context: Context, repository_id: str, end: log_pb2.End) -> int:
+    """Sets or lifts the end of a living repository. Returns its log time; 0: none."""
+    if end.in_ms <= 0:
+        drop(context, repository_id)
+        return 0
+    add_work_tables(context.connection)
+    end_ms = context.time_ms + min(end.in_ms, LIFE_MS_MAX)
+    context.connection.execute(
+        "INSERT OR REPLACE INTO ends VALUES (?, ?, ?, ?, 1)",
+        (repository_id, end_ms, context.actor, end.admin_of),
+    )
+    return end_ms
+
+
+def drop(context: Context, repository_id: str) -> None:
+    """Removes the end, if there is one."""
+    if has_work_tables(context.connection):
+        context.connection.execute("DELETE FROM ends WHERE repository_id = ?", (repository_id,))
+
+
+def problem_with_expiry(context: Context, repository_id: str, end_ms: int) -> log_pb2.Result | None:
+    """The refusal of a deletion that is made for the end `end_ms`; None if that end has come."""
+    end = ends_of(context.connection, [repository_id]).get(repository_id)
+    if end is None or end.end_ms != end_ms:
+        return rejection(log_pb2.REJECTION_REASON_NOT_DUE, "the end was moved or lifted")
+    if end_ms > context.time_ms:
+        return rejection(log_pb2.REJECTION_REASON_NOT_DUE, "the end has not come in log time")
+    return None
+
+
+def follow(context: Context, repository_id: str, *, is_living: bool) -> None:
+    """After a deletion or an undeletion: an end that has passed must not delete again."""
+    if has_work_tables(context.connection):
+        execute = context.connection.execute
+        query = "DELETE FROM ends WHERE repository_id = ? AND end_ms <= ?"
+        execute(query, (repository_id, context.time_ms))
+        query = "UPDATE ends SET is_living = ? WHERE repository_id = ?"
+        execute(query, (int(is_living), repository_id))
+
+
+def drop_passed(context: Context) -> None:
+    """At the start of a timeline: a restore must not delete what it brought back."""
+    if has_work_tables(context.connection):
+        context.connection.execute("DELETE FROM ends WHERE end_ms <= ?", (context.time_ms,))

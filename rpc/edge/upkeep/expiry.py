@@ -1,0 +1,107 @@
+"""Deletes the repositories whose end has come. Only the storage group's leader does so.
+
+This node's clock only tells when to try. Apply decides by log time, and by the end as it is then.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import logging
+import time
+from functools import partial
+
+from quorepo.cluster.state.end_lookups import EndRow, ends_until
+from quorepo.rpc.config.sections import NodeSection
+from quorepo.rpc.edge.access.ref_rules import rules_for
+from quorepo.rpc.edge.core_client.client import Core
+from quorepo.rpc.edge.core_client.rejections import NotDue
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
+from quorepo.rpc.edge.request.origin import Clock, Origin
+from quorepo.rpc.edge.request.rights import Identity, Place
+from quorepo.rpc.edge.writes.repository_paths import Repositories
+from quorepo.rpc.edge.writes.reservations import Reservation
+from quorepo.storage.errors import NotFound, QuorepoError, Unavailable
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_INTERVAL_S = 1.0
+_INTERVAL_S_MAX = 30.0  # after failures; a clock that is ahead must not fill the log
+_HELD_S = 60.0  # until the ends that a rule holds back are judged again
+_AT_ONCE = 32  # deletions that arrive together share their syncs
+_START = (0, "")
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class Expiry:
+    """Lives in the edge's event loop."""
+
+    core: Core
+    directory: Directory
+    reads: Reads
+    repositories: Repositories
+    clock: Clock
+    metrics: EdgeMetrics
+    node: NodeSection
+    _after = _START  # the ends up to here are done, or held back
+    _held_until = 0.0
+
+    async def run(self) -> None:
+        """Runs for ever."""
+        pause_s = _INTERVAL_S
+        while True:
+            await asyncio.sleep(pause_s)
+            try:
+                await self.delete_due()
+                pause_s = _INTERVAL_S
+            except QuorepoError as error:
+                pause_s = min(2 * pause_s, _INTERVAL_S_MAX)
+                level = logging.INFO if isinstance(error, NotDue | Unavailable) else logging.WARNING
+                log.log(level, "an end is put off", extra=fields(error=str(error)))
+
+    async def delete_due(self) -> None:
+        """One round. Raises NotDue, and what `Core.propose` raises."""
+        log_ms = await self.reads.in_thread(self.reads.newest_log_time_ms)
+        now_ms = max(log_ms, self.clock.now_ms())
+        oldest = await self._due(now_ms, _START, 1)
+        self.metrics.end_overdue.set((now_ms - oldest[0].end_ms) / 1000 if oldest else 0)
+        if time.monotonic() > self._held_until:
+            self._after, self._held_until = _START, time.monotonic() + _HELD_S
+        while oldest and (due := await self._due(now_ms, self._after, _AT_ONCE)):
+            status = await self.core.status(this_node_only=True)
+            if not any(g.group == GROUP_STORAGE and g.role == "leader" for g in status.groups):
+                return
+            await self.reads.confirm()  # for the newest rules and paths
+            deletions = (self._delete(end, log_ms) for end in due)
+            for outcome in await asyncio.gather(*deletions, return_exceptions=True):
+                if isinstance(outcome, BaseException):
+                    raise outcome
+            self._after = due[-1][:2]
+
+    async def _due(self, now_ms: int, after: tuple[int, str], limit: int) -> list[EndRow]:
+        lookup = partial(ends_until, until_ms=now_ms, after=after, limit=limit)
+        return await self.reads.in_group(GROUP_STORAGE, lookup)
+
+    async def _delete(self, end: EndRow, log_ms: int) -> None:
+        directory = self.reads.reader(GROUP_DIRECTORY)
+        rows = await self.reads.in_thread(lambda: directory.paths_of(end.repository_id))
+        if not rows:  # deleted a moment ago
+            return
+        path, actor = rows[0].path, f"node:{self.node.name}"
+        told = {"path": path, "repository_id": end.repository_id, "set_by": end.actor}
+        for rule in rules_for(self.directory, Identity(actor), Place(path)):
+            if rule.protects and end.admin_of not in Place(rule.scope).scopes:
+                log.warning("a rule holds an end back", extra=fields(**told, rule=rule.name))
+                return
+        # The log refuses a request that a wrong clock has stamped, and this time has passed.
+        origin = Origin.new(actor, clock_ms=lambda: max(log_ms, end.end_ms))
+        place = Reservation(path, end.repository_id, GROUP_STORAGE)
+        try:
+            await self.repositories.expire(place, end.end_ms, origin)
+        except NotFound:  # another request was first
+            return
+        self.metrics.expired.inc()
+        log.info("repository expired", extra=fields(**told))

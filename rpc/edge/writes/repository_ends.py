@@ -1,0 +1,68 @@
+"""Judges, sets and reads the end of a repository. `rpc/edge/upkeep/expiry.py` deletes."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Sequence
+
+from quorepo.cluster.state.end_lookups import ends_of
+from quorepo.cluster.state.machine_ends import LIFE_MS_MAX
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.core_client.client import Core
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.rights import Identity, Place
+from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
+from quorepo.storage.errors import InvalidArgument, PermissionDenied
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class RepositoryEnds:
+    """Its methods run inside a visit, and take normalized paths."""
+
+    core: Core
+    guard: Guard
+    reads: Reads
+    repository_rules: RepositoryRules
+
+    def for_new(self, identity: Identity, path: str, in_s: float) -> log_pb2.End:
+        """The end of a repository that the caller is about to make. Raises as `judged`."""
+        becomes_admin = identity.is_replicated and not identity.limits
+        if not (becomes_admin or self.guard.may(identity, "delete", Place(path))):
+            raise PermissionDenied(
+                f"{identity.user!r} may not delete {path!r}, and so may not give it an end; "
+                "nothing was made",
+                next_step="use a token that may delete there",
+            )
+        return self.judged(identity, path, in_s)
+
+    def judged(self, identity: Identity, path: str, in_s: float) -> log_pb2.End:
+        """The end for a caller that has the right to delete.
+
+        Raises: InvalidArgument, PermissionDenied.
+        """
+        if not 0 < in_s <= LIFE_MS_MAX / 1000:
+            raise InvalidArgument(
+                f"expires_in_s must be above 0 and at most 100 years, got {in_s:g}"
+            )
+        self.repository_rules.check_end(path)
+        folders = reversed(Place(path).scopes)
+        widest = next((f for f in folders if self.guard.may(identity, "admin", Place(f))), "")
+        return log_pb2.End(in_ms=math.ceil(in_s * 1000), admin_of=widest)
+
+    async def set(
+        self, origin: Origin, view: RepositoryView, end: log_pb2.End, timeout_s: float
+    ) -> log_pb2.RepositoryResult:
+        """An empty `end` lifts the end. Raises as `Core.propose`."""
+        command = origin.command()
+        command.set_end.repository_id = view.repository_id
+        command.set_end.end.CopyFrom(end)
+        return (await self.core.propose(view.group, command, timeout_s)).repository
+
+    async def times_ms(self, repository_ids: Sequence[str]) -> dict[str, int]:
+        """The ends of those repositories that have one, in log time."""
+        rows = await self.reads.in_group(GROUP_STORAGE, lambda c: ends_of(c, repository_ids))
+        return {key: row.end_ms for key, row in rows.items()}

@@ -1,0 +1,218 @@
+"""A repository with an end is deleted then, like any other, and at no other time."""
+
+import json
+import math
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from support.access import add_user, mint
+from support.cli import runner
+from support.edge import TOKEN
+from support.levels import raise_level
+
+import quorepo
+from quorepo import errors
+from quorepo.cluster.state.end_lookups import ends_until
+from quorepo.cluster.state.levels import level_of
+from quorepo.rpc.edge.core_client.rejections import NotDue
+from quorepo.v1 import repository_pb2
+
+
+class Cluster:
+    """Moves log time and the node's clock, and runs the leader's rounds."""
+
+    def __init__(self, under_test):
+        self.under_test, self.core, self.edge = under_test, under_test.core, under_test.edge
+        self.wrong_ms = 0
+        real_ms = self.edge.clock.now_ms
+        self.edge.clock.now_ms = lambda: real_ms() + self.core.ahead_ms + self.wrong_ms
+
+    def pass_s(self, seconds):
+        self.core.ahead_ms += seconds * 1000
+
+    def round(self, after_s=0):
+        self.pass_s(after_s)
+        self.edge.expiry._held_until = 0.0
+        self.under_test.do(self.edge.expiry.delete_due())
+
+    @property
+    def overdue_s(self):
+        self.round()
+        return self.edge.metrics.end_overdue._value.get()
+
+
+@pytest.fixture(scope="module")
+def cluster(api):
+    raise_level(api.under_test)
+    return Cluster(api.under_test)
+
+
+@pytest.fixture
+def repositories(cluster, client):
+    return client.repositories
+
+
+def paths(repositories, team):
+    return [one.path.removeprefix(f"{team}/") for one in repositories.list(f"{team}/")]
+
+
+def test_it_is_deleted_at_its_end_and_an_undeletion_clears_the_end(cluster, repositories, team):
+    made = repositories.create(f"{team}/app", expires_in_s=20)
+    assert made.expire_time == made.create_time + timedelta(seconds=20)
+    assert repositories.fork(made.path, f"{team}/heir").expire_time is None
+    repositories.rename(made.path, f"{team}/renamed")
+    repositories.update(f"{team}/renamed", read_only=True)
+    assert [one.expire_time for one in repositories.list(team)] == [None, made.expire_time]
+    cluster.round(after_s=10)
+    assert paths(repositories, team) == ["heir", "renamed"]
+    cluster.round(after_s=10)
+    assert paths(repositories, team) == ["heir"]
+    assert cluster.edge.reads.reader(0).path(f"{team}/renamed") is None
+    assert repositories.undelete(made.repository_id) == f"{team}/renamed"
+    cluster.round(after_s=10)
+    assert repositories.get(f"{team}/renamed").expire_time is None
+
+
+def test_a_fork_gets_its_end_in_the_entry_that_makes_it(cluster, repositories, team):
+    repositories.create(f"{team}/app")
+    fork, _token = repositories.fork_with_token(f"{team}/app", f"{team}/fork", expires_in_s=20)
+    [command] = [
+        c for c in cluster.core.commands if c.fork_repository.repository_id == fork.repository_id
+    ]
+    assert (command.fork_repository.end.in_ms, level_of(command)) == (20_000, 9)
+    assert repositories.get(fork.path).expire_time == fork.expire_time is not None
+    cluster.round(after_s=20)
+    assert paths(repositories, team) == ["app"]
+
+
+def test_an_undeletion_keeps_only_an_end_that_is_still_to_come(cluster, repositories, team):
+    soon, late = (repositories.create(f"{team}/{s}", expires_in_s=s) for s in (10, 30))
+    for one in (soon, late):
+        repositories.delete(one.path)
+    assert (cluster.round(after_s=10), cluster.overdue_s) == (None, 0)
+    for one in (soon, late):
+        repositories.undelete(one.repository_id)
+    assert [one.expire_time for one in repositories.list(team)] == [None, late.expire_time]
+    cluster.round(after_s=20)
+    assert paths(repositories, team) == ["10"]
+
+
+@pytest.mark.parametrize("in_s", [None, 86_400])
+def test_an_end_that_is_lifted_or_moved_at_the_last_moment_deletes_nothing(
+    api, cluster, repositories, team, in_s, monkeypatch
+):
+    path = repositories.create(f"{team}/app", expires_in_s=10).path
+    expire = cluster.edge.repositories.expire
+
+    async def overtaken(*arguments):
+        await api.under_test.loop.run_in_executor(None, repositories.expire, path, in_s)
+        await expire(*arguments)
+
+    monkeypatch.setattr(cluster.edge.repositories, "expire", overtaken)
+    with pytest.raises(NotDue, match="moved or lifted"):
+        cluster.round(after_s=10)
+    assert repositories.exists(path)
+
+
+def test_a_clock_that_is_ahead_deletes_nothing_early(cluster, repositories, team, monkeypatch):
+    path = repositories.create(f"{team}/app", expires_in_s=600).path
+    monkeypatch.setattr(cluster, "wrong_ms", 3_600_000)
+    with pytest.raises(NotDue, match="has not come"):
+        cluster.round()
+    repositories.expire(path, None)
+
+
+def test_a_new_timeline_clears_the_ends_that_have_passed(cluster, repositories, team):
+    _, late = (repositories.create(f"{team}/{s}", expires_in_s=s) for s in (10, 9999))
+    cluster.pass_s(10)
+    command = cluster.edge.origins.new("restore").command()
+    command.begin_timeline.number = 2
+    cluster.under_test.do(cluster.core.propose(1, command, 10))
+    cluster.round()
+    assert [one.expire_time for one in repositories.list(team)] == [None, late.expire_time]
+
+
+def test_an_end_needs_what_a_deletion_needs(api, client, endpoint, repositories, team):
+    app = repositories.create(f"{team}/app").path
+    writer = add_user(api, "write", f"{team}/")
+    with quorepo.Client(endpoint, token=mint(api, f"{team}/", write=True)) as agent:
+        agent.repositories.create(f"{team}/plain")
+        with pytest.raises(errors.PermissionDenied, match="may not give it an end"):
+            agent.repositories.fork(app, f"{team}/fork", expires_in_s=9999)
+    with quorepo.Client(endpoint, token=writer.token) as user:
+        for in_s in (9999, None):
+            with pytest.raises(errors.PermissionDenied, match="may not delete"):
+                user.repositories.expire(app, in_s)
+        own = user.repositories.create(f"{team}/own", expires_in_s=9999).path
+        client.rules.set(f"{team}/", "main", no_delete=True)
+        for call in (
+            lambda: user.repositories.expire(own, 10),
+            lambda: user.repositories.create(f"{team}/new", expires_in_s=10),
+            lambda: user.repositories.fork(app, f"{team}/new", expires_in_s=10),
+        ):
+            with pytest.raises(errors.PermissionDenied, match="because of rule 'main'"):
+                call()
+        assert user.repositories.expire(own, None) is None
+    assert paths(repositories, team) == ["app", "own", "plain"]
+
+
+def test_a_later_rule_holds_back_the_ends_of_those_whom_it_binds(
+    api, client, cluster, endpoint, repositories, team
+):
+    with quorepo.Client(endpoint, token=add_user(api, "write", f"{team}/").token) as user:
+        for number in range(33):  # more than one portion
+            user.repositories.create(f"{team}/held/{number}", expires_in_s=20)
+    repositories.create(f"{team}/admins", expires_in_s=30)
+    client.rules.set(f"{team}/", "main", no_force=True)
+    cluster.round(after_s=30)
+    assert not repositories.exists(f"{team}/admins")
+    assert len(paths(repositories, team)) == 33
+    assert cluster.overdue_s >= 10
+    client.rules.remove(f"{team}/", "main")
+    cluster.round()
+    assert (paths(repositories, team), cluster.overdue_s) == ([], 0)
+
+
+def test_a_round_reads_the_index_by_time(cluster, repositories, team):
+    repositories.create(f"{team}/app", expires_in_s=9999)
+
+    def plan(connection):
+        queries = []
+        connection.set_trace_callback(queries.append)
+        ends_until(connection, 1, (0, ""), 1)
+        connection.set_trace_callback(None)
+        return [row[3] for row in connection.execute(f"EXPLAIN QUERY PLAN {queries[-1]}")]
+
+    [step] = cluster.edge.reads.reader(1).read(plan)
+    assert step.startswith("SEARCH ends USING INDEX ends_by_time")
+
+
+def test_bad_requests_are_refused(client, repositories, team):
+    path = repositories.create(f"{team}/app").path
+    for in_s in (0, -1, math.nan, math.inf, 1e12):
+        with pytest.raises(errors.InvalidArgument, match="above 0 and at most 100 years"):
+            repositories.expire(path, in_s)
+    for request, words in (
+        (repository_pb2.ExpireRepositoryRequest(path=path, never=False), "nothing to change"),
+        (repository_pb2.CreateRepositoryRequest(path="a", create_target={"path": "b"}), "only one"),
+        (repository_pb2.ForkRepositoryRequest(path=path, fork_target={}), "path is missing"),
+    ):
+        with pytest.raises(errors.InvalidArgument, match=words):
+            client.call(request)
+
+
+def test_the_commands_set_show_and_lift_an_end(cluster, endpoint, team, tmp_path):
+    def run(*arguments):
+        return runner(tmp_path, endpoint)("repo", *arguments, QUOREPO_TOKEN=TOKEN)
+
+    assert "which expires at" in run("create", f"{team}/app", "--expires-in", "2 days").stdout
+    run("fork", f"{team}/app", f"{team}/fork", "--expires-in", "1h30m")
+    told = json.loads(run("info", f"{team}/fork", "-o", "json").stdout)["expire_time"]
+    left = datetime.fromisoformat(told) - datetime.now(UTC)
+    assert 5300 < left.total_seconds() - cluster.core.ahead_ms / 1000 <= 5400
+    assert run("expire", f"{team}/app", "--in", "never").stdout == f"{team}/app never expires\n"
+    rows = run("list", "--prefix", team).stdout.strip().splitlines()
+    assert [row.split()[-1] for row in rows[-2:]] == ["never", told]
+    for unclear in ("2", "100000", "6m"):
+        refused = run("expire", f"{team}/app", "--in", unclear)
+        assert (refused.exit_code, "wrong guess" in refused.stderr) == (2, True)
