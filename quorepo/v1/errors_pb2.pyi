@@ -11,6 +11,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -101,6 +102,66 @@ class MergeConflict(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[MergeConflict._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        KIND_UNSPECIFIED: MergeConflict._Kind.ValueType  # 0
+        KIND_CONTENT: MergeConflict._Kind.ValueType  # 1
+        """both sides changed the file"""
+        KIND_ADD_ADD: MergeConflict._Kind.ValueType  # 2
+        """both sides added a file, with different contents or modes"""
+        KIND_MODIFY_DELETE: MergeConflict._Kind.ValueType  # 3
+        KIND_RENAME: MergeConflict._Kind.ValueType  # 4
+        """a file moved to two places, or one side moved it and the other deleted it"""
+        KIND_FILE_FOLDER: MergeConflict._Kind.ValueType  # 5
+        """one side has a file where the other has a folder"""
+        KIND_SPECIAL: MergeConflict._Kind.ValueType  # 6
+        """a side has a symbolic link or a submodule"""
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    KIND_UNSPECIFIED: MergeConflict.Kind.ValueType  # 0
+    KIND_CONTENT: MergeConflict.Kind.ValueType  # 1
+    """both sides changed the file"""
+    KIND_ADD_ADD: MergeConflict.Kind.ValueType  # 2
+    """both sides added a file, with different contents or modes"""
+    KIND_MODIFY_DELETE: MergeConflict.Kind.ValueType  # 3
+    KIND_RENAME: MergeConflict.Kind.ValueType  # 4
+    """a file moved to two places, or one side moved it and the other deleted it"""
+    KIND_FILE_FOLDER: MergeConflict.Kind.ValueType  # 5
+    """one side has a file where the other has a folder"""
+    KIND_SPECIAL: MergeConflict.Kind.ValueType  # 6
+    """a side has a symbolic link or a submodule"""
+
+    class _NoText:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _NoTextEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[MergeConflict._NoText.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        NO_TEXT_UNSPECIFIED: MergeConflict._NoText.ValueType  # 0
+        NO_TEXT_NO_LINES: MergeConflict._NoText.ValueType  # 1
+        """the kind is neither KIND_CONTENT nor KIND_ADD_ADD"""
+        NO_TEXT_BINARY: MergeConflict._NoText.ValueType  # 2
+        """by its content or by .gitattributes"""
+        NO_TEXT_TOO_LARGE: MergeConflict._NoText.ValueType  # 3
+        """a version or the text has more than 2 MiB"""
+        NO_TEXT_LEFT_OUT: MergeConflict._NoText.ValueType  # 4
+        """the answer was full, or other paths were asked for: ask for this path"""
+
+    class NoText(_NoText, metaclass=_NoTextEnumTypeWrapper): ...
+    NO_TEXT_UNSPECIFIED: MergeConflict.NoText.ValueType  # 0
+    NO_TEXT_NO_LINES: MergeConflict.NoText.ValueType  # 1
+    """the kind is neither KIND_CONTENT nor KIND_ADD_ADD"""
+    NO_TEXT_BINARY: MergeConflict.NoText.ValueType  # 2
+    """by its content or by .gitattributes"""
+    NO_TEXT_TOO_LARGE: MergeConflict.NoText.ValueType  # 3
+    """a version or the text has more than 2 MiB"""
+    NO_TEXT_LEFT_OUT: MergeConflict.NoText.ValueType  # 4
+    """the answer was full, or other paths were asked for: ask for this path"""
+
     @_typing.final
     class Conflict(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
@@ -109,6 +170,9 @@ class MergeConflict(_message.Message):
         ANCESTOR_OID_FIELD_NUMBER: _builtins.int
         OUR_OID_FIELD_NUMBER: _builtins.int
         THEIR_OID_FIELD_NUMBER: _builtins.int
+        KIND_FIELD_NUMBER: _builtins.int
+        TEXT_FIELD_NUMBER: _builtins.int
+        NO_TEXT_FIELD_NUMBER: _builtins.int
         path: _builtins.bytes
         ancestor_oid: _builtins.str
         """of the blob; empty: there was none"""
@@ -116,6 +180,13 @@ class MergeConflict(_message.Message):
         """in the branch that would be changed; empty: deleted there"""
         their_oid: _builtins.str
         """in what would be brought in; empty: deleted there"""
+        kind: Global___MergeConflict.Kind.ValueType
+        text: _builtins.bytes
+        """The file with markers, as `git merge-tree OUR_COMMIT THEIR_COMMIT` writes it. Only from a
+        MergeCheck with `texts`.
+        """
+        no_text: Global___MergeConflict.NoText.ValueType
+        """why such a MergeCheck gives no text"""
         def __init__(
             self,
             *,
@@ -123,20 +194,26 @@ class MergeConflict(_message.Message):
             ancestor_oid: _builtins.str = ...,
             our_oid: _builtins.str = ...,
             their_oid: _builtins.str = ...,
+            kind: Global___MergeConflict.Kind.ValueType = ...,
+            text: _builtins.bytes = ...,
+            no_text: Global___MergeConflict.NoText.ValueType = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["ancestor_oid", b"ancestor_oid", "our_oid", b"our_oid", "path", b"path", "their_oid", b"their_oid"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["ancestor_oid", b"ancestor_oid", "kind", b"kind", "no_text", b"no_text", "our_oid", b"our_oid", "path", b"path", "text", b"text", "their_oid", b"their_oid"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     CONFLICTS_FIELD_NUMBER: _builtins.int
     CONFLICT_COUNT_FIELD_NUMBER: _builtins.int
     COMMIT_OID_FIELD_NUMBER: _builtins.int
+    OUR_COMMIT_OID_FIELD_NUMBER: _builtins.int
     conflict_count: _builtins.int
     """the number of all conflicts"""
     commit_oid: _builtins.str
     """the commit that did not apply"""
+    our_commit_oid: _builtins.str
+    """the commit that the call started from"""
     @_builtins.property
     def conflicts(self) -> _containers.RepeatedCompositeFieldContainer[Global___MergeConflict.Conflict]:
         """as many as fit"""
@@ -147,10 +224,11 @@ class MergeConflict(_message.Message):
         conflicts: _abc.Iterable[Global___MergeConflict.Conflict] | None = ...,
         conflict_count: _builtins.int = ...,
         commit_oid: _builtins.str = ...,
+        our_commit_oid: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_oid", b"commit_oid", "conflict_count", b"conflict_count", "conflicts", b"conflicts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_oid", b"commit_oid", "conflict_count", b"conflict_count", "conflicts", b"conflicts", "our_commit_oid", b"our_commit_oid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

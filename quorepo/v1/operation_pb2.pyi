@@ -56,6 +56,125 @@ class BranchExpectation(_message.Message):
 Global___BranchExpectation: _TypeAlias = BranchExpectation  # noqa: Y015
 
 @_typing.final
+class Destination(_message.Message):
+    """Takes the place of a request's `branch`, so that a node that does not know it refuses the call.
+    The request's `expected` is about `ref`.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REF_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    RESOLVED_FIELD_NUMBER: _builtins.int
+    ref: _builtins.bytes
+    """a full name, such as refs/merge-requests/1/merge; gets the result"""
+    start: _builtins.bytes
+    """A branch, else a revision, to build on: the first parent, or the last of the commits to rebase.
+    `ref` is created or replaced then. Not set: the call builds on `ref` as on a branch.
+    """
+    @_builtins.property
+    def resolved(self) -> Global___Resolved:
+        """completes a Merge, CherryPick or Revert that has conflicts"""
+
+    def __init__(
+        self,
+        *,
+        ref: _builtins.bytes = ...,
+        start: _builtins.bytes | None = ...,
+        resolved: Global___Resolved | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_start", b"_start", "resolved", b"resolved", "start", b"start"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_start", b"_start", "ref", b"ref", "resolved", b"resolved", "start", b"start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__start: _TypeAlias = _typing.Literal["start"]  # noqa: Y015
+    _WhichOneofArgType__start: _TypeAlias = _typing.Literal["_start", b"_start"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__start) -> _WhichOneofReturnType__start | None: ...
+
+Global___Destination: _TypeAlias = Destination  # noqa: Y015
+
+@_typing.final
+class Resolved(_message.Message):
+    """One resolution for each conflict. ABORTED if the call would combine other commits than these."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OUR_COMMIT_OID_FIELD_NUMBER: _builtins.int
+    THEIR_COMMIT_OID_FIELD_NUMBER: _builtins.int
+    RESOLUTIONS_FIELD_NUMBER: _builtins.int
+    ALLOW_MARKERS_FIELD_NUMBER: _builtins.int
+    our_commit_oid: _builtins.str
+    """as MergeCheckResponse or MergeConflict gave it"""
+    their_commit_oid: _builtins.str
+    """as MergeCheckResponse gave it; `commit_oid` of a MergeConflict"""
+    allow_markers: _builtins.bool
+    """allows content with conflict markers; else INVALID_ARGUMENT"""
+    @_builtins.property
+    def resolutions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Resolution]: ...
+    def __init__(
+        self,
+        *,
+        our_commit_oid: _builtins.str = ...,
+        their_commit_oid: _builtins.str = ...,
+        resolutions: _abc.Iterable[Global___Resolution] | None = ...,
+        allow_markers: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_markers", b"allow_markers", "our_commit_oid", b"our_commit_oid", "resolutions", b"resolutions", "their_commit_oid", b"their_commit_oid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Resolved: _TypeAlias = Resolved  # noqa: Y015
+
+@_typing.final
+class Resolution(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Choice:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _ChoiceEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Resolution._Choice.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        CHOICE_UNSPECIFIED: Resolution._Choice.ValueType  # 0
+        CHOICE_CONTENT: Resolution._Choice.ValueType  # 1
+        CHOICE_OURS: Resolution._Choice.ValueType  # 2
+        """the whole file of that side; deletes the file if that side has none"""
+        CHOICE_THEIRS: Resolution._Choice.ValueType  # 3
+        CHOICE_DELETE: Resolution._Choice.ValueType  # 4
+
+    class Choice(_Choice, metaclass=_ChoiceEnumTypeWrapper): ...
+    CHOICE_UNSPECIFIED: Resolution.Choice.ValueType  # 0
+    CHOICE_CONTENT: Resolution.Choice.ValueType  # 1
+    CHOICE_OURS: Resolution.Choice.ValueType  # 2
+    """the whole file of that side; deletes the file if that side has none"""
+    CHOICE_THEIRS: Resolution.Choice.ValueType  # 3
+    CHOICE_DELETE: Resolution.Choice.ValueType  # 4
+
+    PATH_FIELD_NUMBER: _builtins.int
+    CHOICE_FIELD_NUMBER: _builtins.int
+    CONTENT_FIELD_NUMBER: _builtins.int
+    path: _builtins.bytes
+    choice: Global___Resolution.Choice.ValueType
+    content: _builtins.bytes
+    """stored byte for byte"""
+    def __init__(
+        self,
+        *,
+        path: _builtins.bytes = ...,
+        choice: Global___Resolution.Choice.ValueType = ...,
+        content: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["choice", b"choice", "content", b"content", "path", b"path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Resolution: _TypeAlias = Resolution  # noqa: Y015
+
+@_typing.final
 class CommitFilesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -106,6 +225,7 @@ class CommitFilesRequest(_message.Message):
         COMMITTER_FIELD_NUMBER: _builtins.int
         ALLOW_EMPTY_FIELD_NUMBER: _builtins.int
         ACTIONS_FIELD_NUMBER: _builtins.int
+        DESTINATION_FIELD_NUMBER: _builtins.int
         request_id: _builtins.str
         """a UUID, the same when the request is repeated; empty: made by the server"""
         repository: _builtins.str
@@ -132,6 +252,10 @@ class CommitFilesRequest(_message.Message):
         def actions(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommitFilesRequest.Action]:
             """All actions of a small commit, each with all its content. The header is the only message then."""
 
+        @_builtins.property
+        def destination(self) -> Global___Destination:
+            """in place of `branch`"""
+
         def __init__(
             self,
             *,
@@ -145,10 +269,11 @@ class CommitFilesRequest(_message.Message):
             committer: _commit_pb2.Signature | None = ...,
             allow_empty: _builtins.bool = ...,
             actions: _abc.Iterable[Global___CommitFilesRequest.Action] | None = ...,
+            destination: Global___Destination | None = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "committer", b"committer", "expected", b"expected"]  # noqa: Y015
+        _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "committer", b"committer", "destination", b"destination", "expected", b"expected"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "allow_empty", b"allow_empty", "author", b"author", "branch", b"branch", "committer", b"committer", "expected", b"expected", "message", b"message", "repository", b"repository", "request_id", b"request_id", "start", b"start"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "allow_empty", b"allow_empty", "author", b"author", "branch", b"branch", "committer", b"committer", "destination", b"destination", "expected", b"expected", "message", b"message", "repository", b"repository", "request_id", b"request_id", "start", b"start"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -566,6 +691,7 @@ class MergeRequest(_message.Message):
     COMMITTER_FIELD_NUMBER: _builtins.int
     ALLOW_UNRELATED_HISTORIES_FIELD_NUMBER: _builtins.int
     FOREIGN_FIELD_NUMBER: _builtins.int
+    DESTINATION_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     repository: _builtins.str
@@ -592,6 +718,10 @@ class MergeRequest(_message.Message):
     def foreign(self) -> _common_pb2.ForeignRevision:
         """in place of `source`"""
 
+    @_builtins.property
+    def destination(self) -> Global___Destination:
+        """in place of `branch`"""
+
     def __init__(
         self,
         *,
@@ -606,10 +736,11 @@ class MergeRequest(_message.Message):
         committer: _commit_pb2.Signature | None = ...,
         allow_unrelated_histories: _builtins.bool = ...,
         foreign: _common_pb2.ForeignRevision | None = ...,
+        destination: Global___Destination | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "committer", b"committer", "expected", b"expected", "foreign", b"foreign"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "committer", b"committer", "destination", b"destination", "expected", b"expected", "foreign", b"foreign"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_unrelated_histories", b"allow_unrelated_histories", "author", b"author", "branch", b"branch", "committer", b"committer", "expected", b"expected", "foreign", b"foreign", "message", b"message", "mode", b"mode", "repository", b"repository", "request_id", b"request_id", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_unrelated_histories", b"allow_unrelated_histories", "author", b"author", "branch", b"branch", "committer", b"committer", "destination", b"destination", "expected", b"expected", "foreign", b"foreign", "message", b"message", "mode", b"mode", "repository", b"repository", "request_id", b"request_id", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -671,12 +802,59 @@ Global___MergeResponse: _TypeAlias = MergeResponse  # noqa: Y015
 class MergeCheckRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class Texts(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        PATHS_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+            """empty: of all conflicts, up to 2 MiB together"""
+
+        def __init__(
+            self,
+            *,
+            paths: _abc.Iterable[_builtins.bytes] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["paths", b"paths"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class Pick(_message.Message):
+        """Tries a CherryPick or a Revert of `source` instead of a Merge."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        TARGET_FIELD_NUMBER: _builtins.int
+        REVERT_FIELD_NUMBER: _builtins.int
+        MAINLINE_FIELD_NUMBER: _builtins.int
+        target: _builtins.bytes
+        revert: _builtins.bool
+        mainline: _builtins.int
+        def __init__(
+            self,
+            *,
+            target: _builtins.bytes = ...,
+            revert: _builtins.bool = ...,
+            mainline: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["mainline", b"mainline", "revert", b"revert", "target", b"target"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     REPOSITORY_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     ALLOW_UNRELATED_HISTORIES_FIELD_NUMBER: _builtins.int
     FOREIGN_FIELD_NUMBER: _builtins.int
+    TEXTS_FIELD_NUMBER: _builtins.int
+    PICK_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     target: _builtins.bytes
     """the side that would be changed: a branch as in Merge, else a revision"""
@@ -689,6 +867,14 @@ class MergeCheckRequest(_message.Message):
     def foreign(self) -> _common_pb2.ForeignRevision:
         """in place of `source`"""
 
+    @_builtins.property
+    def texts(self) -> Global___MergeCheckRequest.Texts:
+        """asks for the text with markers of the conflicts"""
+
+    @_builtins.property
+    def pick(self) -> Global___MergeCheckRequest.Pick:
+        """in place of `target`"""
+
     def __init__(
         self,
         *,
@@ -698,10 +884,12 @@ class MergeCheckRequest(_message.Message):
         consistency: _common_pb2.Consistency | None = ...,
         allow_unrelated_histories: _builtins.bool = ...,
         foreign: _common_pb2.ForeignRevision | None = ...,
+        texts: Global___MergeCheckRequest.Texts | None = ...,
+        pick: Global___MergeCheckRequest.Pick | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "foreign", b"foreign"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "foreign", b"foreign", "pick", b"pick", "texts", b"texts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_unrelated_histories", b"allow_unrelated_histories", "consistency", b"consistency", "foreign", b"foreign", "repository", b"repository", "source", b"source", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_unrelated_histories", b"allow_unrelated_histories", "consistency", b"consistency", "foreign", b"foreign", "pick", b"pick", "repository", b"repository", "source", b"source", "target", b"target", "texts", b"texts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -721,6 +909,8 @@ class MergeCheckResponse(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     REFUSAL_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    OUR_COMMIT_OID_FIELD_NUMBER: _builtins.int
+    THEIR_COMMIT_OID_FIELD_NUMBER: _builtins.int
     clean: _builtins.bool
     """if not, there are conflicts or a refusal"""
     up_to_date: _builtins.bool
@@ -731,6 +921,10 @@ class MergeCheckResponse(_message.Message):
     conflict_count: _builtins.int
     refusal: _builtins.str
     """why Merge would be refused without a conflict, such as unrelated histories"""
+    our_commit_oid: _builtins.str
+    """the commit of `target`"""
+    their_commit_oid: _builtins.str
+    """the commit of `source`"""
     @_builtins.property
     def merge_base_oids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -756,10 +950,12 @@ class MergeCheckResponse(_message.Message):
         revision: _common_pb2.Revision | None = ...,
         refusal: _builtins.str = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        our_commit_oid: _builtins.str = ...,
+        their_commit_oid: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clean", b"clean", "conflict_count", b"conflict_count", "conflicts", b"conflicts", "fast_forward", b"fast_forward", "merge_base_oids", b"merge_base_oids", "refusal", b"refusal", "revision", b"revision", "tree_oid", b"tree_oid", "up_to_date", b"up_to_date", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clean", b"clean", "conflict_count", b"conflict_count", "conflicts", b"conflicts", "fast_forward", b"fast_forward", "merge_base_oids", b"merge_base_oids", "our_commit_oid", b"our_commit_oid", "refusal", b"refusal", "revision", b"revision", "their_commit_oid", b"their_commit_oid", "tree_oid", b"tree_oid", "up_to_date", b"up_to_date", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -779,6 +975,7 @@ class CherryPickRequest(_message.Message):
     COMMITTER_FIELD_NUMBER: _builtins.int
     ALLOW_EMPTY_FIELD_NUMBER: _builtins.int
     FOREIGN_FIELD_NUMBER: _builtins.int
+    DESTINATION_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     repository: _builtins.str
@@ -802,6 +999,10 @@ class CherryPickRequest(_message.Message):
     def foreign(self) -> _common_pb2.ForeignRevision:
         """in place of `commit`"""
 
+    @_builtins.property
+    def destination(self) -> Global___Destination:
+        """in place of `branch`"""
+
     def __init__(
         self,
         *,
@@ -815,10 +1016,11 @@ class CherryPickRequest(_message.Message):
         committer: _commit_pb2.Signature | None = ...,
         allow_empty: _builtins.bool = ...,
         foreign: _common_pb2.ForeignRevision | None = ...,
+        destination: Global___Destination | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["committer", b"committer", "expected", b"expected", "foreign", b"foreign"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["committer", b"committer", "destination", b"destination", "expected", b"expected", "foreign", b"foreign"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_empty", b"allow_empty", "branch", b"branch", "commit", b"commit", "committer", b"committer", "expected", b"expected", "foreign", b"foreign", "mainline", b"mainline", "message", b"message", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_empty", b"allow_empty", "branch", b"branch", "commit", b"commit", "committer", b"committer", "destination", b"destination", "expected", b"expected", "foreign", b"foreign", "mainline", b"mainline", "message", b"message", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -870,6 +1072,7 @@ class RevertRequest(_message.Message):
     AUTHOR_FIELD_NUMBER: _builtins.int
     COMMITTER_FIELD_NUMBER: _builtins.int
     ALLOW_EMPTY_FIELD_NUMBER: _builtins.int
+    DESTINATION_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     repository: _builtins.str
@@ -893,6 +1096,10 @@ class RevertRequest(_message.Message):
     def committer(self) -> _commit_pb2.Signature:
         """not set: the author"""
 
+    @_builtins.property
+    def destination(self) -> Global___Destination:
+        """in place of `branch`"""
+
     def __init__(
         self,
         *,
@@ -906,10 +1113,11 @@ class RevertRequest(_message.Message):
         author: _commit_pb2.Signature | None = ...,
         committer: _commit_pb2.Signature | None = ...,
         allow_empty: _builtins.bool = ...,
+        destination: Global___Destination | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "committer", b"committer", "expected", b"expected"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "committer", b"committer", "destination", b"destination", "expected", b"expected"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_empty", b"allow_empty", "author", b"author", "branch", b"branch", "commit", b"commit", "committer", b"committer", "expected", b"expected", "mainline", b"mainline", "message", b"message", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_empty", b"allow_empty", "author", b"author", "branch", b"branch", "commit", b"commit", "committer", b"committer", "destination", b"destination", "expected", b"expected", "mainline", b"mainline", "message", b"message", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -959,6 +1167,7 @@ class RebaseRequest(_message.Message):
     EXPECTED_FIELD_NUMBER: _builtins.int
     COMMITTER_FIELD_NUMBER: _builtins.int
     FOREIGN_FIELD_NUMBER: _builtins.int
+    DESTINATION_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     repository: _builtins.str
@@ -978,6 +1187,10 @@ class RebaseRequest(_message.Message):
     def foreign(self) -> _common_pb2.ForeignRevision:
         """in place of `onto`"""
 
+    @_builtins.property
+    def destination(self) -> Global___Destination:
+        """in place of `branch`"""
+
     def __init__(
         self,
         *,
@@ -989,10 +1202,11 @@ class RebaseRequest(_message.Message):
         expected: Global___BranchExpectation | None = ...,
         committer: _commit_pb2.Signature | None = ...,
         foreign: _common_pb2.ForeignRevision | None = ...,
+        destination: Global___Destination | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["committer", b"committer", "expected", b"expected", "foreign", b"foreign"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["committer", b"committer", "destination", b"destination", "expected", b"expected", "foreign", b"foreign"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch", b"branch", "committer", b"committer", "expected", b"expected", "foreign", b"foreign", "onto", b"onto", "repository", b"repository", "request_id", b"request_id", "upstream", b"upstream"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch", b"branch", "committer", b"committer", "destination", b"destination", "expected", b"expected", "foreign", b"foreign", "onto", b"onto", "repository", b"repository", "request_id", b"request_id", "upstream", b"upstream"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -22,14 +22,15 @@ from quorepo.storage.history.history_source import Caches, History
 from quorepo.storage.history.log_walk import LogQuery, commits_of
 from quorepo.storage.history.merge_base import merge_bases
 from quorepo.storage.operations.clones import check_checkout, dirty_files
+from quorepo.storage.operations.conflicts import Conflict, Resolved, Texts
 from quorepo.storage.operations.content_merges import Contents
 from quorepo.storage.operations.new_objects import NewObjects
-from quorepo.storage.operations.threeway import Conflict, ThreeWay
+from quorepo.storage.operations.threeway import ThreeWay
 from quorepo.storage.packs.packfile import TREE
 
 _CONFLICTS_MAX = 1000
 _BASE_MERGES_MAX = 200  # where histories cross again and again
-_NOBODY = b"quorepo <check@quorepo.invalid> 0 +0000"  # makes the commit that a check discards
+NOBODY = b"quorepo <check@quorepo.invalid> 0 +0000"  # makes the commit that a check discards
 
 
 class Answer(TypedDict, total=False):
@@ -62,6 +63,7 @@ class Merge(Struct, tag=True):
     committer: bytes
     message: bytes
     allow_unrelated: bool = False
+    resolved: Resolved | None = None
 
 
 class Pick(Struct, tag=True):
@@ -75,6 +77,7 @@ class Pick(Struct, tag=True):
     committer: bytes
     message: bytes
     allow_empty: bool
+    resolved: Resolved | None = None
 
 
 class Rebase(Struct, tag=True):
@@ -111,8 +114,9 @@ class _Conflicted(Exception):
 
 
 class _Merger:
-    def __init__(self, objects: NewObjects, folder: Path) -> None:
+    def __init__(self, objects: NewObjects, folder: Path, texts: Texts | None) -> None:
         self.objects = objects
+        self._texts = texts
         self._history = History(objects.packs, Caches())
         self._trees = ThreeWay(objects, Contents(folder))
         self._bases: dict[tuple[bytes, ...], list[bytes]] = {}
@@ -124,11 +128,11 @@ class _Merger:
             self._bases[key] = merge_bases(self._history, one, others)
         return self._bases[key]
 
-    def merged(self, ours: bytes, theirs: bytes) -> bytes:
+    def merged(self, ours: bytes, theirs: bytes, resolved: Resolved | None = None) -> bytes:
         """The tree of a merge of two commits. Raises _Conflicted."""
         tree_of = self.objects.tree_of
         base = self._base_tree(self.bases(ours, theirs), tree_of(ours))
-        return self.applied(base, tree_of(ours), tree_of(theirs), theirs)
+        return self.applied(base, tree_of(ours), tree_of(theirs), theirs, resolved)
 
     def _base_tree(self, bases: list[bytes], work_tree: bytes) -> bytes:
         """Where histories cross there are several merge bases: git merges them, oldest first."""
@@ -148,13 +152,15 @@ class _Merger:
             merged.append(commit)
         return tree
 
-    def applied(self, ancestor: bytes, ours: bytes, theirs: bytes, commit: bytes) -> bytes:
+    def applied(
+        self, ancestor: bytes, ours: bytes, theirs: bytes, commit: bytes,
+        resolved: Resolved | None = None,
+    ) -> bytes:  # fmt: skip
         """The tree `ours` with what changed from tree `ancestor` to tree `theirs`."""
-        made = self._trees.merge(ancestor, ours, theirs)
+        made = self._trees.merge(ancestor, ours, theirs, resolved, self._texts)
         if isinstance(made, bytes):
             return made
-        found = sorted(made, key=lambda c: (c.path, [side or b"" for side in c.sides]))
-        raise _Conflicted(Conflicts(commit, found[:_CONFLICTS_MAX], len(found)))
+        raise _Conflicted(Conflicts(commit, made[:_CONFLICTS_MAX], len(made)))
 
     def parent_tree(self, commit: bytes, mainline: int) -> bytes:
         """The tree to compare a commit with. Raises InvalidArgument."""
@@ -180,6 +186,8 @@ class _Merger:
 def _merge(merger: _Merger, spec: Merge) -> _Made:
     ours, theirs, mode = spec.ours, spec.theirs, spec.mode
     bases = merger.bases(ours, theirs)
+    if spec.resolved and (theirs in bases or ours in bases):
+        spec.resolved.check_paths(())
     if theirs in bases:
         return ours, {"outcome": "up_to_date", "commit": ours.hex()}
     if ours in bases and mode in ("any", "ff"):
@@ -193,7 +201,7 @@ def _merge(merger: _Merger, spec: Merge) -> _Made:
         raise Rejected("the branch can't be fast-forwarded", next_step="merge with a commit")
     if not spec.author:
         raise InvalidArgument("author is required: a commit has to be made")
-    tree = merger.merged(ours, theirs)
+    tree = merger.merged(ours, theirs, spec.resolved)
     parents = [ours] if mode == "squash" else [ours, theirs]
     commit = merger.objects.add_commit(tree, parents, spec.author, spec.committer, spec.message)
     return commit, {"outcome": "commit", "commit": commit.hex()}
@@ -205,7 +213,7 @@ def _pick(merger: _Merger, spec: Pick) -> _Made:
     old_tree, tree = merger.objects.tree_of(ours), merger.objects.tree_of(commit)
     parent = merger.parent_tree(commit, spec.mainline)
     before, after = (tree, parent) if spec.revert else (parent, tree)
-    made = merger.applied(before, old_tree, after, commit)
+    made = merger.applied(before, old_tree, after, commit, spec.resolved)
     if made == old_tree and not spec.allow_empty:
         raise Rejected("the commit would change nothing", next_step="set allow_empty to want that")
     author, message, encoding = _author_and_message(merger.objects.get(commit)[1])
@@ -252,16 +260,16 @@ def combine(objects: NewObjects, spec: Merge | Pick | Rebase, folder: Path) -> _
 
 
 def check_merge(
-    objects: NewObjects, ours: bytes, theirs: bytes, folder: Path, *, allow_unrelated: bool
+    objects: NewObjects, spec: Merge | Pick, folder: Path, texts: Texts | None = None
 ) -> CleanMerge | Conflicts:
     """Does the merge that `combine` does, so that the two cannot disagree."""
-    spec = Merge(ours, theirs, "any", _NOBODY, _NOBODY, b"", allow_unrelated)
-    with _merger(objects, folder) as merger:
+    with _merger(objects, folder, texts) as merger:
         made = _combine(merger, spec)
         if isinstance(made, Conflicts):
             return made
         tip, answer = made
-        return CleanMerge(merger.bases(ours, theirs), tip, objects.tree_of(tip), answer)
+        bases = merger.bases(spec.ours, spec.theirs) if isinstance(spec, Merge) else []
+        return CleanMerge(bases, tip, objects.tree_of(tip), answer)
 
 
 def _combine(merger: _Merger, spec: Merge | Pick | Rebase) -> _Made | Conflicts:
@@ -291,12 +299,12 @@ def _combine(merger: _Merger, spec: Merge | Pick | Rebase) -> _Made | Conflicts:
 
 
 @contextlib.contextmanager
-def _merger(objects: NewObjects, folder: Path) -> Iterator[_Merger]:
+def _merger(objects: NewObjects, folder: Path, texts: Texts | None = None) -> Iterator[_Merger]:
     """`folder` exists only during the merge."""
     folder.parent.mkdir(mode=0o700, exist_ok=True)
     folder.mkdir(mode=0o700)
     try:
-        yield _Merger(objects, folder)
+        yield _Merger(objects, folder, texts)
         failpoint("operations.merge.before_keep")
     finally:
         shutil.rmtree(folder, ignore_errors=True)

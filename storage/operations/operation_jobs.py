@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from quorepo.storage.errors import CorruptPack, LimitExceeded, Rejected
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.operations.conflicts import Texts
 from quorepo.storage.operations.files import Action, edit
 from quorepo.storage.operations.merging import (
     Answer,
@@ -140,18 +141,15 @@ class CheckMerge(Job[CleanMerge | Conflicts | Refused]):
     """Merges and verifies as `Operate` does, and stores nothing."""
 
     name = "operate"
-    ours: bytes
-    theirs: bytes
+    operation: Merge | Pick
     folder: Path
-    allow_unrelated: bool = False
+    texts: Texts | None = None
     fsck: Mapping[str, str] | None = None
 
     def run(self, context: JobContext) -> CleanMerge | Conflicts | Refused:
         objects, file = NewObjects(context.repository.open()), io.BytesIO()
         try:
-            found = check_merge(
-                objects, self.ours, self.theirs, self.folder, allow_unrelated=self.allow_unrelated
-            )
+            found = check_merge(objects, self.operation, self.folder, self.texts)
             if isinstance(found, CleanMerge) and objects.write_pack(file):
                 tips, fsck = [(b"refs/heads/merged", found.tip)], FsckPolicy(self.fsck)
                 ingest_bytes(file.getvalue(), objects.packs, tips, context.limits, fsck)

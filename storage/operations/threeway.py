@@ -6,31 +6,38 @@ files, and `storage/operations/content_merges.py` merges lines. Only folders tha
 
 from __future__ import annotations
 
+import dataclasses
 import functools
-from dataclasses import dataclass
+from collections.abc import Sequence
 from typing import TypeVar
 
+from quorepo.storage.errors import InvalidArgument, Rejected
 from quorepo.storage.history.attributes import Attributes
 from quorepo.storage.history.changed_paths import Side, changed_paths
-from quorepo.storage.operations.content_merges import Contents
+from quorepo.storage.history.revisions import shown
+from quorepo.storage.operations.conflicts import (
+    TEXT_BYTES_MAX,
+    Conflict,
+    Kind,
+    NoText,
+    Resolution,
+    Resolved,
+    Texts,
+    check_no_markers,
+)
+from quorepo.storage.operations.content_merges import MARKER_SIZE, Contents, is_binary
 from quorepo.storage.operations.moves import Effort, Move, find_moves
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.rewriting import Entry, rewritten
 from quorepo.storage.packs.packfile import BLOB
 
-_KIND, _FILE = 0o170000, 0o100000
+_KIND, _FILE, _LINK = 0o170000, 0o100000, 0o120000
 _ANCESTOR, _OURS, _THEIRS = range(3)
 _UNLIKE_ALL = b"This path was in conflict when the merge bases were merged.\n"
+_BASE_LABELS = b"Temporary merge branch 1", b"Temporary merge branch 2"
+_MARKER_SIZE_MAX = 1000
 _Sides = list[Entry | None]  # of the ancestor, ours, theirs
 _T = TypeVar("_T")
-
-
-@dataclass(frozen=True, slots=True)
-class Conflict:
-    """A path with its blobs in the ancestor, here and there; None: none there."""
-
-    path: bytes
-    sides: tuple[bytes | None, ...]
 
 
 class ThreeWay:
@@ -41,38 +48,53 @@ class ThreeWay:
         self._contents = contents
         self._effort = Effort()
 
-    def merge(self, ancestor: bytes, ours: bytes, theirs: bytes) -> bytes | list[Conflict]:
-        """The id of the merged tree, or what conflicts.
+    def merge(
+        self,
+        ancestor: bytes,
+        ours: bytes,
+        theirs: bytes,
+        resolved: Resolved | None = None,
+        texts: Texts | None = None,
+    ) -> bytes | list[Conflict]:
+        """The id of the merged tree, or what conflicts, in the order of the paths.
 
         The attributes of `ours` hold, because git reads them from the work tree.
+        Raises InvalidArgument or Rejected if `resolved` does not settle the conflicts.
         """
-        merge = _Merge(self._objects, ours, ours, is_base=False)
-        tree = merge.run(ancestor, theirs, self._contents, self._effort)
-        return list(merge.conflicts.values()) or tree
+        merge = _Merge(self._objects, self._contents, ours, ours, is_base=False)
+        tree = merge.run(ancestor, theirs, self._effort)
+        if resolved is not None:
+            return merge.completed(resolved)
+        conflicts = [merge.conflicts[path] for path in sorted(merge.conflicts)]
+        return (conflicts if texts is None else merge.with_texts(conflicts, texts)) or tree
 
     def merge_bases(self, ancestor: bytes, ours: bytes, theirs: bytes, work_tree: bytes) -> bytes:
         """A tree for the ancestor in another merge: it has something in place of each conflict that
         neither side of that merge has, as git's has. `work_tree` is ours of that merge."""
-        merge = _Merge(self._objects, ours, work_tree, is_base=True)
-        return merge.run(ancestor, theirs, self._contents, self._effort)
+        merge = _Merge(self._objects, self._contents, ours, work_tree, is_base=True)
+        return merge.run(ancestor, theirs, self._effort)
 
 
 class _Merge:
     def __init__(
-        self, objects: NewObjects, ours: bytes, work_tree: bytes, *, is_base: bool
-    ) -> None:
+        self, objects: NewObjects, contents: Contents, ours: bytes, work_tree: bytes, *,
+        is_base: bool,
+    ) -> None:  # fmt: skip
         self.conflicts: dict[bytes, Conflict] = {}
         self._history = objects.history
         self._work_tree = work_tree
         self._objects = objects
+        self._contents = contents
         self._ours = ours
         self._is_base = is_base
         self._paths: dict[bytes, _Sides] = {}
+        self._before: dict[bytes, Entry | None] = {}  # what ours has
+        self._old_paths: dict[tuple[bytes, int], bytes] = {}  # by new path and the unmoved side
         self._refused: set[bytes] = set()
         self._moved_alike: dict[tuple[int, int], bool] = {}
         self._results: dict[bytes, Entry | None] = {}
 
-    def run(self, ancestor: bytes, theirs: bytes, contents: Contents, effort: Effort) -> bytes:
+    def run(self, ancestor: bytes, theirs: bytes, effort: Effort) -> bytes:
         """The tree; with conflicts, what there is of it."""
         trees = (self._ours, theirs)
         lists = [changed_paths(self._history, ancestor, tree) for tree in trees]
@@ -81,19 +103,51 @@ class _Merge:
             for change in found:
                 sides = self._paths.setdefault(change.path, [_entry(change.old)] * 3)
                 sides[side] = _entry(change.new)
-        before = {path: sides[_OURS] for path, sides in self._paths.items()}
+        self._before = {path: sides[_OURS] for path, sides in self._paths.items()}
         mine, others = (
             find_moves(self._history, tree, found, other, effort)
             for tree, found, other in zip(trees, lists, reversed(changes), strict=True)
         )
         for path in sorted(mine.keys() | others.keys()):
             self._follow(path, mine.get(path), others.get(path))
-        self._resolve(contents)
-        files = {path: new for path, new in self._results.items() if new != before[path]}
-        tree, in_the_way = rewritten(self._objects, self._ours, files)
+        self._resolve()
+        tree, in_the_way = self._written()
         for path in in_the_way:
-            self._refuse(path, None)
+            self._refuse(path, Kind.FILE_FOLDER, None)
         return tree
+
+    def completed(self, resolved: Resolved) -> bytes:
+        """The tree with the resolutions in place of the conflicts, after `run`."""
+        resolved.check_paths(self.conflicts)
+        for resolution in resolved.resolutions:
+            self._results[resolution.path] = self._chosen(resolution, resolved.allow_markers)
+        tree, in_the_way = self._written()
+        if in_the_way:
+            raise Rejected(
+                f"file/folder conflict: {shown(in_the_way[0])} would be a file and a folder; "
+                "nothing was changed",
+                next_step="resolve that path with delete, which keeps the folder; to keep the "
+                "file, rename one of the two on its branch and merge again",
+            )
+        return tree
+
+    def with_texts(self, conflicts: list[Conflict], texts: Texts) -> list[Conflict]:
+        """The conflicts, each with its text or with the cause why it has none, after `run`."""
+        found, room = [], TEXT_BYTES_MAX
+        for conflict in conflicts:
+            is_wanted = not texts.paths or conflict.path in texts.paths
+            text = self._text(conflict, texts.labels, room if is_wanted else 0)
+            if isinstance(text, bytes):
+                room -= len(text)
+                found.append(dataclasses.replace(conflict, text=text))
+            else:
+                found.append(dataclasses.replace(conflict, no_text=text))
+        return found
+
+    def _written(self) -> tuple[bytes, list[bytes]]:
+        before = self._before
+        files = {path: new for path, new in self._results.items() if new != before.get(path)}
+        return rewritten(self._objects, self._ours, files)
 
     def _follow(self, path: bytes, mine: Move | None, others: Move | None) -> None:
         """Puts what one side did to a file that the other one moved where the file is now."""
@@ -109,6 +163,7 @@ class _Merge:
         is_same_kind = _kind(edited) == move.targets[0].mode & _KIND
         if move.is_certain and is_same_kind and sides[other] is None:
             sides[_ANCESTOR], sides[other] = old, edited
+            self._old_paths[move.targets[0].path, other] = path
             self._paths[path] = [None] * 3
         # Or it stays a file that one side removed and the other one changed: a conflict.
 
@@ -126,8 +181,11 @@ class _Merge:
         targets = {move.targets[0].path for move in moves}
         if len(moves) == 2 and len(targets) == 1:
             self._paths[targets.pop()][_ANCESTOR] = self._paths[path][_ANCESTOR]
-        else:
-            self._refused |= {path, *targets}  # moved to two places, or moved and deleted
+        elif len(moves) == 2:
+            self._refused |= {path, *targets}  # moved to two places
+        else:  # moved and deleted: git reports the new path alone
+            self._refused |= targets
+            self._paths[targets.pop()][_ANCESTOR] = self._paths[path][_ANCESTOR]
 
     def _is_moved_alike(self, mine: Move | None, others: Move | None) -> bool:
         """Whether both sides have the same wherever a file may be that both moved."""
@@ -136,32 +194,30 @@ class _Merge:
         is_same = mine == others or not all(move.targets for move in moves)
         return is_same and all(self._paths[n][_OURS] == self._paths[n][_THEIRS] for n in targets)
 
-    def _resolve(self, contents: Contents) -> None:
+    def _resolve(self) -> None:
         """Finds the results, and merges the lines of files that both sides changed."""
         for path, (old, ours, theirs) in self._paths.items():
             if path in self._refused:
-                self._refuse(path, None if ours is theirs is None else self._unlike_all())
+                instead = None if ours is theirs is None else self._unlike_all()
+                self._refuse(path, Kind.RENAME, instead)
             elif ours == theirs or old == theirs:
                 self._results[path] = ours
             elif old == ours:
                 self._results[path] = theirs
-            elif ours is None or theirs is None or not _kind(ours) == _kind(theirs) == _FILE:
-                self._refuse(path, old)
+            elif ours is None or theirs is None:
+                self._refuse(path, Kind.MODIFY_DELETE, old)
+            elif not _kind(ours) == _kind(theirs) == _FILE:
+                self._refuse(path, Kind.SPECIAL, old)
+            elif merged := self._merged(path, _file(old), ours, theirs):
+                self._results[path] = merged
             else:
-                is_file = old is not None and _kind(old) == _FILE
-                merged = self._merged(path, old if is_file else None, ours, theirs, contents)
-                if merged is None:
-                    self._refuse(path, old or self._unlike_all())
-                else:
-                    self._results[path] = merged
+                self._refuse(path, Kind.CONTENT if old else Kind.ADD_ADD, old or self._unlike_all())
 
     @functools.cached_property
     def _attributes(self) -> Attributes:
         return Attributes(self._history, self._work_tree)
 
-    def _merged(
-        self, path: bytes, old: Entry | None, ours: Entry, theirs: Entry, contents: Contents
-    ) -> Entry | None:
+    def _merged(self, path: bytes, old: Entry | None, ours: Entry, theirs: Entry) -> Entry | None:
         """One file of two; None where they disagree."""
         old_mode, old_oid = old or (0, b"")
         mode = _changed(old_mode, ours[0], theirs[0])
@@ -170,23 +226,72 @@ class _Merge:
             return None
         if oid is not None:
             return mode, oid
+        lines = self._merged_lines(path, _BASE_LABELS)
+        if lines is None or not (lines[1] or self._is_base):
+            return None
+        return mode, self._objects.add(BLOB, lines[0])
+
+    def _merged_lines(self, path: bytes, labels: Sequence[bytes]) -> tuple[bytes, bool] | None:
+        """The text of a file that both sides have, and whether it is clean. None: it is binary."""
         # Any other name is that of a driver that is not configured, for which git merges text.
         driver = self._attributes.of(path).get(b"merge")
-        is_union = driver == b"union"
-        if driver in (False, b"binary") or (old is None and not (is_union or self._is_base)):
+        if driver in (False, b"binary"):
             return None
-        read = self._history.blob
-        before = None if old is None else read(old_oid)
-        content = contents.merge(
-            before, read(ours[1]), read(theirs[1]), with_markers=self._is_base, is_union=is_union
-        )
-        return None if content is None else (mode, self._objects.add(BLOB, content))
+        files = map(_file, self._paths[path])
+        versions = [self._history.blob(file[1]) if file else b"" for file in files]
+        if any(map(is_binary, versions)):
+            return None
+        # git lengthens the markers in a merge of merge bases, so that they equal no others.
+        size = self._marker_size(path) + 2 * self._is_base
+        return self._contents.merge(versions, labels, size, is_union=driver == b"union")
 
-    def _refuse(self, path: bytes, instead: Entry | None) -> None:
+    def _marker_size(self, path: bytes) -> int:
+        value = self._attributes.of(path).get(b"conflict-marker-size")
+        size = int(value[:9]) if isinstance(value, bytes) and value.isdigit() else 0
+        return min(size, _MARKER_SIZE_MAX) or MARKER_SIZE
+
+    def _text(self, conflict: Conflict, labels: Sequence[bytes], room: int) -> bytes | NoText:
+        path = conflict.path
+        if conflict.kind not in (Kind.CONTENT, Kind.ADD_ADD):
+            return NoText.NO_LINES
+        size = max(self._history.size(file[1]) for file in map(_file, self._paths[path]) if file)
+        if size <= room:
+            names = [self._old_paths.get((path, side), path) for side in (_OURS, _THEIRS)]
+            if names[0] != names[1]:
+                labels = [b"%b:%b" % pair for pair in zip(labels, names, strict=True)]
+            lines = self._merged_lines(path, labels)
+            if lines is None:
+                return NoText.BINARY
+            if (size := len(lines[0])) <= room:
+                return lines[0]
+        return NoText.TOO_LARGE if size > TEXT_BYTES_MAX else NoText.LEFT_OUT
+
+    def _chosen(self, resolution: Resolution, allow_markers: bool) -> Entry | None:
+        old, ours, theirs = self._paths.get(resolution.path, [None] * 3)
+        if resolution.choice != "content":
+            return {"ours": ours, "theirs": theirs, "delete": None}[resolution.choice]
+        present = [side for side in (ours, theirs) if side]
+        # Between links alone the content is the target.
+        files = [s for s in present if _file(s)] or [s for s in present if _kind(s) == _LINK]
+        if present and not files:
+            raise InvalidArgument(
+                f"{shown(resolution.path)} is a submodule, which takes no content; "
+                "nothing was changed",
+                next_step="resolve it with ours, theirs or delete",
+            )
+        if not allow_markers:
+            small = [oid for _, oid in files if self._history.size(oid) <= TEXT_BYTES_MAX]
+            sides = [self._history.blob(oid) for oid in small]
+            check_no_markers(resolution, sides, self._marker_size(resolution.path))
+        modes = [mode for mode, _ in files] or [_FILE | 0o644]
+        mode = _changed(old[0] if old else 0, modes[0], modes[-1]) or modes[0]
+        return mode, self._objects.add(BLOB, resolution.content)
+
+    def _refuse(self, path: bytes, kind: Kind, instead: Entry | None) -> None:
         """`instead` is what a merge of merge bases has there."""
         sides = self._paths.get(path, [None] * 3)
         blobs = tuple(None if side is None else side[1] for side in sides)
-        self.conflicts[path] = Conflict(path, blobs)
+        self.conflicts[path] = Conflict(path, blobs, kind)
         self._results[path] = instead
 
     def _unlike_all(self) -> Entry:
@@ -199,6 +304,11 @@ def _entry(side: Side | None) -> Entry | None:
 
 def _kind(entry: Entry) -> int:
     return entry[0] & _KIND
+
+
+def _file(entry: Entry | None) -> Entry | None:
+    """The entry, unless it is a link or a submodule."""
+    return entry if entry and _kind(entry) == _FILE else None
 
 
 def _changed(old: _T, ours: _T, theirs: _T) -> _T | None:

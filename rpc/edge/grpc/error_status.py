@@ -75,10 +75,12 @@ class MergeConflicted(Rejected):
         more = f" and {detail.conflict_count - 1} more" if detail.conflict_count > 1 else ""
         super().__init__(
             f"commit {detail.commit_oid} conflicts in {first!r}{more}; nothing was changed",
-            next_step="resolve it in a clone and push",
+            next_step="resolve it in a clone and push, or (not for a rebase) send resolutions",
         )
         self.detail = errors_pb2.MergeConflict(
-            conflict_count=detail.conflict_count, commit_oid=detail.commit_oid
+            conflict_count=detail.conflict_count,
+            commit_oid=detail.commit_oid,
+            our_commit_oid=detail.our_commit_oid,
         )
         for conflict in detail.conflicts:
             if self.detail.ByteSize() + conflict.ByteSize() > _DETAIL_BYTES_MAX:

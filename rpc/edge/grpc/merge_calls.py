@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
+from quorepo.rpc.edge.grpc.conflict_messages import conflict_message, resolved_of
 from quorepo.rpc.edge.grpc.conversions import (
     revision_message,
     revision_of,
@@ -15,8 +15,7 @@ from quorepo.rpc.edge.grpc.conversions import (
 from quorepo.rpc.edge.grpc.error_status import (
     Context,
 )
-from quorepo.rpc.edge.grpc.interceptor import caller
-from quorepo.rpc.edge.grpc.operation_steps import OperationSteps, conflict_message, expected_value
+from quorepo.rpc.edge.grpc.operation_steps import OperationSteps, expected_value
 from quorepo.rpc.edge.grpc.read_messages import fitting, read_timeout_s
 from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -25,7 +24,9 @@ from quorepo.storage.errors import (
     InvalidArgument,
     NotFound,
 )
+from quorepo.storage.history.revisions import shown
 from quorepo.storage.operations import merging
+from quorepo.storage.operations.conflicts import Texts
 from quorepo.storage.operations.operation_jobs import Refused
 from quorepo.v1 import common_pb2, operation_pb2
 
@@ -38,6 +39,7 @@ _MODES = {
     PB.MergeRequest.MODE_SQUASH: "squash",
 }
 _OUTCOMES = {
+    "up_to_date": PB.MergeResponse.OUTCOME_UP_TO_DATE,
     "fast_forward": PB.MergeResponse.OUTCOME_FAST_FORWARD,
     "commit": PB.MergeResponse.OUTCOME_COMMIT,
 }
@@ -70,27 +72,29 @@ class MergeCalls:
 
     async def merge(self, request: PB.MergeRequest, context: Context) -> PB.MergeResponse:
         """Makes one commit, fast-forwards the branch, or finds it up to date."""
-        branch = self._steps.branch(request.branch)
+        branch = self._steps.destination(request, takes_resolutions=True)
         mode = _MODES.get(request.mode)
         if mode is None:
             raise InvalidArgument(f"mode {request.mode} is unknown")
         author = committer = b""
         if request.author.ByteSize():
             author, committer = self._steps.people(request.author, request.committer)
-        short = branch.removeprefix(b"refs/heads/")
+        short = (request.destination.start or branch).removeprefix(b"refs/heads/")
         message = request.message or b"Merge %b into %b" % (request.source, short)
 
         async def build(view: RepositoryView) -> Built:
             theirs = await self._steps.commit(view, request.source)
+            ours = await self._start(view, branch, request.destination)
             text = message if message.endswith(b"\n") else message + b"\n"
             spec = merging.Merge(
-                _tip(view, branch),
+                ours,
                 theirs,
                 mode,
                 author,
                 committer,
                 text,
                 request.allow_unrelated_histories,
+                resolved_of(request.destination, ours, theirs),
             )
             return await self._build_on_tip(view, branch, spec, request.expected)
 
@@ -113,26 +117,28 @@ class MergeCalls:
         """Tries a merge and writes nothing."""
         await self._guard.authorize("read", request.repository)
         view = await self._views.open(context, request.repository, request.consistency)
-        ours = await self._steps.commit(
-            view, _as_branch(self._visible_refs.shown_to(caller(), view), request.target)
+        spec = await self._checked(view, request)
+        theirs = spec.theirs if isinstance(spec, merging.Merge) else spec.commit
+        response = PB.MergeCheckResponse(
+            revision=revision_message(view),
+            our_commit_oid=spec.ours.hex(),
+            their_commit_oid=theirs.hex(),
         )
-        theirs = await self._steps.commit(view, request.source)
+        labels = spec.ours.hex().encode(), theirs.hex().encode()
+        texts = Texts(frozenset(request.texts.paths), labels) if request.HasField("texts") else None
         timeout_s = read_timeout_s(self._api, context)
-        found = await self._operations.check_merge(
-            view, ours, theirs, timeout_s, allow_unrelated=request.allow_unrelated_histories
-        )
-        response = PB.MergeCheckResponse(revision=revision_message(view))
+        found = await self._operations.check_merge(view, spec, texts, timeout_s)
         if isinstance(found, Refused):
             response.refusal = found.message
             return response
         if isinstance(found, merging.Conflicts):
-            detail = conflict_message(found)
+            detail = conflict_message(found, spec.ours)
             response.conflicts.extend(detail.conflicts[: fitting(detail.conflicts)])
             response.conflict_count = detail.conflict_count
             return response
         response.clean = True
-        response.up_to_date = found.answer["outcome"] == "up_to_date"
-        response.fast_forward = found.answer["outcome"] == "fast_forward"
+        response.up_to_date = found.answer.get("outcome") == "up_to_date"
+        response.fast_forward = found.answer.get("outcome") == "fast_forward"
         response.warnings.extend(found.answer.get("warnings", ()))
         response.tree_oid = found.tree.hex()
         response.merge_base_oids.extend(base.hex() for base in found.bases)
@@ -164,7 +170,7 @@ class MergeCalls:
 
     async def rebase(self, request: PB.RebaseRequest, context: Context) -> PB.RebaseResponse:
         """Moves the branch to the replayed commits."""
-        branch = self._steps.branch(request.branch)
+        branch = self._steps.destination(request)
         committer = self._steps.person(request.committer, "committer")
 
         async def build(view: RepositoryView) -> Built:
@@ -173,7 +179,8 @@ class MergeCalls:
                 await self._steps.commit(view, request.upstream) if request.upstream else onto
             )
             commits_max = self._api.rebase_commits_max
-            spec = merging.Rebase(_tip(view, branch), onto, upstream, committer, commits_max)
+            ours = await self._start(view, branch, request.destination)
+            spec = merging.Rebase(ours, onto, upstream, committer, commits_max)
             return await self._build_on_tip(view, branch, spec, request.expected)
 
         try:
@@ -191,12 +198,13 @@ class MergeCalls:
     async def _pick(
         self, request: Any, context: Context, author: bytes, committer: bytes, *, revert: bool
     ) -> Done:
-        branch = self._steps.branch(request.branch)
+        branch = self._steps.destination(request, takes_resolutions=True)
 
         async def build(view: RepositoryView) -> Built:
             commit = await self._steps.commit(view, request.commit)
+            ours = await self._start(view, branch, request.destination)
             spec = merging.Pick(
-                _tip(view, branch),
+                ours,
                 commit,
                 request.mainline,
                 revert,
@@ -204,6 +212,7 @@ class MergeCalls:
                 committer,
                 request.message,
                 request.allow_empty,
+                resolved_of(request.destination, ours, commit),
             )
             return await self._build_on_tip(view, branch, spec, request.expected)
 
@@ -216,25 +225,37 @@ class MergeCalls:
         spec: merging.Merge | merging.Pick | merging.Rebase,
         expected: PB.BranchExpectation,
     ) -> Built:
-        wanted = expected_value(view, branch, spec.ours, expected)
+        actual = view.refs.get(branch)
+        wanted = expected_value(view, branch, actual, expected)
         new, answer, packs = await self._steps.make(view, branch, spec)
-        if new == spec.ours:
+        if new == actual == spec.ours:
             raise _UpToDate(new, revision_message(view))
         return Built(new, wanted, answer, packs)
 
+    async def _start(self, view: RepositoryView, ref: bytes, destination: PB.Destination) -> bytes:
+        """The commit that an operation builds on."""
+        if destination.HasField("start"):
+            return await self._steps.branch_or_commit(view, destination.start)
+        if (tip := view.refs.get(ref)) is None:
+            what = "branch" if ref.startswith(b"refs/heads/") else "ref"
+            raise NotFound(f"{what} {shown(ref)} does not exist", missing="ref")
+        return tip
 
-def _tip(view: RepositoryView, branch: bytes) -> bytes:
-    tip = view.refs.get(branch)
-    if tip is None:
-        raise NotFound(
-            f"branch {branch.decode(errors='backslashreplace')!r} does not exist", missing="ref"
+    async def _checked(
+        self, view: RepositoryView, request: PB.MergeCheckRequest
+    ) -> merging.Merge | merging.Pick:
+        """The operation that a check tries."""
+        pick, is_pick, nobody = request.pick, request.HasField("pick"), merging.NOBODY
+        if is_pick and (request.target or not pick.target):
+            raise InvalidArgument("pick.target takes the place of target: set only pick.target")
+        if is_pick and not (request.source or request.HasField("foreign")):
+            raise InvalidArgument("pick needs the commit in source")
+        ours = await self._steps.branch_or_commit(view, pick.target or request.target)
+        theirs = await self._steps.commit(view, request.source)
+        if is_pick:
+            return merging.Pick(
+                ours, theirs, pick.mainline, pick.revert, nobody, nobody, b"", allow_empty=False
+            )
+        return merging.Merge(
+            ours, theirs, "any", nobody, nobody, b"", request.allow_unrelated_histories
         )
-    return tip
-
-
-def _as_branch(view: RepositoryView, target: bytes) -> bytes:
-    """Merge reads a name as a branch, but a revision prefers a tag. A whole id stays an id."""
-    is_id = re.fullmatch(rb"[0-9a-fA-F]{%d}" % (2 * view.object_format.hash_bytes), target)
-    branch = b"refs/heads/" + target
-    is_short = not (is_id or target == b"HEAD" or target.startswith(b"refs/"))
-    return branch if is_short and branch in view.refs else target

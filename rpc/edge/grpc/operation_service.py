@@ -120,7 +120,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         """Spools the content, builds in a worker, moves the branch."""
         stream = CommitStream(requests, self._api)
         header = await stream.header()
-        branch = self._steps.branch(header.branch)
+        branch = self._steps.destination(header)
         with telling_request_id(request_id := request_uuid(header.request_id)):
             await self._guard.authorize("write", header.repository)
             author, committer = self._steps.people(header.author, header.committer)
@@ -273,6 +273,10 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
     async def _base(
         self, view: RepositoryView, tip: bytes | None, header: PB.CommitFilesRequest.Header
     ) -> bytes | None:
+        if header.destination.HasField("start"):
+            if header.start:
+                raise InvalidArgument("set only one of start and destination.start")
+            return await self._steps.branch_or_commit(view, header.destination.start)
         if tip is not None:
             return tip
         if not header.start and view.resolve(b"HEAD") is None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -12,8 +13,10 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
+from quorepo.rpc.edge.grpc.conflict_messages import conflict_message
 from quorepo.rpc.edge.grpc.conversions import (
     branch_name,
+    ref_name,
     request_uuid,
     telling_request_id,
 )
@@ -73,6 +76,11 @@ class OperationSteps:
             view, lambda history: commit_named(history, view, name), small=True
         )
 
+    async def branch_or_commit(self, view: RepositoryView, name: bytes) -> bytes:
+        return await self.commit(
+            view, _as_branch(self._visible_refs.shown_to(caller(), view), name)
+        )
+
     async def change(
         self, request: Any, ref: bytes, build: _Build, context: Context,
         expected: PB.BranchExpectation | None = None,
@@ -107,6 +115,18 @@ class OperationSteps:
     def branch(self, name: bytes, *, is_new: bool = False) -> bytes:
         return branch_name(name, self._limits, is_new=is_new)
 
+    def destination(self, request: Any, *, takes_resolutions: bool = False) -> bytes:
+        """The ref that gets the result of a request with `branch` and `destination`."""
+        if not request.HasField("destination"):
+            return self.branch(request.branch)
+        if request.branch:
+            raise InvalidArgument("destination takes the place of branch: set only one of them")
+        if not request.destination.ref.startswith(b"refs/"):
+            raise InvalidArgument("destination.ref must be a full name, which begins with refs/")
+        if request.destination.HasField("resolved") and not takes_resolutions:
+            raise InvalidArgument("only Merge, CherryPick and Revert take resolutions")
+        return ref_name(request.destination.ref, b"refs/", self._limits, is_new=True)
+
     def people(
         self, author: commit_pb2.Signature, committer: commit_pb2.Signature
     ) -> tuple[bytes, bytes]:
@@ -136,7 +156,8 @@ class OperationSteps:
     ) -> tuple[bytes, merging.Answer, list[log_pb2.PackAddition]]:
         made = await self._operations.make(view, ref, operation)
         if isinstance(made, merging.Conflicts):
-            raise MergeConflicted(conflict_message(made))
+            assert isinstance(operation, merging.Merge | merging.Pick | merging.Rebase)
+            raise MergeConflicted(conflict_message(made, operation.ours))
         return made.oid, made.answer, [] if made.pack is None else [pack_addition(made.pack)]
 
 
@@ -150,14 +171,12 @@ def _raise_refusal(done: Done) -> None:
         raise Rejected(f"refused: {log_pb2.RefStatus.Name(verdict.status)}")
 
 
-def conflict_message(found: merging.Conflicts) -> errors_pb2.MergeConflict:
-    detail = errors_pb2.MergeConflict(conflict_count=found.count, commit_oid=found.commit.hex())
-    for conflict in found.first:
-        ancestor, ours, theirs = ((side or b"").hex() for side in conflict.sides)
-        detail.conflicts.add(
-            path=conflict.path, ancestor_oid=ancestor, our_oid=ours, their_oid=theirs
-        )
-    return detail
+def _as_branch(view: RepositoryView, target: bytes) -> bytes:
+    """Merge reads a name as a branch, but a revision prefers a tag. A whole id stays an id."""
+    is_id = re.fullmatch(rb"[0-9a-fA-F]{%d}" % (2 * view.object_format.hash_bytes), target)
+    branch = b"refs/heads/" + target
+    is_short = not (is_id or target == b"HEAD" or target.startswith(b"refs/"))
+    return branch if is_short and branch in view.refs else target
 
 
 def expected_value(

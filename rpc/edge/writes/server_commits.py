@@ -38,7 +38,8 @@ from quorepo.rpc.edge.writes.transactions import Transactions
 from quorepo.rpc.edge.writes.verification import Target, Verified
 from quorepo.storage.errors import LimitExceeded, Unavailable
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.operations.merging import Answer, CleanMerge, Conflicts
+from quorepo.storage.operations.conflicts import Texts
+from quorepo.storage.operations.merging import Answer, CleanMerge, Conflicts, Merge, Pick
 from quorepo.storage.operations.operation_jobs import (
     CheckMerge,
     CommitFiles,
@@ -332,11 +333,9 @@ class Operations:
     async def check_merge(
         self,
         view: RepositoryView,
-        ours: bytes,
-        theirs: bytes,
+        operation: Merge | Pick,
+        texts: Texts | None,
         timeout_s: float,
-        *,
-        allow_unrelated: bool,
     ) -> CleanMerge | Conflicts | Refused:
         """Tries a merge. This is a read, so it takes no slot of the writes.
 
@@ -347,7 +346,7 @@ class Operations:
         try:
             async with self._questions.one() as workers:
                 fsck = self._fsck.policy(view.path).overrides
-                job = CheckMerge(ours, theirs, self._merge_folder(), allow_unrelated, fsck)
+                job = CheckMerge(operation, self._merge_folder(), texts, fsck)
                 return await workers.run(job, view.describe(), timeout_s)
         except LimitExceeded as error:
             if error.limit != "limits.worker_timeout_s":

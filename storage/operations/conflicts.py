@@ -1,0 +1,108 @@
+"""The conflicts of a merge: what a caller learns about them, and how a caller settles them."""
+
+from __future__ import annotations
+
+import enum
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from msgspec import Struct
+
+from quorepo.storage.errors import InvalidArgument
+from quorepo.storage.history.revisions import shown
+
+TEXT_BYTES_MAX = 2 * 1024 * 1024  # of all texts of one answer, and so of each
+_NAMED_MAX = 5
+
+
+class Kind(enum.StrEnum):
+    """Why a path conflicts."""
+
+    CONTENT = "content"
+    ADD_ADD = "add_add"
+    MODIFY_DELETE = "modify_delete"
+    RENAME = "rename"  # to two places, against a deletion, or to an uncertain place
+    FILE_FOLDER = "file_folder"
+    SPECIAL = "special"  # a side has a link or a submodule
+
+
+class NoText(enum.StrEnum):
+    """Why a conflict has no text with markers."""
+
+    NO_LINES = "no_lines"
+    BINARY = "binary"
+    TOO_LARGE = "too_large"
+    LEFT_OUT = "left_out"
+
+
+@dataclass(frozen=True, slots=True)
+class Conflict:
+    """A path with its blobs in the ancestor, here and there; None: none there."""
+
+    path: bytes
+    sides: tuple[bytes | None, ...]
+    kind: Kind
+    text: bytes = b""
+    no_text: NoText | None = None
+
+
+class Texts(Struct):
+    """Asks for texts with markers: of `paths`, or of all conflicts as far as there is room."""
+
+    paths: frozenset[bytes]
+    labels: tuple[bytes, bytes]  # of ours and theirs, after the markers
+
+
+class Resolution(Struct):
+    """What a conflicting path gets."""
+
+    path: bytes
+    choice: str  # content, ours, theirs, delete
+    content: bytes = b""
+
+
+class Resolved(Struct):
+    """One resolution for each conflict."""
+
+    resolutions: list[Resolution]
+    allow_markers: bool = False
+
+    def check_paths(self, conflicts: Collection[bytes]) -> None:
+        """Raises InvalidArgument unless the paths are exactly those of the conflicts."""
+        given = Counter(resolution.path for resolution in self.resolutions)
+        for problem, paths in (
+            ("there is more than one resolution for", [p for p, n in given.items() if n > 1]),
+            ("there is a resolution but no conflict for", [p for p in given if p not in conflicts]),
+            ("a resolution is missing for", [p for p in conflicts if p not in given]),
+        ):
+            if paths:
+                raise InvalidArgument(
+                    f"{problem} {_named(paths)}; nothing was changed",
+                    next_step="give one resolution for each conflict that MergeCheck lists",
+                )
+
+
+def check_no_markers(resolution: Resolution, sides: Sequence[bytes], marker_size: int) -> None:
+    """Raises InvalidArgument for markers in the content, beyond those that the `sides` have:
+    a line of seven `=` also underlines headings."""
+    left = _markers(resolution.content, marker_size)
+    for side in sides:
+        left -= _markers(side, marker_size)
+    if left:
+        raise InvalidArgument(
+            f"the resolution for {shown(resolution.path)} still has the conflict marker "
+            f"{shown(next(iter(left)))}; nothing was changed",
+            next_step="remove the markers, or set allow_markers to keep them",
+        )
+
+
+def _markers(content: bytes, size: int) -> Counter[bytes]:
+    runs = tuple(sign * size for sign in (b"<", b"|", b"=", b">"))
+    lines = (line for line in content.split(b"\n") if line.startswith(runs))
+    return Counter(line.rstrip() for line in lines if not line[size : size + 1].strip())
+
+
+def _named(paths: Sequence[bytes]) -> str:
+    more = len(paths) - _NAMED_MAX
+    return ", ".join(map(shown, sorted(paths)[:_NAMED_MAX])) + f" and {more} more" * (more > 0)
