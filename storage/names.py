@@ -12,6 +12,7 @@ from quorepo.storage.errors import InvalidArgument
 
 PATH_BYTES_MAX = 1024
 COMPONENT_BYTES_MAX = 255
+AT = ".git/at/"  # between a path and a moment; see moments.py
 
 # Controls, and the separators that break a line in logs and terminals.
 _REFUSED_CATEGORIES = frozenset({"Cc", "Zl", "Zp"})
@@ -26,6 +27,12 @@ def normalize_path(path: str) -> str:
     or ".lock", holds a control character, a backslash or something that is not UTF-8, or is too
     long.
     """
+    if AT in path:
+        raise InvalidArgument(
+            f"{path[:200]!a} names a past moment, which is read-only and has only refs and their "
+            "contents",
+            next_step="leave out '/at/' and the moment",
+        )
     name = path.strip("/").removesuffix(".git")
     try:
         encoded = name.encode("utf-8")

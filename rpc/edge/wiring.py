@@ -173,6 +173,7 @@ from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.history import HistoryReads
+from quorepo.rpc.edge.reads.past import Past
 from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
@@ -312,6 +313,8 @@ class Edge:
         self.guests = Guests(self.directory, self.sender, self.tasks)
         self.logins = Logins(self.directory, self.guests, self.previews, self.users_file)
         self.guard = Guard(self.directory, self.logins, self.reads, self.metrics)
+        self.past = Past(self.guard.authorize_past, self.core, self.reads, self.clock)
+        self.reads.at_moment = self.past.view
         self.visible_refs = VisibleRefs(self.guard, config.git)
         self.visible_repositories = VisibleRepositories(self.directory, self.guard, self.reads)
         self.repeats = Repeats(self.reads, self.visible_repositories)

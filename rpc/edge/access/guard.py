@@ -14,10 +14,12 @@ import shlex
 from quorepo.cluster.state import access_lookups
 from quorepo.rpc.edge.access.grants import granted_role, is_public
 from quorepo.rpc.edge.access.logins import Logins, no_credential
+from quorepo.rpc.edge.access.open_past import is_past_open
 from quorepo.rpc.edge.callbacks.previews import PreviewReader
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.rights import (
     ALLOWED,
     ANYONE,
@@ -39,7 +41,8 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.logs import fields
-from quorepo.storage.names import normalize_path
+from quorepo.storage.moments import split_address
+from quorepo.storage.names import AT, normalize_path
 
 log = logging.getLogger(__name__)
 
@@ -67,8 +70,16 @@ class Guard:
         """
         visit = current_visit()
         assert visit is not None, "every protocol serves its requests inside a visit"
+        if path and AT in path and action != "create" and current_change() is None:
+            path, visit.moment = split_address(path)
+            await self.authorize(action, path)
+            if (place := self._directory.place(path)).repository_id:
+                await self.authorize_past(place)
+            return
         if path:
             visit.name_repository(path)
+            if AT in path:
+                normalize_path(path)  # refuses every change of the past
         identity = visit.identity
         if not identity.limits and action in ALLOWED[identity.role]:
             return  # a user of the file, who needs no directory
@@ -97,6 +108,31 @@ class Guard:
                 raise self._absent(path) if identity.user else self._for_stranger(identity, place)
         if action != "create":
             visit.allowed.setdefault(path, {})[action] = place.repository_id
+
+    async def authorize_past(self, place: Place) -> None:
+        """Checks that the current visit may read a repository as of a moment. Raises as `require`.
+
+        The past leads to what a force push took back, so it is for writers unless it was opened.
+        """
+        visit, directory = current_visit(), self._directory
+        assert visit is not None, "every protocol serves its requests inside a visit"
+
+        def is_allowed() -> bool:
+            action: Action = "read" if is_past_open(directory, place) else "write"
+            return self.may(visit.identity, action, place)
+
+        if "write" in ALLOWED[visit.identity.role] and not visit.identity.limits:
+            return  # a user of the file, who needs no directory
+        if directory.is_due or not is_allowed():  # another node may have opened it a moment ago
+            await directory.confirm()
+        if not is_allowed():
+            error = self._refusal(visit.identity, "write", place)
+            if isinstance(error, PermissionDenied):
+                raise PermissionDenied(
+                    f"the past of {place.path!r} is only for its writers: {error.message}",
+                    next_step=f"{error.next_step}, or let an admin open the past to readers",
+                )
+            raise error
 
     def require(self, identity: Identity, action: Action, place: Place) -> None:
         """Checks a right by what this node knows now.

@@ -34,7 +34,7 @@ from quorepo.rpc.edge.callbacks.records import authenticating
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Identity, Proof
 from quorepo.storage.errors import PermissionDenied, Unauthenticated, Unavailable
-from quorepo.storage.names import normalize_path
+from quorepo.storage.moments import path_of
 from quorepo.v1 import access_pb2
 
 HEADER_CHARACTERS_MAX = 4096
@@ -94,7 +94,7 @@ class Logins:
             if not path.strip("/"):
                 raise
         credential = Credential(token, *login) if token else Credential(*login)
-        return await self._guests.identify(credential, normalize_path(path))
+        return await self._guests.identify(credential, path_of(path))
 
     async def for_fetch(self, authorization: str | None, repository: str) -> Identity:
         """`by_header` for a fetch over HTTP, which needs no credential for what is public."""
@@ -103,7 +103,7 @@ class Logins:
         try:
             return await self.by_header(authorization, repository)
         except NobodyToAsk:  # a guest must not be worse off for showing its token
-            if not is_public(self._directory, self._directory.place(normalize_path(repository))):
+            if not is_public(self._directory, self._directory.place(path_of(repository))):
                 raise
             return ANONYMOUS
 

@@ -64,7 +64,8 @@ class AuditedVisit(Visit):
             error = self.ended_by or exception[0]
             if self.lacked:
                 for path, action in self.lacked.items():
-                    self._refused(path, PermissionDenied.reason, f"lacks the right {action!r}")
+                    detail = f"lacks the right {action!r} {self._as_of()}".strip()
+                    self._refused(path, PermissionDenied.reason, detail)
             elif isinstance(error, CancelledByAdmin):
                 self.note_read()  # it may have got a part
                 self._refused(self.repository, error.reason, error.message)
@@ -99,6 +100,9 @@ class AuditedVisit(Visit):
         ended = Ended(self.action, self.identity.user, self.via, self.client, _text(path), *rest)
         self._auditor.timings.tell(ended, self.phases, change)
 
+    def _as_of(self) -> str:
+        return "" if self.moment is None else f"as of {self.moment}"
+
     def _read(self, path: str, repository_id: str, other_path: str = "") -> None:
         user, trail = self.identity.user, self._auditor.trail
         entry = Entry(
@@ -106,6 +110,7 @@ class AuditedVisit(Visit):
             action=self.action,
             path=path,
             repository_id=repository_id,
+            detail=self._as_of(),
             other_path=other_path,
             via=self.via,
             client=self.client,

@@ -87,6 +87,7 @@ from quorepo.storage.git.upload_pack import (
 )
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
+from quorepo.storage.moments import path_of
 from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
 from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.worker_pool import WorkerPool
@@ -156,7 +157,7 @@ class Fetches:
         """Serves the body of one upload-pack request; what goes wrong is part of the answer.
 
         Args:
-            path: normalized.
+            path: normalized; it may name a moment.
             version: of the protocol: 0, 1 or 2.
             has_url: the client came over HTTP, where it finds bundles, too.
             may_be_old: it is served without a majority, too (`StaleReads`).
@@ -171,12 +172,15 @@ class Fetches:
             ConnectionError, CancelledError: the client is gone.
         """
         incoming.expect(self.limits.request_bytes_per_s_min)
-        view = await self.reads.find(path, consistency="local")
+        view = await self.reads.find(path_of(path), consistency="local")
         reads = self.stale_reads if may_be_old else self.reads
         if view is None:
-            view = await reads.open(path)
+            view = await reads.open(path_of(path))
         known: SmallReply | None = None
         try:
+            if path != view.path:  # here git shows a refusal, as when a prune came since the refs
+                view = await self.reads.open(path, consistency="local")
+                has_url = False  # a bundle's URL names no moment
             limits = self.limits
             body = await incoming.read_all(
                 limits.fetch_request_bytes_max, "limits.fetch_request_bytes_max"
@@ -364,7 +368,7 @@ class _Fetch:
         except DamagedPack:
             # Packs are replaced now and then; what was negotiated holds for their successors. If
             # the packs are unchanged, the cached answer itself may be damaged.
-            view = await self._fetches.reads.open(self._view.path, consistency="local")
+            view = await self._fetches.reads.open(self._view.address, consistency="local")
             self._view = view
             seen = await self._fetches.reads.in_thread(lambda: view_digest(view))
             return await self._send(seen, negotiation)
@@ -450,7 +454,7 @@ class _Fetch:
         try:
             return await self._negotiate_with(self._view)
         except (NotFound, DamagedPack):
-            self._view = await self._reads.open(self._view.path)
+            self._view = await self._reads.open(self._view.address)
         try:
             return await self._negotiate_with(self._view)
         except NotFound:
@@ -464,6 +468,8 @@ class _Fetch:
     async def _former_tips(self) -> list[bytes]:
         """Wants that were branch tips before a forced push. A client may have seen them earlier, or
         a job was queued for them. They exist until a prune removes them."""
+        if self._view.address != self._view.path:
+            return []  # a moment has only its own refs
         grace_s = self._fetches.storage_config.prune_grace_s
         others = set(self._request.wants[:_FORMER_WANTS_MAX])
         return await self._fetches.reads.named_before(self._view, others, grace_s)

@@ -53,7 +53,7 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
         self, request: lfs_pb2.ListLfsFilesRequest, context: Context
     ) -> lfs_pb2.ListLfsFilesResponse:
         """An upload makes no revision, so each page is as fresh as the request asks."""
-        await self.guard.authorize("read", request.repository)
+        await self.guard.authorize("read", normalize_path(request.repository))  # no past
         key = PageKey("lfs files", request.repository)
         after = key.key(request.page_token)
         size = page_size(request.page_size, _PAGE_SIZE, self.api.page_size_max)
@@ -101,7 +101,7 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
         self, request: lfs_pb2.ListLfsLocksRequest, context: Context
     ) -> lfs_pb2.ListLfsLocksResponse:
         """A lock makes no revision, so each page is as fresh as the request asks."""
-        await self.guard.authorize("read", request.repository)
+        await self.guard.authorize("read", normalize_path(request.repository))  # no past
         key = PageKey("lfs locks", request.repository)
         first = key.key(request.page_token).decode(errors="replace")
         size = page_size(request.page_size, _PAGE_SIZE, self.api.page_size_max)

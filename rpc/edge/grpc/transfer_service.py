@@ -30,6 +30,7 @@ from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.storage.errors import InvalidArgument, Unavailable
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.moments import normalize_address
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import transfer_pb2, transfer_pb2_grpc
 
@@ -111,7 +112,7 @@ class TransferService(transfer_pb2_grpc.TransferServiceServicer):
 
     async def _admit(self, header: PB.TransferHeader, action: Action) -> str:
         """The path, normalized."""
-        path = normalize_path(header.repository)
+        path = (normalize_address if action == "read" else normalize_path)(header.repository)
         await self._guard.authorize(action, path)
         return path
 

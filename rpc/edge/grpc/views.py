@@ -22,7 +22,8 @@ from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.storage.errors import InvalidArgument, QuorepoError, Rejected
-from quorepo.storage.names import normalize_path
+from quorepo.storage.moments import normalize_address
+from quorepo.storage.names import AT
 from quorepo.v1 import common_pb2
 
 _SEEN = b"\0"  # before what was applied, in the token of a listing that spans repositories
@@ -47,17 +48,22 @@ class Views:
         self, context: Context, path: str, consistency: common_pb2.Consistency
     ) -> RepositoryView:
         """The repository at `path`, as fresh as it was asked to be, without refs that are hidden
-        from the caller.
+        from the caller. `path` may name a moment.
 
         Raises:
             NotFound, InvalidArgument
             Unavailable: no leader within the deadline.
             RevisionNotReached: the repository never had the revision of `at_least`.
         """
-        path = normalize_path(path)
+        path = normalize_address(path)
         if isinstance(reader := caller().voucher, PreviewReader):
             return self._visible_refs.shown_to(caller(), await reader.view(path))
         level = consistency.WhichOneof("level")
+        if AT in path:  # a moment is the same at every level
+            if level != "local":
+                await self._reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+            past = await self._reads.open(path, consistency="local")
+            return self._visible_refs.shown_to(caller(), past)
         if level in ("local", "at_least"):
             self._tell_age(context)
         if level == "at_least":
@@ -95,7 +101,7 @@ class Views:
             raise InvalidArgument("page_token is not a token of this service")
         view = None
         if consistency.WhichOneof("level") in (None, "linearizable"):
-            view = await self._reads.find(normalize_path(path), consistency="local")
+            view = await self._reads.find(normalize_address(path), consistency="local")
         if view is not None and [view.row.incarnation, view.row.counter] >= seen:
             view = self._visible_refs.shown_to(caller(), view)
         else:

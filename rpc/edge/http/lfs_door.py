@@ -26,6 +26,7 @@ from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.storage.errors import InvalidArgument, QuorepoError, Unauthenticated, Unavailable
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.moments import normalize_address, path_of
 from quorepo.storage.names import normalize_path
 
 _T = TypeVar("_T")
@@ -83,7 +84,7 @@ class LfsDoor:
                     change.identity = identity
                 with self.auditor.visit(identity, action, "http", client, change) as visit:
                     visit.phases.arrived(arrived, request.headers.get("traceparent"))
-                    path = normalize_path(asked)
+                    path = (normalize_path if operation == "upload" else normalize_address)(asked)
                     await self.guard.authorize("write" if operation == "upload" else "read", path)
                     yield path, identity
             except Unauthenticated:
@@ -93,7 +94,7 @@ class LfsDoor:
 
     async def _caller(self, header: str, asked: str, operation: Operation) -> Identity:
         if header.startswith(SCHEME):
-            return await self.tokens.holder(header, normalize_path(asked), operation)
+            return await self.tokens.holder(header, path_of(asked), operation)
         log_in = self.logins.by_header if operation == "upload" else self.logins.for_fetch
         return await log_in(header, asked)
 

@@ -51,6 +51,7 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.git.pktline import FLUSH, encode
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.moments import normalize_address
 from quorepo.storage.names import normalize_path
 
 _ACTIONS: dict[str, Action] = {UPLOAD_PACK: "read", RECEIVE_PACK: "write"}
@@ -308,7 +309,7 @@ class SmartHttp:
                 change.identity, change.path = identity, asked
             with self._auditor.visit(identity, service, "http", client, change) as visit:
                 visit.phases.arrived(arrived, request.headers.get("traceparent"))
-                path = normalize_path(asked)
+                path = (normalize_address if service == UPLOAD_PACK else normalize_path)(asked)
                 await self._guard.authorize(_ACTIONS[service], path)
                 yield path, identity
         except QuorepoError as error:

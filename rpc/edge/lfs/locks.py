@@ -23,6 +23,7 @@ from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.rights import Place
 from quorepo.storage.errors import InvalidArgument, PermissionDenied, RepositoryNotFound
+from quorepo.storage.names import normalize_path
 
 _PATH_BYTES_MAX = 1024
 _PAGE_MAX = 1000
@@ -105,7 +106,7 @@ class LfsLocks:
             await self.guard.authorize("write", repository)
             view = await self.reads.find(repository)
         else:
-            view = await self.files.readable(repository)
+            view = await self.files.readable(normalize_path(repository))  # no past
         if view is None:
             return [], ""
         size = limit if 0 < limit < _PAGE_MAX else _PAGE_MAX

@@ -25,6 +25,7 @@ from quorepo.rpc.edge.access.signed_tokens import cipher
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Identity, Place, Proof
 from quorepo.storage.errors import PermissionDenied, Unauthenticated, Unavailable
+from quorepo.storage.moments import split_address
 
 Operation = Literal["download", "upload"]
 
@@ -69,7 +70,10 @@ class TransferTokens:
     async def header_for(self, identity: Identity, place: Place, operation: Operation) -> Ticket:
         """The ticket of a caller whose right was checked. Raises Unavailable, MembersTooOld."""
         proof, guest = identity.proof, credential_of(identity)
-        if proof is None and operation == "download" and is_public(self._directory, place):
+        path, moment = split_address(place.path)
+        place = Place(path, place.repository_id)
+        needs_right = operation == "upload" or (moment is not None and guest is not None)
+        if proof is None and not needs_right and is_public(self._directory, place):
             return Ticket({}, _LIFE_S)
         if proof is None and guest is None:
             raise PermissionDenied(f"{identity.user!r} cannot transfer LFS files")

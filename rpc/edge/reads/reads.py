@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from sqlite3 import Connection
 from typing import Literal, TypeVar
@@ -34,6 +34,8 @@ from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import NotFound, QuorepoError, RepositoryNotFound, Unavailable
 from quorepo.storage.git.small_fetch import open_graph
+from quorepo.storage.moments import Moment, split_address
+from quorepo.storage.names import AT
 from quorepo.storage.packs.open_packs import open_newest
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, PackCache
 from quorepo.storage.packs.read_budget import TooMuchWork
@@ -97,6 +99,8 @@ class Reads:
         self._nonblocking = NonblockingReads(nonblocking, GROUP_DIRECTORY, changes)
         # A reader thread calls this with every new view.
         self.on_new_view: Callable[[RepositoryView], None] = lambda view: None
+        # Set by the wiring, because `Past` needs the guard, and the guard needs this object.
+        self.at_moment: Callable[[RepositoryView, Moment], Awaitable[RepositoryView]]
         self._threads = ThreadPoolExecutor(_READER_THREADS, thread_name_prefix="reads")
 
     def close(self) -> None:
@@ -225,7 +229,7 @@ class Reads:
         return await asyncio.get_running_loop().run_in_executor(self._threads, function)
 
     async def open(self, path: str, *, consistency: Consistency = "linearizable") -> RepositoryView:
-        """The repository at a normalized path.
+        """The repository at a normalized path, or as `find` says.
 
         Raises:
             NotFound: there is none.
@@ -233,14 +237,19 @@ class Reads:
         """
         view = await self.find(path, consistency=consistency)
         if view is None:
-            raise RepositoryNotFound(path)
+            raise RepositoryNotFound(path.partition(AT)[0])
         return view
 
     async def find(
         self, path: str, *, consistency: Consistency = "linearizable"
     ) -> RepositoryView | None:
         """The repository at a path; None if its path row or its row is missing, or it is
-        deleted."""
+        deleted. The path may name a moment (`storage/moments.py`): then it raises as `Past`."""
+        if AT in path:
+            path, moment = split_address(path)
+            assert moment is not None
+            present = await self.find(path, consistency=consistency)
+            return present and await self.at_moment(present, moment)
         if consistency == "linearizable":
             await self.confirm()
         view, under_way = self.at_hand(path), self._finding.get(path)

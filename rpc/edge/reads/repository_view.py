@@ -28,6 +28,8 @@ from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.git.advertise import RefsView
 from quorepo.storage.git.ref_table import RefMap, RefTable
 from quorepo.storage.git.ref_table_file import RefsOrigin
+from quorepo.storage.moments import Moment
+from quorepo.storage.names import AT
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import (
     PackCache,
@@ -48,6 +50,13 @@ class Foreign(NamedTuple):
     oid: bytes
 
 
+class Then(NamedTuple):
+    """What a repository was at an earlier revision. It holds no packs, so it stays true."""
+
+    row: RepositoryRow
+    stored: StoredTable
+
+
 class RepositoryView:
     """One repository at one revision. Immutable; shared between requests."""
 
@@ -66,6 +75,7 @@ class RepositoryView:
         """`before` is the view that this view replaces. `on_open` is called when this view
         opens packs, in the thread that needed them."""
         self.path = path.path
+        self.address = path.path  # finds this view again; that of a `PastView` has its moment
         self.group = path.group
         self.row: RepositoryRow
         self.stored: StoredTable | None = None
@@ -248,6 +258,45 @@ class RepositoryView:
             return self.row.detached_head
         name = self.head if name == b"HEAD" else name
         return None if is_hidden(name, self._hidden) else self.refs.get(name)
+
+    def then(
+        self, incarnation: int, counter: int, head: bytes, former: Mapping[bytes, bytes | None]
+    ) -> Then:
+        """An earlier revision, from the values that differ from this one's. Reads packs."""
+        values = dict(former)
+        row = dataclasses.replace(
+            self.row,
+            incarnation=incarnation,
+            counter=counter,
+            head=head,
+            detached_head=values.pop(b"HEAD", self.row.detached_head),
+            checksum=b"",  # the history does not keep it
+            read_only=1,
+        )
+        packs, peel = self.packs, self._peeled.peel
+        table = self._table().patched(
+            {name: (oid, peel(packs, oid)) if oid else None for name, oid in values.items()}
+        )
+        origin = RefsOrigin(row.repository_id, incarnation, counter, self._generation)
+        return Then(row, StoredTable(origin, table, 0))
+
+
+class PastView(RepositoryView):
+    """The refs of an earlier revision, with the packs of the present."""
+
+    def __init__(self, present: RepositoryView, moment: Moment, then: Then) -> None:
+        self.__dict__.update(present.__dict__)
+        self._present = present
+        self.address = f"{present.path}{AT}{moment}"
+        self.row, self.stored = then
+        self.refs = RefMap(then.stored.table)
+        self._refs_view = self._git_view = None
+        self._encoded = {}
+
+    @property
+    def packs(self) -> PackSet:
+        """Those of the present view, which the cache of views opens and closes."""
+        return self._present.packs
 
 
 def _digests_of(rows: tuple[PackRow, ...], before: RepositoryView | None) -> tuple[bytes, ...]:

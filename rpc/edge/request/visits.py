@@ -23,6 +23,7 @@ from quorepo.rpc.edge.request.phases import Phases, current_phases
 from quorepo.rpc.edge.request.rights import ANYONE, Action, Identity, Place
 from quorepo.rpc.edge.request.usage import RecentUsage, Used
 from quorepo.storage.errors import CancelledByAdmin, QuorepoError, RepositoryNotFound, Unavailable
+from quorepo.storage.moments import Moment
 
 _DIGEST_BYTES = 16
 _DIGEST_LEVEL = 7
@@ -132,7 +133,7 @@ class Visit:
         *("_close", "_guard", "_last_words", "_reset", "_task", "deadline"),
         *("allowed", "ended_by", "identity", "lacked", "messages", "request_digest", "used"),
         *("action", "client", "has_proposed", "number", "repository", "usage", "via"),
-        "may_tell_cancel",
+        *("may_tell_cancel", "moment"),
         *("_reset_phases", "failure", "phases"),
     )
 
@@ -162,6 +163,7 @@ class Visit:
         # For the audit, by path: the ids of the opened repositories, and the missing rights.
         self.used: dict[str, str] = {}
         self.lacked: dict[str, Action] = {}
+        self.moment: Moment | None = None  # as of which it reads
 
     def __enter__(self) -> Self:
         self._task = asyncio.current_task()

@@ -31,7 +31,7 @@ from quorepo.rpc.edge.ssh.ssh_client import SshReply, Streams, pieces
 from quorepo.storage.errors import InvalidArgument, QuorepoError, Unavailable
 from quorepo.storage.git.pktline import DELIM, FLUSH
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.names import normalize_path
+from quorepo.storage.moments import normalize_address, path_of
 
 # git-lfs does not quote the path, which may hold spaces.
 _COMMAND = re.compile(r"(git-lfs-(?:authenticate|transfer)) (.+) (download|upload)")
@@ -61,9 +61,8 @@ class LfsCommands:
                 f"{command[:64]!a} is neither a download nor an upload of git-lfs"
             )
         operation: Operation = "upload" if found[3] == "upload" else "download"
-        return LfsCommand(
-            self, identity, found[1], normalize_path(found[2]), operation, peer, agent
-        )
+        path = normalize_address(found[2])  # the guard refuses each change of a moment with words
+        return LfsCommand(self, identity, found[1], path, operation, peer, agent)
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -98,7 +97,7 @@ class LfsCommand:
     async def visit(self, action: str, *, is_change: bool = False) -> AsyncIterator[Change | None]:
         """The visit of one request. `LfsFiles` and `LfsLocks` check the caller's rights."""
         if self.identity.voucher is not None:  # a guest's rights depend on the repository
-            self.identity = await self.identity.voucher.renewed(self.path)
+            self.identity = await self.identity.voucher.renewed(path_of(self.path))
         self.identity = self.parts.logins.again(self.identity)
         change = None
         if is_change:

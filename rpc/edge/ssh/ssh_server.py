@@ -32,7 +32,7 @@ from quorepo.rpc.edge.ssh.lfs_session import LfsCommand, LfsCommands
 from quorepo.rpc.edge.ssh.ssh_session import GitCommand, GitCommands
 from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated, Unavailable
 from quorepo.storage.logs import fields
-from quorepo.storage.names import normalize_path
+from quorepo.storage.moments import path_of
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # cryptography's, of DSA, which is not used here
@@ -326,4 +326,4 @@ async def _at_path(identity: Identity, command: str) -> Identity:
     if identity.voucher is None:
         return identity
     _service, path = parse_command(command, (*TRANSFERS, ARCHIVE))
-    return await identity.voucher.renewed(normalize_path(path))
+    return await identity.voucher.renewed(path_of(path))

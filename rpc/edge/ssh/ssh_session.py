@@ -31,6 +31,7 @@ from quorepo.storage.errors import QuorepoError
 from quorepo.storage.git.advertise import PushClient
 from quorepo.storage.git.pktline import FLUSH, error_packet
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.moments import normalize_address
 from quorepo.storage.names import normalize_path
 
 
@@ -98,7 +99,7 @@ class GitCommand:
         client = Client(streams, idle_s, limits.fetch_request_bytes_max, received)
         try:
             with metrics.in_flight.labels(self.service).track_inprogress():
-                path = normalize_path(self.path)
+                path = normalize_address(self.path)
                 if self.service == UPLOAD_PACK:
                     await self._fetch(path, client, reply)
                 elif self.service == ARCHIVE:
@@ -112,7 +113,7 @@ class GitCommand:
                         reply,
                     )
                 else:
-                    await self._push(path, client, reply)
+                    await self._push(normalize_path(self.path), client, reply)
         except QuorepoError as error:
             self._commands.guard.tell_new_path(self._identity, error)
             note_failure(error)

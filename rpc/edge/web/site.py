@@ -126,6 +126,8 @@ class Site:
         if url in ("/robots.txt", "/favicon.ico") or url.rpartition("/")[0] == "/-/static":
             is_robots = url == "/robots.txt"
             return await self._answer(request, "static", robots if is_robots else static_file)
+        if separator and first == b"at" and is_browser(request):
+            return await self._answer(request, "other", self._past)
         if separator:
             return await self._answer(request, "other", self._none) if is_browser(request) else None
         response = await self._answer(request, "list", partial(self._path_alone, asked))
@@ -241,6 +243,13 @@ class Site:
     async def _none(self, page: Page) -> web.StreamResponse:
         async with self._visit(page, "page"):
             raise NotFound("there is no such page")
+
+    async def _past(self, page: Page) -> web.StreamResponse:
+        async with self._visit(page, "page"):
+            raise NotFound(
+                "a repository as of a moment has no pages",
+                next_step="give this address to `git clone`",
+            )
 
     async def _path_alone(self, asked: str, page: Page) -> web.StreamResponse:
         """`/`, a folder of repositories, or a repository. A path can be both of the latter: then

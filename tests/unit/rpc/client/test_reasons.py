@@ -52,6 +52,7 @@ def test_every_reason_of_the_client_is_one_of_the_api() -> None:
         "INTERNAL",
         "MALFORMED_OBJECT",
         "MEMBERSHIP_BUSY",
+        "MOMENT_NOT_KEPT",
         "PACKS_CHANGED",
         "NEEDED_AGAIN",
         "REJECTED",

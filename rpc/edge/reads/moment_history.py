@@ -1,0 +1,139 @@
+"""Works out a repository's refs at a moment from today's refs and the changes since.
+
+Owns which moments can be told completely, and the words of the refusals. Blocks. Must not know
+callers or caches (`past.py`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from sqlite3 import Connection
+
+from quorepo.cluster.state import moment_lookups, undo_lookups
+from quorepo.cluster.state.moment_lookups import Step
+from quorepo.cluster.state.recovery_schema import repository_cut
+from quorepo.cluster.state.timeline_lookups import last_counters
+from quorepo.rpc.edge.reads.repository_view import RepositoryView, Then
+from quorepo.storage.errors import Rejected
+from quorepo.storage.moments import Moment
+
+
+class MomentNotKept(Rejected):
+    """The repository cannot be shown as it was at that moment."""
+
+    reason = "MOMENT_NOT_KEPT"
+
+
+class NotYet(Exception):
+    """The state or the view has not passed the moment, so more changes may come before it."""
+
+
+class MomentHistory:
+    """One question to one transaction of the state."""
+
+    def __init__(
+        self,
+        state: Connection,
+        present: RepositoryView,
+        moment: Moment,
+        path_taken_until: Callable[[int], int],
+    ) -> None:
+        """`path_taken_until`: the function of `moment_lookups` for this repository."""
+        self._state = state
+        self._present = present
+        self._id, self._now = present.repository_id, present.row.counter
+        self._moment = moment
+        self._path_taken_until = path_taken_until
+        self._cut = repository_cut(state, self._id)
+        self._first = undo_lookups.first_counter(state, self._id)
+
+    def then(self) -> Then:
+        """Raises MomentNotKept, NotYet."""
+        state, present = self._state, self._present
+        incarnation, counter = self._revision()
+        if counter < self._first:
+            cause = "its history was cut" if self._cut else "it did not exist yet"
+            raise self._refusal(cause, self._first)
+        if self._step(counter).kind == "delete":
+            raise self._refusal("it was deleted then", counter)
+        branches = moment_lookups.former_branches(state, self._id, counter, self._now)
+        head = branches[0][1] if branches else present.row.head
+        if head is None:
+            cause = "its default branch was set since, and quorepo before 0.5.0 kept no old value"
+            raise self._refusal(cause, counter)
+        former = undo_lookups.former_values(state, self._id, counter, self._now)
+        # A stored object brings all that it refers to (storage/DESIGN.md, invariant 3), and an LFS
+        # file stays as long as a blob names it.
+        if any(oid and oid not in present.packs for oid in former.values()):
+            raise self._refusal("a prune removed its objects", counter)
+        return present.then(incarnation, counter, head, former)
+
+    def _revision(self) -> tuple[int, int]:
+        """A counter below the first: the history does not go back so far."""
+        if (revision := self._moment.revision) is not None:
+            self._check_ancestor(*revision)
+            return revision
+        state, time_ms = self._state, self._moment.time_ms
+        if time_ms >= undo_lookups.log_time_ms(state):
+            raise NotYet
+        incarnation, following = moment_lookups.timeline_at(state, time_ms)
+        counter = undo_lookups.counter_at(state, self._id, time_ms)
+        if counter is None:
+            return incarnation, -1
+        if (incarnation, counter) > self._present.row.revision or counter > self._now:
+            raise NotYet
+        if following is not None and time_ms > following.kept_ms:
+            raise self._error(
+                "a restore or recovery lost the cluster's history between "
+                f"{Moment(following.kept_ms)} and {Moment(following.begun_ms)}",
+                "use one of these two times, or a time outside them",
+            )
+        if self._path_taken_until(time_ms):
+            raise self._refusal("another repository had its path then or since", counter)
+        return incarnation, counter
+
+    def _check_ancestor(self, incarnation: int, counter: int) -> None:
+        row = self._present.row
+        if (incarnation, counter) > row.revision:
+            raise NotYet
+        lasts = {**last_counters(self._state, self._id), row.incarnation: row.counter}
+        first = max((last for number, last in lasts.items() if number < incarnation), default=0)
+        if not first <= counter <= lasts.get(incarnation, -1):
+            raise self._error(
+                "that revision never existed, or a restore or recovery lost it",
+                "`quorepo ref log` shows the revisions",
+            )
+
+    def _step(self, counter: int) -> Step:
+        if (step := moment_lookups.step_at(self._state, self._id, counter)) is not None:
+            return step
+        assert self._cut is not None
+        following = moment_lookups.step_after(self._state, self._id, counter)
+        was_deleted = following is not None and following.kind == "undelete"
+        return Step(counter, self._cut.time_ms, "delete" if was_deleted else "")
+
+    def _oldest(self, counter: int) -> Step:
+        """The first step from `counter` on, since which nothing is missing."""
+        state, span = self._state, (self._id, counter, self._now)
+        with contextlib.closing(moment_lookups.left_values(state, *span)) as values:
+            pruned = next((at for at, oid in values if oid not in self._present.packs), counter)
+        unknown = [at for at, head in moment_lookups.former_branches(state, *span) if head is None]
+        step = self._step(max([pruned, *unknown]))
+        if step.kind == "delete":
+            return moment_lookups.step_after(state, self._id, step.counter) or step
+        return step
+
+    def _refusal(self, cause: str, counter: int) -> MomentNotKept:
+        step = self._oldest(counter)
+        time = Moment(max(step.time_ms, self._path_taken_until(step.time_ms)))
+        lasts = last_counters(self._state, self._id)
+        incarnations = [number for number, last in lasts.items() if last >= step.counter]
+        incarnation = min(incarnations, default=self._present.row.incarnation)
+        revision = Moment(revision=(incarnation, step.counter))
+        advice = f"the oldest moment since which all is kept is {time} (revision {revision})"
+        return self._error(cause, advice, oldest_time=str(time), oldest_revision=str(revision))
+
+    def _error(self, cause: str, advice: str, **metadata: str) -> MomentNotKept:
+        message = f"{self._present.path!r} cannot be shown as of {self._moment}: {cause}"
+        return MomentNotKept(message, next_step=advice, **metadata)

@@ -1,0 +1,142 @@
+"""Views of a repository as of a moment. `Reads` asks here for every address that has a moment.
+
+Owns the wait until a moment is final, and the cache of past refs. A view of the past has the refs
+of then and the packs of today. Must not know HTTP, gRPC, or who may read the past.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+from collections.abc import Awaitable, Callable
+from functools import partial
+from sqlite3 import Connection
+
+from quorepo.cluster.state.moment_lookups import path_taken_until
+from quorepo.cluster.state.recovery_schema import repository_cut
+from quorepo.cluster.state.undo_lookups import log_time_ms
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.reads.moment_history import MomentHistory, NotYet
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, Reads
+from quorepo.rpc.edge.reads.repository_view import PastView, RepositoryView, Then
+from quorepo.rpc.edge.request.origin import Clock, Origin
+from quorepo.rpc.edge.request.rights import Place
+from quorepo.rpc.edge.shared_calls import SharedCalls
+from quorepo.storage.errors import InvalidArgument, OutcomeUnknown, Unavailable
+from quorepo.storage.moments import Moment
+
+_AHEAD_MS_MAX = 1000  # a client's "now" may be ahead of the cluster's; its request waits
+_ATTEMPTS = 4
+_CACHED_MAX = 1_000_000  # refs of all cached moments together, and `_COST` for each
+_COST = 1000
+
+
+class Past:
+    """Lives in the edge's event loop."""
+
+    def __init__(
+        self, authorize: Callable[[Place], Awaitable[None]], core: Core, reads: Reads, clock: Clock
+    ) -> None:
+        """`authorize` raises unless the current caller may read a repository's past."""
+        self._authorize = authorize
+        self._core = core
+        self._reads = reads
+        self._clock = clock
+        self._cached: collections.OrderedDict[object, Then] = collections.OrderedDict()
+        self._cost = 0
+        self._finding: SharedCalls[Then] = SharedCalls()
+        self._stamping: SharedCalls[None] = SharedCalls()
+
+    async def view(self, present: RepositoryView, moment: Moment) -> RepositoryView:
+        """The repository of `present` at a moment, the same on every node and for ever.
+
+        Raises: MomentNotKept, InvalidArgument for the future, Unavailable, and as `authorize`.
+        """
+        for attempt in range(_ATTEMPTS):
+            await self._authorize(Place(present.path, present.repository_id))
+            with contextlib.suppress(NotYet):
+                return PastView(present, moment, await self._then(present, moment))
+            if attempt and moment.revision is not None:
+                now = Moment(revision=present.row.revision)
+                raise InvalidArgument(f"{present.path!r} has no revision {moment}; it is at {now}")
+            await self._reads.confirm()
+            if moment.revision is None:
+                await self._pass(present, moment)
+            present = await self._reads.open(present.path, consistency="local")
+        raise Unavailable(f"the cluster's time has not passed {moment}", next_step="try again")
+
+    async def _then(self, present: RepositoryView, moment: Moment) -> Then:
+        """Pushes change no past, so the requests of one clone find it once."""
+        row = present.row
+        key = (present.path, row.repository_id, row.incarnation, row.prune_epoch, moment)
+        if (known := self._cached.get(key)) is not None:
+            self._cached.move_to_end(key)
+
+            def is_kept(state: Connection) -> bool:
+                cut = repository_cut(state, row.repository_id)
+                return cut is None or cut.counter <= known.row.counter
+
+            if await self._reads.quickly(present.group, is_kept):
+                return known
+        find = partial(self._find, present, moment)
+        run = self._finding.run
+        then = await run((key, row.counter), lambda _: self._reads.in_thread(find), _silence)
+        if key not in self._cached:
+            self._cached[key] = then
+            self._cost += _cost(then)
+            while self._cost > _CACHED_MAX and len(self._cached) > 1:
+                self._cost -= _cost(self._cached.popitem(last=False)[1])
+        return then
+
+    def _find(self, present: RepositoryView, moment: Moment) -> Then:
+        def taken_until(time_ms: int) -> int:
+            return self._reads.reader(GROUP_DIRECTORY).read(
+                lambda state: path_taken_until(state, present.repository_id, present.path, time_ms)
+            )
+
+        return self._reads.reader(present.group).read(
+            lambda state: MomentHistory(state, present, moment, taken_until).then()
+        )
+
+    async def _pass(self, present: RepositoryView, moment: Moment) -> None:
+        """Moves log time past a moment that is over.
+
+        An entry gets its time before it is committed, so no clock and no read index proves that all
+        entries of a moment are applied. Only a later entry does, and a quiet group has none.
+        """
+        log_ms = await self._log_time_ms(present)
+        if log_ms > moment.time_ms:
+            return
+        now_ms = max(log_ms, self._clock.now_ms())
+        if moment.time_ms - now_ms > _AHEAD_MS_MAX:
+            raise InvalidArgument(
+                f"{moment} is in the future; it is {Moment(now_ms)}", next_step="check the zone"
+            )
+        await asyncio.sleep(max(0, moment.time_ms + 1 - now_ms) / 1000)
+        await self._stamping.run(present.group, lambda _: self._stamp(present), _silence)
+        if (behind_ms := moment.time_ms - await self._log_time_ms(present)) >= 0:
+            await asyncio.sleep(min(behind_ms + 1, _AHEAD_MS_MAX) / 1000)  # the leader's clock
+
+    async def _log_time_ms(self, present: RepositoryView) -> int:
+        return await self._reads.in_group(present.group, log_time_ms)
+
+    async def _stamp(self, present: RepositoryView) -> None:
+        """Appends an entry that changes nothing, and that every release knows."""
+        command = Origin.new("", clock_ms=self._clock.now_ms).command()
+        command.update_repository.repository_id = present.repository_id
+        try:
+            await self._core.propose(present.group, command, PROPOSE_TIMEOUT_S)
+        except OutcomeUnknown as error:  # the caller only reads
+            raise Unavailable(
+                f"no majority confirms that this moment is over ({error.message})",
+                next_step="try again",
+            ) from error
+
+
+def _cost(then: Then) -> int:
+    return _COST + len(then.stored.table)
+
+
+def _silence(_text: str) -> None:
+    """Nothing here reports progress."""

@@ -1,0 +1,76 @@
+"""Addresses of a repository's past: `team/app.git/at/2030-01-31T14:00Z` and `team/app.git/at/1.42`.
+
+Owns how a moment may be spelled, and its one normal form. No component of a path ends in ".git", so
+an address of the past is never a path, and `normalize_path` refuses it for all that cannot read it.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from datetime import UTC, datetime, timedelta
+from typing import NamedTuple
+from urllib.parse import unquote
+
+from quorepo.storage.errors import InvalidArgument
+from quorepo.storage.names import AT, normalize_path
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MS = timedelta(milliseconds=1)
+_REVISION = re.compile(r"([0-9]{1,18})\.([0-9]{1,18})")
+# Stricter than `fromisoformat`, which takes "14:00.5Z" for half a second.
+_TIME = re.compile(
+    r"[0-9]{4}-?[0-9]{2}-?[0-9]{2}"
+    r"(?:[T ][0-9]{2}(?::?[0-9]{2}(?::?[0-9]{2}(?:[.,][0-9]{1,12})?)?)?"
+    r"(?:Z|[+-][0-9]{2}(?::?[0-5][0-9])?)?)?"
+)
+_EXAMPLE = "write a time such as 2030-01-31T14:00Z, or a revision of `quorepo ref log` such as 1.42"
+
+
+class Moment(NamedTuple):
+    """A log time, or a revision."""
+
+    time_ms: int = 0
+    revision: tuple[int, int] | None = None  # (incarnation, counter)
+
+    def __str__(self) -> str:
+        if self.revision is not None:
+            return ".".join(map(str, self.revision))
+        text = (_EPOCH + self.time_ms * _MS).isoformat(timespec="milliseconds")
+        return text.replace("+00:00", "Z")
+
+
+@functools.lru_cache(maxsize=4096)
+def split_address(address: str) -> tuple[str, Moment | None]:
+    """The normalized path, and the moment if the address has one. Raises InvalidArgument."""
+    path, at, when = address.partition(AT)
+    if not at:
+        return normalize_path(address), None
+    # git-lfs appends ".git". SSH and the API do not decode a URL's escapes.
+    return normalize_path(path), _parse(unquote(when.rstrip("/").removesuffix(".git")))
+
+
+def path_of(address: str) -> str:
+    """The normalized path of a repository, whether or not a moment follows it."""
+    return split_address(address)[0]
+
+
+def normalize_address(address: str) -> str:
+    """`normalize_path` for a read, which may name a moment."""
+    path, moment = split_address(address)
+    return path if moment is None else f"{path}{AT}{moment}"
+
+
+def _parse(text: str) -> Moment:
+    if found := _REVISION.fullmatch(text):
+        return Moment(revision=(int(found[1]), int(found[2])))
+    shown = f"{text[:64]!a}"
+    if not _TIME.fullmatch(text.upper()):
+        raise InvalidArgument(f"{shown} is no moment", next_step=_EXAMPLE)
+    try:
+        time = datetime.fromisoformat(text.upper())
+        if time.tzinfo is None:
+            raise InvalidArgument(f"the time {shown} needs a zone", next_step=_EXAMPLE)
+        return Moment((time.astimezone(UTC) - _EPOCH) // _MS)
+    except (ValueError, OverflowError) as error:
+        raise InvalidArgument(f"{shown} is no time: {error}", next_step=_EXAMPLE) from None
