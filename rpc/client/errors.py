@@ -13,6 +13,8 @@ import grpc
 from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
 
+from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.merge_types import Conflict
 from quorepo.v1 import errors_pb2
 
 __all__ = [
@@ -203,16 +205,6 @@ class NameConflict(ApiError):
             self.name, self.conflicting_name = detail.name, detail.conflicting_name
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Conflict:
-    """A path that a person has to merge; an empty oid: no such blob on that side."""
-
-    path: bytes
-    ancestor_oid: str
-    our_oid: str
-    their_oid: str
-
-
 class MergeConflict(ApiError):
     """A merge, cherry-pick, revert or rebase needs a person; nothing was changed.
 
@@ -220,19 +212,20 @@ class MergeConflict(ApiError):
         conflicts: as many as fit into the answer.
         conflict_count: of all.
         commit_oid: the commit that did not apply.
+        our_commit_oid: the commit that the call started from.
     """
 
     conflicts: tuple[Conflict, ...] = ()
     conflict_count: int = 0
     commit_oid: str = ""
+    our_commit_oid: str = ""
 
     def _take_details(self, status: status_pb2.Status) -> None:
         detail = _detail(status, errors_pb2.MergeConflict)
         if detail is not None:
-            self.conflicts = tuple(
-                Conflict(c.path, c.ancestor_oid, c.our_oid, c.their_oid) for c in detail.conflicts
-            )
+            self.conflicts = tuple(taken(Conflict, one) for one in detail.conflicts)
             self.conflict_count, self.commit_oid = detail.conflict_count, detail.commit_oid
+            self.our_commit_oid = detail.our_commit_oid
 
 
 class LimitExceeded(ApiError):

@@ -10,7 +10,9 @@ from typing import Literal
 __all__ = [
     "ArchiveKind",
     "ChangeStatus",
+    "CheckedOperation",
     "CommitOrder",
+    "ConflictKind",
     "Consistency",
     "EventKind",
     "FileActionKind",
@@ -20,29 +22,37 @@ __all__ = [
     "MembershipState",
     "MergeMode",
     "MergeOutcome",
+    "NoConflictText",
     "ObjectFormat",
     "ObjectType",
     "OperationState",
     "PackFaultKind",
     "RefOrder",
     "RefUpdateStatus",
+    "ResolutionChoice",
     "Role",
     "TokenOperation",
 ]
 
 # What calls take.
 ArchiveKind = Literal["tar", "tar.gz", "zip"]
+CheckedOperation = Literal["merge", "cherry-pick", "revert"]
 CommitOrder = Literal["date", "topological"]
 Consistency = Literal["session", "linearizable", "local"]
 FileActionKind = Literal["create", "update", "write", "delete", "move", "chmod"]
 MergeMode = Literal["", "fast-forward-only", "merge-commit", "squash"]
 ObjectFormat = Literal["sha1", "sha256"]
 RefOrder = Literal["name", "date"]
+ResolutionChoice = Literal["content", "ours", "theirs", "delete"]
 Role = Literal["none", "read", "write", "admin"]
 TokenOperation = Literal["read", "write", "create", "delete"]
 
 # What calls return.
 ChangeStatus = Literal["added", "modified", "deleted", "renamed", "copied", "type_changed"]
+ConflictKind = Literal[
+    "", "content", "add_add", "modify_delete", "rename", "file_folder", "special"
+]
+NoConflictText = Literal["", "no_lines", "binary", "too_large", "left_out"]
 EventKind = Literal[
     "repository_created",
     "refs_changed",

@@ -40,6 +40,7 @@ from quorepo.rpc.client.literals import (
     OperationState,
     RefUpdateStatus,
 )
+from quorepo.rpc.client.merge_types import Conflict, Resolution, Resolved
 
 if TYPE_CHECKING:  # it would import gRPC
     from quorepo.rpc.client.errors import ApiError
@@ -53,6 +54,7 @@ __all__ = [
     "Commit",
     "CommitResult",
     "CommitStats",
+    "Conflict",
     "DefaultBranch",
     "DeletedRepository",
     "Deletion",
@@ -83,6 +85,8 @@ __all__ = [
     "Repository",
     "RepositoryChecksum",
     "RepositorySize",
+    "Resolution",
+    "Resolved",
     "Revision",
     "SearchMatch",
     "SearchResult",
@@ -391,6 +395,9 @@ class MergeCheck:
     merge_base_oids: tuple[str, ...] = added(())
     refusal: str = added("")
     warnings: tuple[str, ...] = added(())
+    conflicts: tuple[Conflict, ...] = added(())
+    our_commit_oid: str = added("")  # these two go into `Resolved`
+    their_commit_oid: str = added("")
 
 
 @with_added_fields

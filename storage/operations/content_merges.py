@@ -1,25 +1,20 @@
-"""Merges the content of files with libgit2.
+"""Merges large files with libgit2, which needs far less memory and time than `line_merges.py`.
 
-libgit2 merges only stored blobs, so the three versions go into a private repository. libgit2 thus
-needs neither the stored repository nor its object format.
+libgit2 merges only trees, so each of the three versions goes into its own tree in a private
+repository. libgit2 thus needs neither the stored repository nor its object format.
 
 pygit2 is slow to load, and the edge imports this module without merging: the functions import it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import functools
 from pathlib import Path
 from typing import Any
 
-MARKER_SIZE = 7
-_SNIFFED_BYTES = 8000
-_TEXT_BYTES_MAX = 1023 * 1024 * 1024  # git and libgit2 take a larger file for binary
+from quorepo.storage.operations.new_objects import encode_tree
 
-
-def is_binary(content: bytes) -> bool:
-    """Whether git refuses to merge the lines."""
-    return len(content) > _TEXT_BYTES_MAX or b"\0" in content[:_SNIFFED_BYTES]
+_FILE = 0o100644
 
 
 class Contents:
@@ -27,43 +22,47 @@ class Contents:
 
     def __init__(self, folder: Path) -> None:
         """`folder` is empty, and its owner removes it."""
+        self._folder = folder
+
+    @functools.cached_property
+    def _git(self) -> Any:
         import pygit2
 
         _ignore_git_configuration()
-        self._git: Any = pygit2.init_repository(str(folder), bare=True)
+        return pygit2.init_repository(str(self._folder), bare=True)
 
     def merge(
         self,
-        versions: Sequence[bytes],
-        labels: Sequence[bytes],
-        marker_size: int,
+        ancestor: bytes | None,
+        ours: bytes,
+        theirs: bytes,
         *,
+        with_markers: bool,
         is_union: bool,
-    ) -> tuple[bytes, bool]:
-        """Merges the texts of the ancestor, ours and theirs. Returns the result and whether it is
-        clean; if not, it has markers with the `labels` of ours and theirs. `is_union` keeps the
-        lines of both sides in place of a conflict.
+    ) -> bytes | None:
+        """The merged content; None when there is a conflict. `with_markers` writes conflicts into
+        the file, as git does for the merge of merge bases; only binary files have others then.
+        `is_union` keeps the lines of both sides in place of a conflict.
         """
-        # pygit2's own method for this takes no options, and decodes the result.
-        from pygit2 import IndexEntry
-        from pygit2.enums import FileMode, MergeFavor, ObjectType
-        from pygit2.errors import check_error
-        from pygit2.ffi import C, ffi
+        from pygit2.enums import MergeFavor, MergeFlag
 
-        blobs = [self._git.odb.write(ObjectType.BLOB, content) for content in versions]
-        entries = [IndexEntry("file", blob, FileMode.BLOB)._to_c() for blob in blobs]
-        names = [ffi.new("char[]", label) for label in labels]
-        options: Any = ffi.new("git_merge_file_options *")
-        options.version, options.marker_size = 1, marker_size
-        options.our_label, options.their_label = names
-        options.favor = MergeFavor.UNION if is_union else MergeFavor.NORMAL
-        result: Any = ffi.new("git_merge_file_result *")
-        sides = (entry for entry, _ in entries)
-        check_error(C.git_merge_file_from_index(result, self._git._repo, *sides, options))
-        try:
-            return bytes(ffi.buffer(result.ptr, result.len)), bool(result.automergeable)
-        finally:
-            C.git_merge_file_result_free(result)
+        flags = MergeFlag.VIRTUAL_BASE if with_markers else MergeFlag(0)
+        trees = [self._tree(content) for content in (ancestor, ours, theirs)]
+        favor = MergeFavor.UNION if is_union else MergeFavor.NORMAL
+        index = self._git.merge_trees(*trees, favor=favor, flags=flags)
+        if index.conflicts is not None:
+            return None
+        merged: bytes = self._git.get(index["file"].id).data
+        return merged
+
+    def _tree(self, content: bytes | None) -> Any:
+        from pygit2.enums import ObjectType
+
+        write = self._git.odb.write
+        entries = {}
+        if content is not None:
+            entries[b"file"] = (_FILE, write(ObjectType.BLOB, content).raw)
+        return write(ObjectType.TREE, encode_tree(entries))
 
 
 def _ignore_git_configuration() -> None:

@@ -1,7 +1,7 @@
 """Three-way merges of trees, path by path, as git's merge-ort does them.
 
 This module decides about paths that both sides changed. `storage/operations/moves.py` finds moved
-files, and `storage/operations/content_merges.py` merges lines. Only folders that differ are read.
+files, and `storage/operations/line_merges.py` merges lines. Only folders that differ are read.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ from quorepo.storage.operations.conflicts import (
     Texts,
     check_no_markers,
 )
-from quorepo.storage.operations.content_merges import MARKER_SIZE, Contents, is_binary
+from quorepo.storage.operations.content_merges import Contents
+from quorepo.storage.operations.line_merges import merge_lines
 from quorepo.storage.operations.moves import Effort, Move, find_moves
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.rewriting import Entry, rewritten
@@ -35,7 +36,8 @@ _KIND, _FILE, _LINK = 0o170000, 0o100000, 0o120000
 _ANCESTOR, _OURS, _THEIRS = range(3)
 _UNLIKE_ALL = b"This path was in conflict when the merge bases were merged.\n"
 _BASE_LABELS = b"Temporary merge branch 1", b"Temporary merge branch 2"
-_MARKER_SIZE_MAX = 1000
+_MARKER_SIZE, _MARKER_SIZE_MAX = 7, 1000
+_SNIFFED_BYTES = 8000  # git takes a file with a NUL among them for binary
 _Sides = list[Entry | None]  # of the ancestor, ours, theirs
 _T = TypeVar("_T")
 
@@ -174,7 +176,7 @@ class _Merge:
             self._moved_alike[key] = self._is_moved_alike(mine, others)
         if self._moved_alike[key]:
             return
-        moves = [move for move in (mine, others) if move is not None]
+        moves = [move for move in (mine, others) if move is not None and move.targets]
         if not all(move.is_certain for move in moves):
             self._refused.add(path)
             return
@@ -232,23 +234,28 @@ class _Merge:
         return mode, self._objects.add(BLOB, lines[0])
 
     def _merged_lines(self, path: bytes, labels: Sequence[bytes]) -> tuple[bytes, bool] | None:
-        """The text of a file that both sides have, and whether it is clean. None: it is binary."""
+        """The text of a file that both sides have, and whether it is clean. None: the file is
+        binary, or it conflicts and is too large for a text."""
         # Any other name is that of a driver that is not configured, for which git merges text.
         driver = self._attributes.of(path).get(b"merge")
         if driver in (False, b"binary"):
             return None
         files = map(_file, self._paths[path])
         versions = [self._history.blob(file[1]) if file else b"" for file in files]
-        if any(map(is_binary, versions)):
+        if any(b"\0" in text[:_SNIFFED_BYTES] for text in versions):
             return None
+        is_union = driver == b"union"
+        if max(map(len, versions)) > TEXT_BYTES_MAX:
+            large = self._contents.merge(*versions, with_markers=self._is_base, is_union=is_union)
+            return None if large is None else (large, True)
         # git lengthens the markers in a merge of merge bases, so that they equal no others.
         size = self._marker_size(path) + 2 * self._is_base
-        return self._contents.merge(versions, labels, size, is_union=driver == b"union")
+        return merge_lines(versions, labels, size, is_union=is_union)
 
     def _marker_size(self, path: bytes) -> int:
         value = self._attributes.of(path).get(b"conflict-marker-size")
         size = int(value[:9]) if isinstance(value, bytes) and value.isdigit() else 0
-        return min(size, _MARKER_SIZE_MAX) or MARKER_SIZE
+        return min(size, _MARKER_SIZE_MAX) or _MARKER_SIZE
 
     def _text(self, conflict: Conflict, labels: Sequence[bytes], room: int) -> bytes | NoText:
         path = conflict.path

@@ -2,11 +2,11 @@
 
     PYTHONPATH=tests .venv/bin/python -m bench.merges [--merges N] [--conflicting] [--git GIT] PATH
 
-`PATH` is a git directory whose objects are all in packs; it is only read. The newest merges of HEAD
-with two parents run through `storage/operations`, without a node, and through `git merge-tree`.
-A clean merge must give git's tree. A conflicting merge must give git's paths and texts, and with
-the recorded files as resolutions the recorded tree, wherever git's merge leads there too.
-Each difference is printed, and makes the exit code 1.
+`PATH` is a git directory whose objects are all in packs; nothing is added to it. The newest merges
+of HEAD with two parents run through `storage/operations`, without a node, and through `git merge-
+tree`. A clean merge must give git's tree. A conflicting merge must give git's paths and texts, and
+with the recorded files as resolutions the recorded tree, wherever git's merge leads there too. Each
+difference is printed, and makes the exit code 1.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import os
 import subprocess
 import sys
 import tempfile
+from hashlib import sha256
 from pathlib import Path
 
 from quorepo.storage.errors import QuorepoError
@@ -43,8 +44,16 @@ class Replay:
             "GIT_ALTERNATE_OBJECT_DIRECTORIES": str(git_dir / "objects"),
         }
         kind = ObjectFormat.from_name(self.git("rev-parse", "--show-object-format").decode()[:-1])
-        found = sorted((git_dir / "objects" / "pack").glob("*.pack"))
-        files = [PackFile(p, p.with_suffix(".idx"), bytes.fromhex(p.stem[5:]), kind) for p in found]
+        # quorepo writes its commit graphs beside the packs, so it gets links to them.
+        links = scratch / "quorepo" / "objects" / "pack"
+        links.mkdir(parents=True)
+        (links.parent / "info").mkdir()
+        for file in (git_dir / "objects" / "pack").iterdir():
+            (links / file.name).symlink_to(file)
+        files = [
+            PackFile(pack, pack.with_suffix(".idx"), sha256(pack.name.encode()).digest(), kind)
+            for pack in links.glob("*.pack")
+        ]
         self._packs = PackSet(files, kind)
 
     def git(self, *arguments: str, source: str = "HEAD") -> bytes:

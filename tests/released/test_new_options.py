@@ -3,7 +3,7 @@
 import pytest
 
 from quorepo import errors
-from quorepo.types import FileAction, Signature
+from quorepo.types import FileAction, Resolved, Signature
 from quorepo.v1 import commit_pb2, common_pb2, diff_pb2, operation_pb2, ref_pb2
 from released.mixed import MixedDemo
 from released.program import RELEASES, provide
@@ -17,11 +17,31 @@ FOREIGN = {
     "repository": "app",
     "foreign": common_pb2.ForeignRevision(repository="fork", revision=b"topic"),
 }
+TO = "refs/merge-requests/1/merge"
 RANGE = diff_pb2.DiffRange(base=b"main")
 
 # A row is a request, or a function of the client. `app` has the branches `main` and `topic`, each
 # with a commit that the other lacks; `fork` is its fork.
 ROWS = {
+    "to_ref of a commit": lambda client: client.operations.commit_files(
+        "app", "main", [FileAction("write", "new", b"")], message="add", author=ADA, to_ref=TO
+    ),
+    "to_ref of a merge": lambda c: c.operations.merge(
+        "app", "main", "topic", author=ADA, to_ref=TO
+    ),
+    "to_ref of a rebase": lambda client: client.operations.rebase(
+        "app", "topic", "main", committer=ADA, to_ref=TO
+    ),
+    "to_ref of a revert": lambda c: c.operations.revert(
+        "app", "main", "main", author=ADA, to_ref=TO
+    ),
+    "resolutions": lambda client: client.operations.cherry_pick(
+        "app", "main", "topic", committer=ADA, resolved=Resolved("1" * 40, "2" * 40, [])
+    ),
+    "check of a revert": lambda c: c.operations.merge_check(
+        "app", "main", "main", operation="revert"
+    ),
+    "text of conflicts": lambda c: c.operations.merge_check("app", "main", "topic", with_text=True),
     "end at creation": lambda client: client.repositories.create("new", expires_in_s=60),
     "end of a fork": lambda client: client.repositories.fork("app", "new", expires_in_s=60),
     "end": lambda client: client.repositories.expire("app", 60),

@@ -5,10 +5,12 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.choices import check_action, choice
-from quorepo.rpc.client.literals import Consistency, MergeMode
+from quorepo.rpc.client.errors import node_too_old
+from quorepo.rpc.client.literals import CheckedOperation, Consistency, MergeMode
 from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.rpc.client.types import (
     BranchResult,
@@ -16,6 +18,7 @@ from quorepo.rpc.client.types import (
     FileAction,
     MergeCheck,
     MergeResult,
+    Resolved,
     Signature,
     TagResult,
 )
@@ -29,12 +32,24 @@ _MODES = {
     "merge-commit": pb.MergeRequest.MODE_MERGE_COMMIT,
     "squash": pb.MergeRequest.MODE_SQUASH,
 }
+_REVERTS = {"merge": None, "cherry-pick": False, "revert": True}
+_CHOICES = {
+    "content": pb.Resolution.CHOICE_CONTENT,
+    "ours": pb.Resolution.CHOICE_OURS,
+    "theirs": pb.Resolution.CHOICE_THEIRS,
+    "delete": pb.Resolution.CHOICE_DELETE,
+}
 
 
 class Operations:
     """Calls of OperationService. All raise `quorepo.errors.ApiError`.
 
     `expected_oid`: what the branch has to be; None: any value, empty: it must not exist.
+
+    `to_ref`: the full name of a ref that gets the result, and is created or replaced. `branch` is
+    then a branch or any revision to build on, and does not move; `expected_oid` is about `to_ref`.
+
+    `resolved`: completes a call that has conflicts. Raises ReferenceMismatch if a side has moved.
     """
 
     def __init__(self, calls: Calls) -> None:
@@ -54,6 +69,7 @@ class Operations:
         allow_empty: bool = False,
         apply_attributes: bool = False,
         timeout_s: float | None = None,
+        to_ref: str | bytes | None = None,
         request_id: str | None = None,
     ) -> CommitResult:
         """Commits files to a branch, which is made when it does not exist (from `start`).
@@ -72,13 +88,13 @@ class Operations:
         header = pb.CommitFilesRequest.Header(
             request_id=codecs.request_uuid(request_id),
             repository=repository,
-            branch=codecs.to_bytes(branch),
             expected=codecs.expectation(expected_oid),
             start=codecs.to_bytes(start),
             message=codecs.to_bytes(message),
             author=codecs.signature_message(author),
             committer=codecs.signature_message(committer),
             allow_empty=allow_empty,
+            **_place(branch, to_ref),
         )
         answer = self._calls.upload(
             pb.CommitFilesRequest(header=header),
@@ -197,6 +213,9 @@ class Operations:
         author: Signature | None = None,
         allow_unrelated_histories: bool = False,
         expected_oid: str | None = None,
+        committer: Signature | None = None,
+        to_ref: str | bytes | None = None,
+        resolved: Resolved | None = None,
         request_id: str | None = None,
     ) -> MergeResult:
         """Brings a commit and its history into a branch.
@@ -204,6 +223,7 @@ class Operations:
         Args:
             mode: "" (fast-forward or merge commit), "fast-forward-only", "merge-commit", "squash".
             author: required when a commit is made.
+            committer: None: the author.
             allow_unrelated_histories: merge although there is no common ancestor.
 
         Raises:
@@ -212,13 +232,14 @@ class Operations:
         request = pb.MergeRequest(
             request_id=codecs.request_uuid(request_id),
             repository=repository,
-            branch=codecs.to_bytes(branch),
             source=codecs.to_bytes(source),
             expected=codecs.expectation(expected_oid),
             mode=choice("mode", _MODES, mode),
             allow_unrelated_histories=allow_unrelated_histories,
             message=codecs.to_bytes(message),
             author=codecs.signature_message(author),
+            committer=codecs.signature_message(committer),
+            **_place(branch, to_ref, resolved),
         )
         answer: pb.MergeResponse = self._calls.unary(request)
         return codecs.merge_result(answer)
@@ -230,16 +251,36 @@ class Operations:
         source: str | bytes,
         *,
         allow_unrelated_histories: bool = False,
+        operation: CheckedOperation = "merge",
+        mainline: int = 0,
+        with_text: bool | Sequence[str | bytes] = False,
         consistency: Consistency | None = None,
     ) -> MergeCheck:
-        """Tells whether a merge would be clean; writes nothing."""
+        """Tells whether a merge would be clean; writes nothing.
+
+        Args:
+            operation: "cherry-pick" or "revert" tries that with the commit `source` and `mainline`.
+            with_text: gives conflicts their text with markers: all that fit, or those of a list
+                of paths.
+        """
         request = pb.MergeCheckRequest(
             repository=repository,
             target=codecs.to_bytes(target),
             source=codecs.to_bytes(source),
             allow_unrelated_histories=allow_unrelated_histories,
         )
+        if (revert := choice("operation", _REVERTS, operation)) is not None:
+            request.pick.MergeFrom(
+                pb.MergeCheckRequest.Pick(target=request.target, revert=revert, mainline=mainline)
+            )
+            request.ClearField("target")
+        if with_text:
+            paths = [with_text] if isinstance(with_text, str | bytes) else with_text
+            request.texts.SetInParent()
+            request.texts.paths.extend(() if paths is True else map(codecs.to_bytes, paths))
         answer: pb.MergeCheckResponse = self._calls.unary(request, consistency=consistency)
+        if with_text and not answer.our_commit_oid:
+            raise node_too_old("the node does not know the text of conflicts", "rejected")
         return codecs.merge_check(answer)
 
     def cherry_pick(
@@ -252,6 +293,8 @@ class Operations:
         mainline: int = 0,
         message: str | bytes = b"",
         expected_oid: str | None = None,
+        to_ref: str | bytes | None = None,
+        resolved: Resolved | None = None,
         request_id: str | None = None,
     ) -> CommitResult:
         """Repeats on a branch what a commit changed; `mainline`: of a merge, the parent's number.
@@ -262,12 +305,12 @@ class Operations:
         request = pb.CherryPickRequest(
             request_id=codecs.request_uuid(request_id),
             repository=repository,
-            branch=codecs.to_bytes(branch),
             commit=codecs.to_bytes(commit),
             expected=codecs.expectation(expected_oid),
             mainline=mainline,
             message=codecs.to_bytes(message),
             committer=codecs.signature_message(committer),
+            **_place(branch, to_ref, resolved),
         )
         answer: pb.CherryPickResponse = self._calls.unary(request)
         return _picked(answer)
@@ -282,6 +325,8 @@ class Operations:
         mainline: int = 0,
         message: str | bytes = b"",
         expected_oid: str | None = None,
+        to_ref: str | bytes | None = None,
+        resolved: Resolved | None = None,
         request_id: str | None = None,
     ) -> CommitResult:
         """Takes back on a branch what a commit changed.
@@ -292,12 +337,12 @@ class Operations:
         request = pb.RevertRequest(
             request_id=codecs.request_uuid(request_id),
             repository=repository,
-            branch=codecs.to_bytes(branch),
             commit=codecs.to_bytes(commit),
             expected=codecs.expectation(expected_oid),
             mainline=mainline,
             message=codecs.to_bytes(message),
             author=codecs.signature_message(author),
+            **_place(branch, to_ref, resolved),
         )
         answer: pb.RevertResponse = self._calls.unary(request)
         return _picked(answer)
@@ -311,6 +356,7 @@ class Operations:
         committer: Signature,
         upstream: str | bytes = b"",
         expected_oid: str | None = None,
+        to_ref: str | bytes | None = None,
         request_id: str | None = None,
     ) -> BranchResult:
         """Replays a branch's commits that `upstream` (default: `onto`) has not, on `onto`.
@@ -321,11 +367,11 @@ class Operations:
         request = pb.RebaseRequest(
             request_id=codecs.request_uuid(request_id),
             repository=repository,
-            branch=codecs.to_bytes(branch),
             onto=codecs.to_bytes(onto),
             upstream=codecs.to_bytes(upstream),
             expected=codecs.expectation(expected_oid),
             committer=codecs.signature_message(committer),
+            **_place(branch, to_ref),
         )
         answer: pb.RebaseResponse = self._calls.unary(request)
         return BranchResult(
@@ -335,6 +381,30 @@ class Operations:
             answer.commits_dropped,
             tuple(answer.warnings),
         )
+
+
+def _place(
+    branch: str | bytes, to_ref: str | bytes | None, resolved: Resolved | None = None
+) -> dict[str, Any]:
+    """The field of a request that names its ref. Older nodes know only `branch`."""
+    name = codecs.to_bytes(branch)
+    if to_ref is None and resolved is None:
+        return {"branch": name}
+    if to_ref is not None:
+        destination = pb.Destination(ref=codecs.to_bytes(to_ref), start=name)
+    else:
+        destination = pb.Destination(ref=b"refs/heads/" + name.removeprefix(b"refs/heads/"))
+    if resolved is not None:
+        destination.resolved.our_commit_oid = resolved.our_commit_oid
+        destination.resolved.their_commit_oid = resolved.their_commit_oid
+        destination.resolved.allow_markers = resolved.allow_markers
+        for one in resolved.resolutions:
+            destination.resolved.resolutions.add(
+                path=codecs.to_bytes(one.path),
+                choice=choice("choice", _CHOICES, one.choice),
+                content=one.content,
+            )
+    return {"destination": destination}
 
 
 def _picked(answer: pb.CherryPickResponse | pb.RevertResponse) -> CommitResult:

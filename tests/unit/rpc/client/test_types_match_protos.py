@@ -87,7 +87,6 @@ TOLD_AS = {
     "FileChange": {"patch_left_out": "left_out", "patch": None},  # in FilePatch
     "FilePatch": {field.name: "change" for field in dataclasses.fields(types.FileChange)},
     "ForkedRepository": {"minted": None},  # the second result of `fork_with_token`
-    "MergeCheck": {"conflicts": "conflict_paths"},
     "RefTransactionOutcome": {"response": "results"},
     "RefUpdate": {"expected_old_oid": "expected_oid", "any_old": "expected_oid"},
     "RefUpdateResult": {"actual_old_oid": "actual_oid"},
@@ -107,6 +106,7 @@ for _name in (
     TOLD_AS.setdefault(_name, {})["revision"] = None
 OF_ANOTHER_MESSAGE = {
     "Event": "cursor",
+    "MergeCheck": "conflict_paths",
     "PackChange": "revision",
     "RefTransactionOutcome": "revision",
 }

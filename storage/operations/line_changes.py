@@ -1,0 +1,147 @@
+"""Compares two lists of lines as git's merges do, by the histogram diff, which libgit2 lacks.
+
+Another diff puts the edges of conflicts elsewhere, in about every tenth real conflict.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+Lines = Sequence[bytes]
+Span = tuple[int, int, int, int]  # start and end in the old lines, start and end in the new lines
+
+_REPEATS_MAX = 64  # git anchors no comparison at a line that occurs more often
+_STEPS_MAX = 3_000_000  # about a second; the worst case is quadratic
+
+
+def line_changes(old: Lines, new: Lines) -> list[Span]:
+    """The places that differ, in order. Equal lines lie between any two of them."""
+    marks = _Marks(old, new)
+    marks.compare()
+    for side in (0, 1):
+        marks.slide(side)
+    olds, news = (dict(_runs(changed)) for changed in marks.changed)
+    found, old_extra, new_extra = [], 0, 0
+    for equal in sorted(olds.keys() | news.keys()):
+        gone, added = olds.get(equal, 0), news.get(equal, 0)
+        old_start, new_start = equal + old_extra, equal + new_extra
+        found.append((old_start, old_start + gone, new_start, new_start + added))
+        old_extra, new_extra = old_extra + gone, new_extra + added
+    return found
+
+
+class _Marks:
+    """A byte for each old and each new line, 1 if the line changed, and a 0 after the last."""
+
+    def __init__(self, old: Lines, new: Lines) -> None:
+        self.changed = tuple(bytearray(b"\1" * len(lines) + b"\0") for lines in (old, new))
+        self._lines = old, new
+        self._steps_left = _STEPS_MAX
+
+    def compare(self) -> None:
+        """Keeps the best common run of lines, and does the same before and after that run."""
+        pending = [(0, len(self._lines[0]), 0, len(self._lines[1]))]
+        while pending:
+            a, a_end, b, b_end = span = pending.pop()
+            if a == a_end or b == b_end:
+                continue
+            run, repeats = self._best_run(span)
+            if repeats > _REPEATS_MAX:
+                self._compare_by_myers(span)
+            elif run is not None:
+                self._keep(run)
+                pending += [(a, run[0], b, run[2]), (run[1], a_end, run[3], b_end)]
+
+    def _best_run(self, span: Span) -> tuple[Span | None, int]:
+        """A common run, and how often its rarest line occurs among the old lines. A run beats the
+        runs before it if it is longer or has a rarer line. (None, 0): no line is common."""
+        (old, new), (a_start, a_end, b_start, b_end) = self._lines, span
+        self._steps_left -= a_end - a_start + b_end - b_start
+        places: dict[bytes, list[int]] = defaultdict(list)
+        for a in range(a_start, a_end):
+            places[old[a]].append(a)
+        best, longest, fewest, has_common = None, 1, _REPEATS_MAX + 1, False
+        b = b_start
+        while b < b_end:
+            same, after, seen = places.get(new[b], ()), b + 1, 0
+            has_common = has_common or bool(same)
+            for a in same if len(same) <= fewest else ():
+                if a < seen:
+                    continue
+                if self._steps_left < 0:
+                    return None, _REPEATS_MAX + 1
+                first, seen, shift = a, a + 1, b - a
+                lowest, highest = max(a_start, b_start - shift), min(a_end, b_end - shift)
+                while first > lowest and old[first - 1] == new[first - 1 + shift]:
+                    first -= 1
+                while seen < highest and old[seen] == new[seen + shift]:
+                    seen += 1
+                self._steps_left -= seen - first
+                repeats = 1 if len(same) == 1 else min(len(places[x]) for x in old[first:seen])
+                after = max(after, seen + shift)
+                if seen - first > longest or repeats < fewest:
+                    best = first, seen, first + shift, seen + shift
+                    longest, fewest = seen - first, repeats
+            b = after
+        return best, fewest if has_common else 0
+
+    def _compare_by_myers(self, span: Span, first: int = 0) -> None:
+        """The side that is `first` decides between equally short differences."""
+        from pygit2 import Patch  # slow to load, and seldom needed
+        from pygit2.enums import DiffOption
+
+        sides = first, 1 - first
+        texts = (b"".join(self._lines[n][span[2 * n] : span[2 * n + 1]]) for n in sides)
+        self._keep(span)
+        for hunk in Patch.create_from(*texts, flag=DiffOption.FORCE_TEXT, context_lines=0).hunks:
+            ranges = (hunk.old_start, hunk.old_lines), (hunk.new_start, hunk.new_lines)
+            for side, (line, count) in zip(sides, ranges, strict=True):
+                start = span[2 * side] + line - 1
+                self.changed[side][start : start + count] = b"\1" * count
+
+    def _keep(self, span: Span) -> None:
+        for changed, start, end in zip(self.changed, span[::2], span[1::2], strict=True):
+            changed[start:end] = bytes(end - start)
+
+    def slide(self, side: int) -> None:
+        """Where lines repeat, a run of changes can stand in several places. It goes to the last
+        place that faces a change of the other side, or else to the last place of all."""
+        lines, changed = self._lines[side], self.changed[side]
+        facing, extra = {}, 0  # the other side's runs, by the number of equal lines before them
+        for equal, count in _runs(self.changed[1 - side]):
+            facing[equal] = equal + extra, equal + extra + count
+            extra += count
+        moved: list[Span] = []
+        end = equal = 0
+        while (start := changed.find(1, end)) >= 0:
+            equal += start - end
+            before = start, (end := changed.find(0, start))
+            size = 0
+            while size != end - start:  # again, if the run has swallowed a neighbour
+                size = end - start
+                while start and lines[start - 1] == lines[end - 1]:
+                    changed[start - 1], changed[end - 1] = 1, 0
+                    start, end, equal = changed.rfind(0, 0, start) + 1, end - 1, equal - 1
+                highest = equal
+                while end < len(lines) and lines[start] == lines[end]:
+                    changed[start], changed[end] = 0, 1
+                    start, end, equal = start + 1, changed.find(0, end), equal + 1
+            for _ in range(next((n for n in range(equal - highest + 1) if equal - n in facing), 0)):
+                start, end, equal = start - 1, end - 1, equal - 1
+                changed[start], changed[end] = 1, 0
+            if equal in facing and (start, end) != before:
+                other = facing[equal]
+                moved.append((*other, start, end) if side else (start, end, *other))
+        for span in moved:  # runs that face each other only now may have lines in common
+            if not any(0 in self.changed[n][span[2 * n] : span[2 * n + 1]] for n in (0, 1)):
+                self._compare_by_myers(span, first=side)
+
+
+def _runs(changed: bytearray) -> Iterator[tuple[int, int]]:
+    """For each run of changed lines: the number of equal lines before it, and its length."""
+    end = equal = 0
+    while (start := changed.find(1, end)) >= 0:
+        equal += start - end
+        end = changed.find(0, start)
+        yield equal, end - start

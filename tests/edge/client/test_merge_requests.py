@@ -1,0 +1,134 @@
+"""A merge request's needs: results in any ref, the text of conflicts, and resolutions."""
+
+from __future__ import annotations
+
+import uuid
+
+import pytest
+from support.git import refs_of
+
+from quorepo import errors
+from quorepo.types import FileAction, Resolution, Resolved, Signature
+from quorepo.v1 import operation_pb2
+
+ADA, BOT = Signature("Ada", "ada@example.org"), Signature("Bot", "bot@example.org")
+REF = "refs/merge-requests/1/merge"
+
+
+@pytest.fixture
+def write(client, path):
+    """Commits files. `main` and `topic` begin at one commit, and each has one more."""
+
+    def write(branch, **files):
+        actions = [FileAction("write", name, content) for name, content in files.items()]
+        made = client.operations.commit_files(path, branch, actions, message="edit", author=ADA)
+        return made.commit_oid
+
+    client.repositories.create(path)
+    write("main", file=b"one\ntwo\n")
+    write("topic", theirs=b"t\n")
+    write("main", ours=b"o\n")
+    return write
+
+
+@pytest.fixture
+def refs(api, path):
+    return lambda: refs_of(api.under_test.url(path))
+
+
+def test_each_operation_goes_to_a_ref_and_moves_no_branch(client, path, write, refs):
+    before, calls = refs(), client.operations
+    main, topic = before["refs/heads/main"], before["refs/heads/topic"]
+    new = [FileAction("write", "new", b"n\n")]
+    for call, arguments, options, parents in (
+        (calls.merge, ("main", "topic"), {"author": ADA, "committer": BOT}, (main, topic)),
+        (calls.cherry_pick, ("main", "topic"), {"committer": BOT}, (main,)),
+        (calls.rebase, ("topic", "main"), {"committer": BOT}, (main,)),
+        (calls.revert, (topic, "topic"), {"author": BOT}, (topic,)),
+        (calls.commit_files, ("topic", new), {"author": BOT, "message": "m"}, (topic,)),
+    ):
+        options |= {"to_ref": REF, "request_id": str(uuid.uuid4())}
+        first = call(path, *arguments, expected_oid=refs().get(REF, ""), **options)
+        commit = client.commits.get(path, REF)
+        assert (commit.parent_oids, commit.committer.name) == (parents, b"Bot")
+        assert call(path, *arguments, **options) == first
+        assert refs() == {**before, REF: commit.oid}
+
+
+def test_a_ref_gets_a_result_that_needs_no_commit(client, path, write, refs):
+    base, main = client.commits.get(path, "main~1").oid, refs()["refs/heads/main"]
+    first = client.operations.merge(path, "main", base, to_ref=REF)
+    assert (first.outcome, refs()[REF]) == ("up_to_date", main)
+    assert client.operations.merge(path, "main", base, to_ref=REF) == first
+    assert client.operations.merge(path, base, "topic", to_ref=REF).outcome == "fast_forward"
+    assert refs()[REF] == refs()["refs/heads/topic"]
+
+
+def test_a_destination_is_judged_like_any_change_of_that_ref(client, path, write, refs):
+    def merge(**options):
+        return client.operations.merge(path, "main", "topic", author=ADA, **options)
+
+    client.operations.revert(path, "topic", "topic", author=ADA, to_ref=REF)
+    before = refs()
+    for expected in ("", before["HEAD"]):
+        with pytest.raises(errors.ReferenceMismatch):
+            merge(to_ref=REF, expected_oid=expected)
+    with pytest.raises(errors.NameConflict):
+        merge(to_ref="refs/merge-requests/1")
+    for name in ("merge", "refs/a..b", "refs/heads/HEAD"):
+        with pytest.raises(errors.InvalidArgument):
+            merge(to_ref=name)
+    both = operation_pb2.MergeRequest(
+        repository=path, branch=b"main", source=b"topic", destination={"ref": REF.encode()}
+    )
+    with pytest.raises(errors.InvalidArgument, match="only one"):
+        client.call(both)
+    assert refs() == before
+
+
+@pytest.mark.parametrize("operation", ["merge", "cherry-pick", "revert"])
+def test_resolutions_complete_only_the_conflict_that_the_caller_saw(
+    client, path, write, refs, operation
+):
+    def run(resolved=None, **options):
+        person = {"committer" if operation == "cherry-pick" else "author": ADA}
+        call = getattr(client.operations, operation.replace("-", "_"))
+        return call(path, "main", "topic", resolved=resolved, **person, **options)
+
+    def resolved(check, content=b"both\ntwo\n"):
+        resolutions = [Resolution("file", "content", content)]
+        return Resolved(check.our_commit_oid, check.their_commit_oid, resolutions)
+
+    def checked():
+        calls = client.operations
+        return calls.merge_check(path, "main", "topic", operation=operation, with_text=True)
+
+    ours, theirs = write("main", file=b"ours\ntwo\n"), write("topic", file=b"theirs\ntwo\n")
+    with pytest.raises(errors.MergeConflict) as conflict:
+        run()
+    assert (conflict.value.our_commit_oid, conflict.value.commit_oid) == (ours, theirs)
+    (found,), line = checked().conflicts, "one" if operation == "revert" else "theirs"
+    assert found == conflict.value.conflicts[0]
+    assert found.text.decode() == f"<<<<<<< {ours}\nours\n=======\n{line}\n>>>>>>> {theirs}\ntwo\n"
+    for branch, side in (("main", "our"), ("topic", "their")):
+        seen = checked()
+        write(branch, file=f"{side} again\ntwo\n".encode())
+        with pytest.raises(errors.ReferenceMismatch, match=f"^{side} side"):
+            run(resolved(seen))
+    seen, before = checked(), refs()
+    with pytest.raises(errors.InvalidArgument, match="conflict marker"):
+        run(resolved(seen, seen.conflicts[0].text))
+    assert refs() == before
+    request_id = str(uuid.uuid4())
+    made = run(resolved(seen), request_id=request_id)
+    assert run(resolved(seen), request_id=request_id) == made
+    assert refs()["refs/heads/main"] == made.commit_oid
+    assert client.blobs.file(path, "file", "main").data == b"both\ntwo\n"
+
+
+def test_resolutions_of_a_merge_without_conflicts_are_refused(client, path, write, refs):
+    for source in ("topic", "main~1"):
+        check = client.operations.merge_check(path, "main", source)
+        given = Resolved(check.our_commit_oid, check.their_commit_oid, [Resolution("file", "ours")])
+        with pytest.raises(errors.InvalidArgument, match="no conflict for 'file'"):
+            client.operations.merge(path, "main", source, author=ADA, resolved=given)
