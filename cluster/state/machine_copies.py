@@ -2,7 +2,8 @@
 
 A fork begins with the refs, HEAD, packs and LFS files that its source has at this index; the files
 are shared, so it costs no disk until either of the two rewrites its packs. Its history begins with
-it: what happened to the source before is not repeated. Both live in one group.
+it: what happened to the source before is not repeated. Both live in one group. A fork of some refs
+still gets all packs and LFS files; `rpc/edge/reads/forks.py` hides what its refs do not reach.
 
 A replica that applies either command has the packs: a replica that has the log up to here stored
 them, and a tombstone's files are kept while the deletion can be undone (pack_table.py).
@@ -13,9 +14,10 @@ Pure, see machine.py.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import sqlite3
 
-from quorepo.cluster.state import machine_ends, machine_lfs
+from quorepo.cluster.state import chosen_refs, machine_ends, machine_lfs
 from quorepo.cluster.state import machine_repositories as repositories
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context, next_checksum, object_format_of
@@ -83,11 +85,30 @@ def fork(context: Context, command: log_pb2.ForkRepository) -> Applied:
         description=source.description,
         forked_from=source.repository_id,
     )
+    chosen, told = None, []
+    if command.HasField("only"):
+        only = command.only
+        matching = chosen_refs.matching(connection, source.repository_id, only)
+        if (first := next(matching, None)) is None:
+            return Applied(rejection(log_pb2.REJECTION_REASON_REVERIFY, "no ref matches"))
+        chosen = ((fork_id, *ref) for ref in itertools.chain([first], matching))
+        told = [*map(str.encode, only.globs), b"", *only.hidden]
+        made = dataclasses.replace(
+            made,
+            head=only.head or repositories.DEFAULT_HEAD,
+            head_open=not only.head,
+            detached_head=None,
+        )
     made = dataclasses.replace(
-        made, checksum=next_checksum(made.checksum, [b"fork", made.head, source.checksum])
+        made, checksum=next_checksum(made.checksum, [b"fork", made.head, source.checksum, *told])
     )
     repositories.insert(connection, made)
-    _copy_refs(connection, source.repository_id, fork_id)
+    if chosen is None:
+        _copy_refs(connection, source.repository_id, fork_id)
+    else:
+        connection.executemany(
+            "INSERT INTO refs (repository_id, name, oid) VALUES (?, ?, ?)", chosen
+        )
     connection.execute(
         "INSERT INTO packs (repository_id, digest, index_digest, pack_bytes, index_bytes,"
         " object_count, thin_bytes, thin_object_count, added_counter, arrived_ms)"

@@ -122,7 +122,7 @@ class Event(_message.Message):
         KIND_REPOSITORY_DELETED: Event._Kind.ValueType  # 3
         KIND_REPOSITORY_UNDELETED: Event._Kind.ValueType  # 4
         KIND_REPOSITORY_FORKED: Event._Kind.ValueType  # 5
-        """with the refs that its source has at this point of the log"""
+        """with all or some of the refs that its source has at this point of the log"""
         KIND_HEAD_CHANGED: Event._Kind.ValueType  # 6
         KIND_REPOSITORY_UPDATED: Event._Kind.ValueType  # 7
         """its description or settings"""
@@ -138,7 +138,7 @@ class Event(_message.Message):
     KIND_REPOSITORY_DELETED: Event.Kind.ValueType  # 3
     KIND_REPOSITORY_UNDELETED: Event.Kind.ValueType  # 4
     KIND_REPOSITORY_FORKED: Event.Kind.ValueType  # 5
-    """with the refs that its source has at this point of the log"""
+    """with all or some of the refs that its source has at this point of the log"""
     KIND_HEAD_CHANGED: Event.Kind.ValueType  # 6
     KIND_REPOSITORY_UPDATED: Event.Kind.ValueType  # 7
     """its description or settings"""

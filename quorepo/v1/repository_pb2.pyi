@@ -161,19 +161,25 @@ class CreateTarget(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PATH_FIELD_NUMBER: _builtins.int
+    TOKEN_REFS_FIELD_NUMBER: _builtins.int
     EXPIRES_IN_S_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     expires_in_s: _builtins.float
     """as in ExpireRepository"""
+    @_builtins.property
+    def token_refs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """with `mint`: the only refs that the token may change, as in RefsOfPath"""
+
     def __init__(
         self,
         *,
         path: _builtins.str = ...,
+        token_refs: _abc.Iterable[_builtins.str] | None = ...,
         expires_in_s: _builtins.float | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_in_s", b"_expires_in_s", "expires_in_s", b"expires_in_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_in_s", b"_expires_in_s", "expires_in_s", b"expires_in_s", "path", b"path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_in_s", b"_expires_in_s", "expires_in_s", b"expires_in_s", "path", b"path", "token_refs", b"token_refs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expires_in_s: _TypeAlias = _typing.Literal["expires_in_s"]  # noqa: Y015
     _WhichOneofArgType__expires_in_s: _TypeAlias = _typing.Literal["_expires_in_s", b"_expires_in_s"]  # noqa: Y015
@@ -520,19 +526,39 @@ class ForkTarget(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PATH_FIELD_NUMBER: _builtins.int
+    TOKEN_REFS_FIELD_NUMBER: _builtins.int
+    ONLY_FIELD_NUMBER: _builtins.int
+    SEPARATE_FIELD_NUMBER: _builtins.int
     EXPIRES_IN_S_FIELD_NUMBER: _builtins.int
     path: _builtins.str
+    separate: _builtins.bool
+    """The fork shares no pack, holds only what its refs reach, and does not name its source. This takes as long as an
+    import, so give the call a long deadline.
+    """
     expires_in_s: _builtins.float
     """as in ExpireRepository; a fork does not inherit an end"""
+    @_builtins.property
+    def token_refs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """with `mint`: the only refs that the token may change, as in RefsOfPath"""
+
+    @_builtins.property
+    def only(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Up to 100 patterns, as in rules, of the refs to take; `HEAD` is the default branch. Empty: all refs. NOT_FOUND if
+        nothing matches, or if the source lacks a ref that is named without a wildcard.
+        """
+
     def __init__(
         self,
         *,
         path: _builtins.str = ...,
+        token_refs: _abc.Iterable[_builtins.str] | None = ...,
+        only: _abc.Iterable[_builtins.str] | None = ...,
+        separate: _builtins.bool = ...,
         expires_in_s: _builtins.float | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_in_s", b"_expires_in_s", "expires_in_s", b"expires_in_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_in_s", b"_expires_in_s", "expires_in_s", b"expires_in_s", "path", b"path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_in_s", b"_expires_in_s", "expires_in_s", b"expires_in_s", "only", b"only", "path", b"path", "separate", b"separate", "token_refs", b"token_refs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expires_in_s: _TypeAlias = _typing.Literal["expires_in_s"]  # noqa: Y015
     _WhichOneofArgType__expires_in_s: _TypeAlias = _typing.Literal["_expires_in_s", b"_expires_in_s"]  # noqa: Y015

@@ -19,6 +19,7 @@ import quorepo.v1
 from quorepo.v1 import options_pb2
 
 PACKAGE = "quorepo.v1"
+_COPY_TIMEOUT_S = 3600.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -93,7 +94,11 @@ def method_named(path: str) -> Method:
 
 def method_taking(request: object) -> Method | None:
     """The method that takes this message; None: the object is no request of the API."""
-    return _method_taking(request.DESCRIPTOR) if isinstance(request, Message) else None
+    method = _method_taking(request.DESCRIPTOR) if isinstance(request, Message) else None
+    if method and getattr(getattr(request, "fork_target", None), "separate", False):
+        # This option copies a repository. A repeat after a quick call's time would begin anew.
+        return dataclasses.replace(method, quick=False, timeout_s=_COPY_TIMEOUT_S)
+    return method
 
 
 @functools.cache

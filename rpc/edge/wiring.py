@@ -162,6 +162,7 @@ from quorepo.rpc.edge.http.lfs_transfers import LfsTransfers
 from quorepo.rpc.edge.http.smart_http import SmartHttp
 from quorepo.rpc.edge.imports.lfs_import import LfsImports
 from quorepo.rpc.edge.imports.running import Imports
+from quorepo.rpc.edge.imports.separate_forks import SeparateForks
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.lfs.locks import LfsLocks
 from quorepo.rpc.edge.lfs.tokens import TransferTokens
@@ -536,11 +537,15 @@ class Edge:
 
     def _repository_services(self, config: NodeConfig) -> list[object]:
         purges = RepositoryPurges(self.core, self.guard, self.reads, self.origins, config.backup)
+        separate_forks = SeparateForks(
+            self.core, self.disk, self.ends, self.lfs_files, self.new_repositories,
+            self.push_slots, self.reads, self.workers, self.clock, config.git, config.limits,
+        )
         return [
             RepositoryService(
                 self.access_changes, self.core, self.ends, self.fork_room, self.guard, self.history,
                 self.minter, purges, self.reads, self.repeats, self.repositories,
-                self.repository_rules, self.upkeep, self.views, self.visible_refs,
+                self.repository_rules, separate_forks, self.upkeep, self.views, self.visible_refs,
                 self.visible_repositories, self.tasks, self.origins, config.api, config.limits,
             ),
             ImportService(

@@ -45,6 +45,14 @@ ROWS = {
     "end at creation": lambda client: client.repositories.create("new", expires_in_s=60),
     "end of a fork": lambda client: client.repositories.fork("app", "new", expires_in_s=60),
     "end": lambda client: client.repositories.expire("app", 60),
+    "fork of some refs": lambda client: client.repositories.fork("app", "new", only="main"),
+    "separate fork": lambda client: client.repositories.fork("app", "new", separate=True),
+    "limited token of a fork": lambda client: client.repositories.fork_with_token(
+        "app", "new", write=True, refs="topic"
+    ),
+    "limited token of a new repository": lambda client: client.repositories.create_with_token(
+        "new", write=True, refs="topic"
+    ),
     "limited MintToken": lambda client: client.access.mint_token("app", write=True, refs="topic"),
     "foreign Merge": operation_pb2.MergeRequest(branch=b"main", author=PERSON, **FOREIGN),
     "foreign MergeCheck": operation_pb2.MergeCheckRequest(target=b"main", **FOREIGN),

@@ -688,12 +688,17 @@ class ForkRepository(_message.Message):
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     SOURCE_ID_FIELD_NUMBER: _builtins.int
     JUDGED_COUNTER_FIELD_NUMBER: _builtins.int
+    ONLY_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     """of the fork"""
     source_id: _builtins.str
     judged_counter: _builtins.int
     """Level 5: rules or callbacks judged the source at this revision counter. At another counter: REVERIFY."""
+    @_builtins.property
+    def only(self) -> Global___SomeRefs:
+        """level 9. Not set: all refs. If no ref matches: REVERIFY."""
+
     @_builtins.property
     def end(self) -> Global___End:
         """level 9"""
@@ -704,17 +709,50 @@ class ForkRepository(_message.Message):
         repository_id: _builtins.str = ...,
         source_id: _builtins.str = ...,
         judged_counter: _builtins.int | None = ...,
+        only: Global___SomeRefs | None = ...,
         end: Global___End | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter", "end", b"end", "judged_counter", b"judged_counter"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter", "end", b"end", "judged_counter", b"judged_counter", "only", b"only"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter", "end", b"end", "judged_counter", b"judged_counter", "repository_id", b"repository_id", "source_id", b"source_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter", "end", b"end", "judged_counter", b"judged_counter", "only", b"only", "repository_id", b"repository_id", "source_id", b"source_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__judged_counter: _TypeAlias = _typing.Literal["judged_counter"]  # noqa: Y015
     _WhichOneofArgType__judged_counter: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__judged_counter) -> _WhichOneofReturnType__judged_counter | None: ...
 
 Global___ForkRepository: _TypeAlias = ForkRepository  # noqa: Y015
+
+@_typing.final
+class SomeRefs(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GLOBS_FIELD_NUMBER: _builtins.int
+    HIDDEN_FIELD_NUMBER: _builtins.int
+    HEAD_FIELD_NUMBER: _builtins.int
+    head: _builtins.bytes
+    """the fork's HEAD; empty: follows the first push"""
+    @_builtins.property
+    def globs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """of full names, as Python's fnmatch reads them, byte by byte"""
+
+    @_builtins.property
+    def hidden(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """these names, and the names below them, are left out"""
+
+    def __init__(
+        self,
+        *,
+        globs: _abc.Iterable[_builtins.str] | None = ...,
+        hidden: _abc.Iterable[_builtins.bytes] | None = ...,
+        head: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["globs", b"globs", "head", b"head", "hidden", b"hidden"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SomeRefs: _TypeAlias = SomeRefs  # noqa: Y015
 
 @_typing.final
 class Transaction(_message.Message):

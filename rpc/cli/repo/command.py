@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 import click
 
-from quorepo.rpc.cli.access.options import minting_options
+from quorepo.rpc.cli.access.options import minting_options, ref_option
 from quorepo.rpc.cli.access.reports import emit_token
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
@@ -55,12 +55,13 @@ class Mint(TypedDict):
     """The options as arguments of the client."""
 
     write: bool
+    refs: tuple[str, ...] | None
     as_name: str
     ttl_s: float | None
 
 
 def mint_option(function: Callable[..., Any]) -> Callable[..., Any]:
-    """`--mint`, `--as` and `--ttl`; the function gets `mint: Mint | None`."""
+    """`--mint`, `--ref`, `--as` and `--ttl`; the function gets `mint: Mint | None`."""
 
     @click.option(
         "--mint",
@@ -68,13 +69,19 @@ def mint_option(function: Callable[..., Any]) -> Callable[..., Any]:
         help="Print a token for the new repository only. Its URL goes to standard error; "
         "-o json has both.",
     )
+    @ref_option
     @minting_options
     @functools.wraps(function)
-    def wrapper(*, mint: str | None, as_name: str, ttl_s: float | None, **kwargs: Any) -> Any:
+    def wrapper(
+        *, mint: str | None, refs: tuple[str, ...], as_name: str, ttl_s: float | None, **kwargs: Any
+    ) -> Any:
         if mint is not None:
             return function(
-                mint=Mint(write=mint == "write", as_name=as_name, ttl_s=ttl_s), **kwargs
+                mint=Mint(write=mint == "write", refs=refs or None, as_name=as_name, ttl_s=ttl_s),
+                **kwargs,
             )
+        if refs:
+            raise click.UsageError("--ref limits a token and needs --mint write; nothing was tried")
         if as_name or ttl_s:
             raise click.UsageError("--as and --ttl need --mint; nothing was tried")
         return function(mint=None, **kwargs)
@@ -331,6 +338,19 @@ def rename(path: str, new_path: str, request_id: str | None, settings: Settings)
 @command.command("fork")
 @click.argument("path", shell_complete=complete_repository)
 @click.argument("new_path")
+@click.option(
+    "--only",
+    multiple=True,
+    metavar="PATTERN",
+    help="Take only these refs, such as main or 'release/*'; HEAD is the default branch. "
+    "Repeatable.",
+)
+@click.option(
+    "--separate",
+    is_flag=True,
+    help="Share no pack, and hold nothing that the fork's refs do not reach. "
+    "This takes as long as an import.",
+)
 @_lifetime_option("--expires-in")
 @mint_option
 @request_id_option
@@ -338,6 +358,8 @@ def rename(path: str, new_path: str, request_id: str | None, settings: Settings)
 def fork(
     path: str,
     new_path: str,
+    only: tuple[str, ...],
+    separate: bool,
     expires_in_s: float | None,
     mint: Mint | None,
     request_id: str | None,
@@ -348,9 +370,15 @@ def fork(
     \b
     Examples:
       quorepo repo fork team/app alice/app
+      quorepo repo fork team/app vendor/app --only main --only 'v1.*' --separate
       quorepo repo fork team/app agents/task-7 --mint write --as agent-7 --expires-in 2h -o json
     """
-    options: dict[str, Any] = {"expires_in_s": expires_in_s, "request_id": request_id}
+    options: dict[str, Any] = {
+        "only": only or None,
+        "separate": separate,
+        "expires_in_s": expires_in_s,
+        "request_id": request_id,
+    }
     with api_client(settings) as client:
         if mint is None:
             forked, minted = client.repositories.fork(path, new_path, **options), None

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from typing import Literal
 
 from quorepo.rpc.client import codecs
-from quorepo.rpc.client.access_arguments import mint_options
+from quorepo.rpc.client.access_arguments import mint_options, ref_patterns
 from quorepo.rpc.client.access_types import MintedToken
 from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.choices import check_not_emptied, choice
@@ -70,7 +70,8 @@ class Repositories:
         Raises:
             AlreadyExists
         """
-        answer = self._create(path, default_branch, object_format, expires_in_s, request_id)
+        target = pb.CreateTarget(path=path, expires_in_s=expires_in_s)
+        answer = self._create(target, default_branch, object_format, request_id)
         return codecs.repository(answer.repository)
 
     def create_with_token(
@@ -78,6 +79,7 @@ class Repositories:
         path: str,
         *,
         write: bool = False,
+        refs: str | Sequence[str] | None = None,
         as_name: str = "",
         ttl_s: float | None = None,
         default_branch: str | bytes = "",
@@ -87,15 +89,17 @@ class Repositories:
     ) -> tuple[Repository, MintedToken]:
         """`create` and `access.mint_token` in one call."""
         mint = mint_options(write, as_name, ttl_s)
-        answer = self._create(path, default_branch, object_format, expires_in_s, request_id, mint)
+        target = pb.CreateTarget(
+            path=path, token_refs=ref_patterns("refs", refs), expires_in_s=expires_in_s
+        )
+        answer = self._create(target, default_branch, object_format, request_id, mint)
         return codecs.repository(answer.repository), _minted(answer, path)
 
     def _create(
         self,
-        path: str,
+        target: pb.CreateTarget,
         default_branch: str | bytes,
         object_format: ObjectFormat,
-        expires_in_s: float | None,
         request_id: str | None,
         mint: access_pb2.MintOptions | None = None,
     ) -> pb.CreateRepositoryResponse:
@@ -105,10 +109,10 @@ class Repositories:
             object_format=choice("object_format", _FORMATS, object_format),
             mint=mint,
         )
-        if expires_in_s is None:
-            request.path = path
+        if target == pb.CreateTarget(path=target.path):  # every release takes a plain path
+            request.path = target.path
         else:
-            request.create_target.CopyFrom(pb.CreateTarget(path=path, expires_in_s=expires_in_s))
+            request.create_target.CopyFrom(target)
         answer: pb.CreateRepositoryResponse = self._calls.unary(request)
         return answer
 
@@ -201,14 +205,25 @@ class Repositories:
         path: str,
         new_path: str,
         *,
+        only: str | Sequence[str] | None = None,
+        separate: bool = False,
         expires_in_s: float | None = None,
         request_id: str | None = None,
     ) -> ForkedRepository:
-        """Copies a repository without copying its packs.
+        """Copies a repository; the fork shares its packs.
 
-        With `expires_in_s` the fork has an end from the start; see `expire`.
+        Args:
+            only: patterns of the refs to take; "HEAD" is the default branch. None: all refs.
+            separate: the fork shares no pack, and holds only what its refs reach. This takes as
+                long as an import.
+            expires_in_s: the fork has an end from the start; see `expire`.
         """
-        target = pb.ForkTarget(path=new_path, expires_in_s=expires_in_s)
+        target = pb.ForkTarget(
+            path=new_path,
+            only=ref_patterns("only", only),
+            separate=separate,
+            expires_in_s=expires_in_s,
+        )
         return _forked(self._fork(path, target, request_id))
 
     def fork_with_token(
@@ -217,13 +232,22 @@ class Repositories:
         new_path: str,
         *,
         write: bool = False,
+        refs: str | Sequence[str] | None = None,
         as_name: str = "",
         ttl_s: float | None = None,
+        only: str | Sequence[str] | None = None,
+        separate: bool = False,
         expires_in_s: float | None = None,
         request_id: str | None = None,
     ) -> tuple[ForkedRepository, MintedToken]:
         """`fork`, and `access.mint_token` for the fork, in one call."""
-        target = pb.ForkTarget(path=new_path, expires_in_s=expires_in_s)
+        target = pb.ForkTarget(
+            path=new_path,
+            token_refs=ref_patterns("refs", refs),
+            only=ref_patterns("only", only),
+            separate=separate,
+            expires_in_s=expires_in_s,
+        )
         answer = self._fork(path, target, request_id, mint_options(write, as_name, ttl_s))
         return _forked(answer), _minted(answer, new_path)
 

@@ -20,7 +20,7 @@ _WILDCARD = re.compile(rb"[*?]|\[!?[\w.-]+\]")
 @functools.lru_cache(maxsize=4096)
 def compile_patterns(*patterns: str, with_tags: bool) -> re.Pattern[bytes]:
     """Matches the full names that any pattern names. `with_tags`: a short name means tags too."""
-    globs = [glob for pattern in patterns for glob in _in_full(pattern, with_tags)]
+    globs = [glob for pattern in patterns for glob in globs_of(pattern, with_tags)]
     either = "|".join(fnmatch.translate(glob.encode().decode("latin-1")) for glob in globs)
     return re.compile((either or "(?!)").encode("latin-1"))
 
@@ -84,7 +84,7 @@ def is_literal(pattern: str) -> bool:
 
 def starts_of(pattern: str, *, with_tags: bool = True) -> list[bytes]:
     """Every full name that a rule's pattern matches begins with one of these."""
-    return [_WILDCARD.split(glob.encode())[0] for glob in _in_full(pattern, with_tags)]
+    return [_WILDCARD.split(glob.encode())[0] for glob in globs_of(pattern, with_tags)]
 
 
 def _is_valid(pattern: str) -> bool:
@@ -92,7 +92,8 @@ def _is_valid(pattern: str) -> bool:
     return check_ref_name(example) is None and len(pattern.encode()) <= _PATTERN_BYTES_MAX
 
 
-def _in_full(pattern: str, with_tags: bool) -> list[str]:
+def globs_of(pattern: str, with_tags: bool) -> list[str]:
+    """The pattern as globs of full names."""
     if pattern in ("*", "**", "HEAD") or pattern.startswith("refs/"):
         return [pattern]
     if pattern.startswith(("heads/", "tags/")):

@@ -20,6 +20,7 @@ from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.minting import Minter, Minting
+from quorepo.rpc.edge.access.ref_patterns import checked_patterns
 from quorepo.rpc.edge.access.repeats import Repeats
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
@@ -48,6 +49,7 @@ from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.grpc.read_messages import check_count, fitting, read_timeout_s
 from quorepo.rpc.edge.grpc.repository_purge import RepositoryPurges
 from quorepo.rpc.edge.grpc.views import Views
+from quorepo.rpc.edge.imports.separate_forks import SeparateForks
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.archives import Archive, lfs_contents
 from quorepo.rpc.edge.reads.history import HistoryReads, commit_named, head_of
@@ -108,6 +110,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         repeats: Repeats,
         repositories: Repositories,
         repository_rules: RepositoryRules,
+        separate_forks: SeparateForks,
         upkeep: Upkeep,
         views: Views,
         visible_refs: VisibleRefs,
@@ -129,6 +132,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self._repeats = repeats
         self._repositories = repositories
         self._repository_rules = repository_rules
+        self._separate_forks = separate_forks
         self._upkeep = upkeep
         self._views = views
         self._visible_refs = visible_refs
@@ -151,7 +155,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         with telling_request_id(request_id):
             if branch:
                 branch = branch_name(branch, self._limits)
-            minting = await self._minting(request, path)
+            minting = await self._minting(request, path, request.create_target.token_refs)
             end = self._end_of(request.create_target)
             origin = self._origins.new(identity.user, request_id.bytes)
             view = await self._repositories.create(
@@ -276,7 +280,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     async def ForkRepository(
         self, request: repository_pb2.ForkRepositoryRequest, context: Context
     ) -> repository_pb2.ForkRepositoryResponse:
-        """Reserves the path, then copies in one entry; packs are linked."""
+        """A separate fork goes on when its client goes away."""
         identity = caller()
         new_path = _target_path(request, "new_path", "fork_target")
         await self._guard.authorize("read", request.path)
@@ -287,33 +291,15 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             new_path = normalize_path(new_path)
             view = await self._views.open(context, request.path, common_pb2.Consistency())
             end = self._end_of(request.fork_target)
-            minting = await self._minting(request, new_path)
-            last_check = await self._repository_rules.check_fork(origin, view, new_path)
-
-            def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
-                command = (origin.step(f"fork {attempt}") if attempt else origin).command()
-                command.fork_repository.repository_id = repository_id
-                command.fork_repository.source_id = view.repository_id
-                if end is not None:
-                    command.fork_repository.end.CopyFrom(end)
-                    command.level = WORK_LEVEL
-                last_check(command.fork_repository)
-                return command
-
-            try:
-                async with self._fork_room.taken(view, new_path):
-                    result = await self._repositories.reservations.make(
-                        new_path, origin, command_for, time_left_s(context, PROPOSE_TIMEOUT_S)
-                    )
-            except Reverify:
-                raise Unavailable(
-                    f"{view.path!r} changed after it was checked; no fork was made",
-                    next_step="try again",
-                ) from None
-            made = result.repository
-            await self._repeats.check_answer(origin, made.repository_id)
+            minting = await self._minting(request, new_path, request.fork_target.token_refs)
+            only = checked_patterns(request.fork_target.only)
+            if request.fork_target.separate:
+                self._repository_rules.check_publicity(view, new_path)
+                work = self._separate_forks.make(view, new_path, only, origin, end)
+                made = await self._tasks.finish(work, f"separate fork {new_path}")
+            else:
+                made = await self._sharing_fork(view, new_path, only, origin, end, context)
             place = Place(new_path, made.repository_id)
-            await self._access_changes.make_creator_admin(origin, place)
         return repository_pb2.ForkRepositoryResponse(
             minted=minting.token(place) if minting else None,
             repository_id=made.repository_id,
@@ -687,6 +673,44 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             return None
         return self._ends.for_new(caller(), normalize_path(target.path), target.expires_in_s)
 
+    async def _sharing_fork(
+        self,
+        view: RepositoryView,
+        new_path: str,
+        only: Sequence[str],
+        origin: Origin,
+        end: log_pb2.End | None,
+        context: Context,
+    ) -> log_pb2.RepositoryResult:
+        """Reserves the path, then copies in one entry; packs are linked."""
+        last_check = await self._repository_rules.check_fork(origin, view, new_path, only)
+
+        def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
+            command = (origin.step(f"fork {attempt}") if attempt else origin).command()
+            command.fork_repository.repository_id = repository_id
+            command.fork_repository.source_id = view.repository_id
+            if end is not None:
+                command.fork_repository.end.CopyFrom(end)
+            if end is not None or only:
+                command.level = WORK_LEVEL
+            last_check(command.fork_repository)
+            return command
+
+        try:
+            async with self._fork_room.taken(view, new_path):
+                result = await self._repositories.reservations.make(
+                    new_path, origin, command_for, time_left_s(context, PROPOSE_TIMEOUT_S)
+                )
+        except Reverify:
+            raise Unavailable(
+                f"{view.path!r} changed after it was checked; no fork was made",
+                next_step="try again",
+            ) from None
+        made = result.repository
+        await self._repeats.check_answer(origin, made.repository_id)
+        await self._access_changes.make_creator_admin(origin, Place(new_path, made.repository_id))
+        return made
+
     async def _authorize_or_repeat(
         self,
         action: Action,
@@ -739,11 +763,14 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self,
         request: repository_pb2.CreateRepositoryRequest | repository_pb2.ForkRepositoryRequest,
         path: str,
+        refs: Sequence[str],
     ) -> Minting | None:
         if not request.HasField("mint"):
+            if refs:
+                raise InvalidArgument("token_refs needs mint")
             return None
         place = Place(normalize_path(path))
-        return await self._minter.prepare(caller(), place, request.mint)
+        return await self._minter.prepare(caller(), place, request.mint, refs)
 
     def _deleted_by(
         self, origin: Origin, repository_id: str | None = None

@@ -11,9 +11,9 @@ import contextlib
 import dataclasses
 import json
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 from quorepo.cluster.state.machine_repositories import head_problem
 from quorepo.internal.v1 import log_pb2
@@ -61,6 +61,7 @@ class Content:
     object_format: ObjectFormat
     refs: Sequence[tuple[bytes, bytes]]
     head: bytes = b""  # a branch; empty: the likeliest one, see `default_branch`
+    source: log_pb2.Revision | None = None  # of the repository that a separate fork copies
 
     @classmethod
     def with_head_id(
@@ -79,6 +80,7 @@ class Made:
     revision: log_pb2.Revision
     repository_id: str
     has_lfs: bool = False  # told only by the log: `MoreFiles` were needed
+    source: log_pb2.Revision | None = None  # as in `Content`
 
 
 class MoreFiles(Protocol):
@@ -242,7 +244,7 @@ class NewRepositories:
         work = self._commit(
             path, series, verified, parts, content, origin, verification, files, tell
         )
-        # Only an import has `files`. No client's leaving cancels it, and it heeds `tell`.
+        # No client's leaving cancels a caller that has `files`, and an import heeds `tell`.
         return await (work if files else self._tasks.finish(work, f"new repository {path}"))
 
     async def make_empty(self, path: str, content: Content, origin: Origin) -> Made:
@@ -280,10 +282,14 @@ class NewRepositories:
     ) -> Made:
         head = content.head or default_branch([name for name, _oid in content.refs])
         is_staged = series.place.path != path
+        told: dict[str, object] = {"path": path}
+        if content.source is not None:
+            told["source"] = content.source.incarnation, content.source.counter
         try:
             if is_staged:
+                told["lfs"] = files is not None
                 result = await self._staged.fill(
-                    path, verified, parts, series, origin, verification, head, files is not None
+                    told, verified, parts, series, origin, verification, head
                 )
                 if files is not None:
                     origin = await self._add_files(files, series.place, origin, tell)
@@ -296,7 +302,7 @@ class NewRepositories:
                     origin=origin,
                     verify=verification.verify,
                     series=series,
-                    answer=Transactions.first_answer(path),
+                    answer=json.dumps(told).encode(),
                     must_create=True,
                     head=head,
                 )
@@ -316,7 +322,8 @@ class NewRepositories:
         await self._access_changes.make_creator_admin(
             origin, Place(path, series.place.repository_id)
         )
-        return Made(path, result.revision, series.place.repository_id)
+        source = _source(json.loads(result.answer or b"{}"))  # of the attempt that was applied
+        return Made(path, result.revision, series.place.repository_id, source=source)
 
     async def _add_files(
         self, files: MoreFiles, place: Reservation, origin: Origin, tell: Callable[[str], None]
@@ -363,14 +370,14 @@ class NewRepositories:
                 if kept.transaction.created and kept.transaction.answer:
                     told = json.loads(kept.transaction.answer)
                     if "filled" not in told:
-                        return Made(told["path"], kept.transaction.revision, repository_id)
+                        return _made(told, kept.transaction.revision, repository_id)
         for attempt in range(_EMPTY_ATTEMPTS):
             step = _empty_step(origin, attempt)
             for repository_id, kept in self._storage.results_of(step.request_id):
                 if kept.HasField("repository") and (path := self._staged.path_of(repository_id)):
                     return Made(path, kept.repository.revision, repository_id)
         finished = self._staged.finished(origin.request_id)
-        return None if finished is None else Made(*finished)
+        return None if finished is None else _made(*finished)
 
     @contextlib.contextmanager
     def telling_the_end(self, source: str, path: str) -> Iterator[dict[str, object]]:
@@ -415,6 +422,18 @@ def _naming_shallow_sources() -> Iterator[None]:
             next_step="run `git fetch --unshallow` in the source, or take a complete clone",
             **error.metadata,
         ) from error
+
+
+def _made(told: Mapping[str, Any], revision: log_pb2.Revision, repository_id: str) -> Made:
+    """`told`: the answer that the log keeps for the request."""
+    return Made(told["path"], revision, repository_id, bool(told.get("lfs")), _source(told))
+
+
+def _source(told: Mapping[str, Any]) -> log_pb2.Revision | None:
+    if "source" not in told:
+        return None
+    incarnation, counter = told["source"]
+    return log_pb2.Revision(incarnation=incarnation, counter=counter)
 
 
 def _empty_step(origin: Origin, attempt: int) -> Origin:

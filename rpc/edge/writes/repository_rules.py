@@ -6,7 +6,7 @@ repository, so being its admin must not be enough to shed the rules or the callb
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.path_schema import is_temporary
@@ -28,8 +28,9 @@ from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.rights import Place
 from quorepo.rpc.edge.request.visits import Visit, current_visit
+from quorepo.rpc.edge.writes.fork_refs import ForkRefs
 from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecker, RuleChecks
-from quorepo.storage.errors import PermissionDenied, Unavailable
+from quorepo.storage.errors import NotFound, PermissionDenied, Unavailable
 
 _HEAD = b"HEAD"
 _ROUNDS_MAX = 5
@@ -160,25 +161,33 @@ class RepositoryRules:
                 next_step="try again",
             )
 
+    def check_publicity(self, view: RepositoryView, new_path: str) -> None:
+        """Raises PermissionDenied if the caller may not make the source public by a fork."""
+        if not is_public(self._directory, Place(view.path, view.repository_id)):
+            new = role_on(self._directory, "", Place(new_path))
+            what = f"fork {view.path!r} to {new_path!r}"
+            self._guard.require_no_more_public(_visit().identity, "none", new, what)
+
     async def check_fork(
-        self, origin: Origin, view: RepositoryView, new_path: str
+        self, origin: Origin, view: RepositoryView, new_path: str, patterns: Sequence[str]
     ) -> Callable[[log_pb2.ForkRepository], None]:
-        """Raises as `check_rename`. Returns a last check of the fork's command, which also pins the
-        revision of the source that was judged.
+        """Raises as `check_rename` and `ForkRefs.choose`. Returns a last check of the fork's
+        command, which also names the chosen refs and pins the revision that was judged.
 
         If the path is taken, the request may be a repeat, which apply must answer. So the refusal
         waits, and spares that one id: apply makes no fork with an id that exists.
         """
-        if not is_public(self._directory, Place(view.path, view.repository_id)):
-            new, what = (
-                role_on(self._directory, "", Place(new_path)),
-                f"fork {view.path!r} to {new_path!r}",
-            )
-            self._guard.require_no_more_public(_visit().identity, "none", new, what)
+        self.check_publicity(view, new_path)
         try:
-            counter = await self._check_arrival(origin, view, new_path, is_fork=True)
-            return lambda command: command.MergeFrom(log_pb2.ForkRepository(judged_counter=counter))
-        except RefsRefused as error:
+            only, hidden = None, self._rule_checker.git.hidden_prefixes
+            if patterns:
+                only, _ = await self._reads.in_thread(
+                    lambda: ForkRefs.choose(view, patterns, hidden)
+                )
+            counter = await self._check_arrival(origin, view, new_path, is_fork=True, only=only)
+            judged = log_pb2.ForkRepository(judged_counter=counter, only=only and only.message())
+            return lambda command: command.MergeFrom(judged)
+        except (RefsRefused, NotFound) as error:
             refusal = error
         taken = await self._reads.find(new_path, consistency="local")
         if taken is None:
@@ -191,7 +200,13 @@ class RepositoryRules:
         return check
 
     async def _check_arrival(
-        self, origin: Origin, view: RepositoryView, new_path: str, *, is_fork: bool
+        self,
+        origin: Origin,
+        view: RepositoryView,
+        new_path: str,
+        *,
+        is_fork: bool,
+        only: ForkRefs | None = None,
     ) -> int | None:
         """Judges all refs as if they were pushed, by the rules that are new to them and by
         callbacks. Returns the revision counter that was judged; None if there is nothing to
@@ -207,8 +222,9 @@ class RepositoryRules:
             callbacks = self._callbacks_at_arrival(source, new_path, is_fork)
             if not (rules or callbacks):
                 return None
-            await self._examine(rules, self._visible_refs.shown_to(visit.identity, view), is_fork)
-            await self._ask_about_arrival(callbacks, origin, view, new_path)
+            shown = self._visible_refs.shown_to(visit.identity, view)
+            await self._examine(rules, shown, is_fork, only)
+            await self._ask_about_arrival(callbacks, origin, view, new_path, only)
             examined = rules, callbacks, view.row.counter
             view = await self._reads.open(source.path)
             if view.repository_id != source.repository_id:
@@ -224,14 +240,17 @@ class RepositoryRules:
             next_step="try again when it is quieter, or make it read-only first",
         )
 
-    async def _examine(self, rules: list[RefRule], view: RepositoryView, is_fork: bool) -> None:
+    async def _examine(
+        self, rules: list[RefRule], view: RepositoryView, is_fork: bool, only: ForkRefs | None
+    ) -> None:
         size = 0 if is_fork else await self._rule_checker.own_bytes(view, rules)
 
         def begin() -> RuleChecks:
-            changes = [RefChange(*ref, None) for ref in view.refs.items()]
+            refs, head = (only.among(view.refs), only.head) if only else (view.refs, view.head)
+            changes = [RefChange(*ref, None) for ref in refs.items()]
             checks = self._rule_checker.begin(rules, changes)
             checks.without_objects(repository_bytes=size)
-            checks.by_names(changes, {}, view.head, is_new=True)
+            checks.by_names(changes, {}, head, is_new=True)
             return checks
 
         checks = await self._reads.in_thread(begin)
@@ -280,18 +299,28 @@ class RepositoryRules:
         return [callback for callback in found if is_fork or callback.scope not in source.scopes]
 
     async def _ask_about_arrival(
-        self, callbacks: list[Callback], origin: Origin, view: RepositoryView, path: str
+        self,
+        callbacks: list[Callback],
+        origin: Origin,
+        view: RepositoryView,
+        path: str,
+        only: ForkRefs | None,
     ) -> None:
-        """Asks as if a push of all refs of `view` created `path`. Raises RefsRefused,
+        """Asks as if a push of the arriving refs created `path`. Raises RefsRefused,
         Unavailable."""
         if not callbacks:
             return
-        refs = await self._reads.in_thread(
-            lambda: [(n, None, o.hex()) for n, o in view.refs.items()]
-        )
-        if view.row.detached_head:
+
+        def arriving() -> tuple[list[tuple[bytes, None, str]], dict[bytes, bytes | None]]:
+            taken = only.among(view.refs) if only else view.refs
+            left = dict.fromkeys(name for name in view.refs if name not in taken)
+            return [(name, None, oid.hex()) for name, oid in taken.items()], left
+
+        refs, left = await self._reads.in_thread(arriving)
+        if view.row.detached_head and not only:
             refs.append((b"HEAD", None, view.row.detached_head.hex()))
-        preview = self._previews.new(path, view, view.object_format, {})
+        head = only.head if only else b""
+        preview = self._previews.new(path, view, view.object_format, left, head=head)
         question = RefQuestion(origin, None, preview, refs, source=view.path)
         if reason := await self._callbacks.refusal_by(callbacks, question):
             raise RefsRefused({b"refs/*": reason})

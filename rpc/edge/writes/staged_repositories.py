@@ -15,7 +15,8 @@ import contextlib
 import json
 import logging
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
@@ -76,16 +77,15 @@ class StagedRepositories:
 
     async def fill(
         self,
-        path: str,
+        told: Mapping[str, object],
         verified: Verified,
         parts: Sequence[Sequence[RefChange]],
         series: Series,
         origin: Origin,
         verification: Verification,
         head: bytes,
-        has_lfs: bool,
     ) -> log_pb2.TransactionResult:
-        """Makes the repository and sets all its refs. `finished` gives `has_lfs` back.
+        """Makes the repository and sets all its refs. `finished` gives `told` back.
 
         Raises:
             NotFound: it was deleted meanwhile, maybe by another attempt at the same request.
@@ -103,7 +103,7 @@ class StagedRepositories:
                     origin=origin if is_last else origin.another(),
                     verify=verification.verify,
                     series=series,
-                    answer=json.dumps({"path": path, "filled": is_last, "lfs": has_lfs}).encode(),
+                    answer=json.dumps({**told, "filled": is_last}).encode(),
                     must_create=not series.is_begun,
                     head=b"" if series.is_begun else head,
                 )
@@ -151,13 +151,13 @@ class StagedRepositories:
 
     # ---- blocking reads of this node's state
 
-    def finished(self, request_id: bytes) -> tuple[str, log_pb2.Revision, str, bool] | None:
-        """The path of the repository that a request filled and gave that path to, the revision at
-        which all was there, its id, and whether its history points to LFS files."""
+    def finished(self, request_id: bytes) -> tuple[dict[str, Any], log_pb2.Revision, str] | None:
+        """Of the repository that a request filled and gave its path: what `fill` was told, the
+        revision at which all was there, and its id."""
         for repository_id, kept in self._storage.results_of(request_id):
             told = json.loads(kept.transaction.answer or b"{}")
             if told.get("filled") and self.path_of(repository_id):
-                return told["path"], kept.transaction.revision, repository_id, bool(told.get("lfs"))
+                return told, kept.transaction.revision, repository_id
         return None
 
     def path_of(self, repository_id: str) -> str:

@@ -13,6 +13,7 @@ import pytest
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import serving_api
+from support.levels import raise_level
 
 import quorepo
 from quorepo import errors
@@ -49,6 +50,7 @@ def source(api, client, tmp_path_factory):
     work.git("commit", "--quiet", "--message=a gitlink reaches nothing")
     url = api.under_test.url(SOURCE)
     work.git("push", "--quiet", url, "main", "gone", "v1", "gone-tag")
+    client.repositories.fork(SOURCE, f"{SOURCE}-whole")
     work.git("push", "--quiet", url, ":gone", ":gone-tag")
 
     def oid(name):
@@ -60,12 +62,17 @@ def source(api, client, tmp_path_factory):
     )  # fmt: skip
 
 
-@pytest.fixture(params=["edge", "worker"])
-def fork(request, client, source, monkeypatch):
-    """A new fork, whose walks are short enough for the edge, or are not."""
+@pytest.fixture(params=["edge", "worker", "only"])
+def fork(request, api, client, source, monkeypatch):
+    """A new fork, whose walks are short enough for the edge, or are not. Or a fork that left the
+    secret's refs in its source."""
+    path = f"customer/app{next(NUMBERS)}"
+    if request.param == "only":
+        raise_level(api.under_test)
+        return client.repositories.fork(f"{SOURCE}-whole", path, only=["main", "v1"]).path
     if request.param == "worker":
         monkeypatch.setattr(forks, "_STEPS_MAX", 0)
-    return client.repositories.fork(SOURCE, f"customer/app{next(NUMBERS)}").path
+    return client.repositories.fork(SOURCE, path).path
 
 
 def found(client, path, *names):

@@ -1,0 +1,143 @@
+"""Makes a fork that shares no pack with its source, and holds only what its refs reach.
+
+A worker packs the refs' history as for a clone. From there on the fork is an import
+(`rpc/edge/writes/new_repositories.py`): verified, judged by the gate, and visible only when whole.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.config.git_settings import GitSection
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.lfs.content import LfsFile
+from quorepo.rpc.edge.lfs.files import LfsFiles
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.origin import Clock, Origin
+from quorepo.rpc.edge.request.slots import PushSlots
+from quorepo.rpc.edge.request.uploads import Upload
+from quorepo.rpc.edge.writes.fork_refs import ForkRefs
+from quorepo.rpc.edge.writes.new_repositories import Content, Made, NewRepositories
+from quorepo.rpc.edge.writes.repository_ends import RepositoryEnds
+from quorepo.rpc.edge.writes.verification import Verified
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.errors import QuorepoError, Rejected
+from quorepo.storage.git.pack_reached import PackReached
+from quorepo.storage.history.lfs_jobs import FindPointers
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.workers.shares import admitted
+from quorepo.storage.workers.worker_pool import WorkerPool
+
+_END = "end of a fork"
+_FILES_AT_ONCE = 1000  # in one log entry
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class SeparateForks:
+    """Lives in the edge's event loop."""
+
+    core: Core
+    disk: DiskReserve
+    ends: RepositoryEnds
+    lfs_files: LfsFiles
+    new_repositories: NewRepositories
+    push_slots: PushSlots
+    reads: Reads
+    workers: WorkerPool
+    clock: Clock
+    git: GitSection
+    limits: StorageLimits
+
+    async def make(
+        self,
+        source: RepositoryView,
+        path: str,
+        patterns: Sequence[str],
+        origin: Origin,
+        end: log_pb2.End | None,
+    ) -> log_pb2.RepositoryResult:
+        """Answers as apply does for a fork that shares packs. Must not be cancelled.
+
+        Raises: NotFound if no ref matches, and what `NewRepositories.make` raises.
+        """
+        rest = _Rest(self, source, path, origin, end)
+        made = await self.new_repositories.made_before(path, origin)
+        made = made or await self._copy(source, path, patterns, origin, rest)
+        if made.source is None or made.path != path:
+            raise Rejected("the request id is that of another request; nothing was changed")
+        kept = await self.reads.kept(source.group, origin.step(_END).request_id, made.repository_id)
+        return log_pb2.RepositoryResult(
+            repository_id=made.repository_id,
+            revision=made.revision,
+            source_revision=made.source,
+            end_ms=rest.end_ms if kept is None else kept.repository.end_ms,
+        )
+
+    async def _copy(
+        self,
+        source: RepositoryView,
+        path: str,
+        patterns: Sequence[str],
+        origin: Origin,
+        rest: _Rest,
+    ) -> Made:
+        new = self.new_repositories
+        choice, refs = await self.reads.in_thread(
+            lambda: ForkRefs.choose(source, patterns or ["*"], self.git.hidden_prefixes)
+        )
+        content = Content(source.object_format, list(refs.items()), choice.head, source.revision)
+        await new.check_refs(content)
+        self.disk.check_new(sum(pack.pack_bytes for pack in source.pack_rows))
+        async with Upload(self.reads.layout(source.group), self.disk) as upload:
+            async with self.push_slots.take():
+                job = PackReached(list(dict.fromkeys(refs.values())), upload.path)
+                with admitted():
+                    await self.workers.run(job, source.describe(), self.limits.worker_timeout_s)
+            return await new.make(path, content, upload.path, origin, lambda _text: None, rest)
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class _Rest:
+    """What a fork gets beside its refs; a `MoreFiles` of new_repositories.py."""
+
+    parts: SeparateForks
+    source: RepositoryView
+    path: str
+    origin: Origin
+    end: log_pb2.End | None
+    end_ms: int = 0
+    _files: list[LfsFile] = dataclasses.field(default_factory=list)
+
+    async def are_needed(self, verified: Verified, tips: Sequence[bytes]) -> bool:
+        """A file that the source lacks is missing from the fork too."""
+        parts = self.parts
+        if not verified.lacks_lfs_pointers:
+            job = FindPointers([], list(dict.fromkeys(tips)), [])
+            timeout_s = parts.limits.worker_timeout_s
+            found = await parts.workers.run(job, self.source.describe(), timeout_s)
+            sizes = await parts.lfs_files.sizes(self.source, [pointer.oid for pointer in found])
+            self._files = [LfsFile(p.oid, p.size) for p in found if sizes.get(p.oid) == p.size]
+        return bool(self._files) or self.end is not None
+
+    async def add_to(self, view: RepositoryView) -> None:
+        """A file lies once on a node, so the fork needs only its rows."""
+        parts = self.parts
+        if self.end is not None:  # first, so that the end also removes what a kill leaves
+            step = self._now(self.origin.step(_END))
+            self.end_ms = (await parts.ends.set(step, view, self.end, PROPOSE_TIMEOUT_S)).end_ms
+        for verdict in await parts.lfs_files.verdicts(self.path, view, self._files):
+            if isinstance(verdict, QuorepoError):
+                raise verdict
+        for start in range(0, len(self._files), _FILES_AT_ONCE):
+            command = self._now(self.origin.another()).command()
+            command.add_lfs_files.repository_id = view.repository_id
+            for file in self._files[start : start + _FILES_AT_ONCE]:
+                command.add_lfs_files.files.add(oid=file.oid, size=file.size)
+            await parts.core.propose(view.group, command, PROPOSE_TIMEOUT_S)
+
+    def _now(self, step: Origin) -> Origin:
+        """Packing may take longer than the log remembers requests."""
+        return dataclasses.replace(step, first_seen_ms=self.parts.clock.now_ms())

@@ -1,0 +1,56 @@
+"""Chooses the refs and the HEAD of a fork that takes only some refs. Pure."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.edge.access.ref_patterns import compile_patterns, globs_of, is_literal, starts_of
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.writes.ref_parts import default_branch
+from quorepo.storage.errors import NotFound
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ForkRefs:
+    """A choice of refs. It holds for later revisions of the source too."""
+
+    patterns: tuple[str, ...]
+    hidden: tuple[bytes, ...]  # never taken, so that a refusal betrays no hidden ref
+    head: bytes = b""  # empty: the fork has no branch
+
+    @classmethod
+    def choose(
+        cls, view: RepositoryView, patterns: Sequence[str], hidden: tuple[bytes, ...]
+    ) -> tuple[ForkRefs, dict[bytes, bytes]]:
+        """The choice, and the refs that it takes from `view`. Blocks.
+
+        Raises NotFound for a name that the source lacks, or if no ref is left. As in `git fetch`,
+        one wildcard among others may match nothing.
+        """
+        head = b"" if view.row.detached_head or is_hidden(view.head, hidden) else view.head
+        named = head.decode(errors="replace") or "HEAD"
+        meant = {pattern: named if pattern == "HEAD" else pattern for pattern in patterns}
+        choice = cls(tuple(meant.values()), hidden)
+        refs = choice.among(view.refs)
+        for given, pattern in meant.items():
+            if not refs or (is_literal(pattern) and refs.keys().isdisjoint(starts_of(pattern))):
+                raise NotFound(
+                    f"no ref of {view.path!r} matches {given!r}; no fork was made",
+                    next_step="name a branch, a tag or a pattern such as 'release/*'; "
+                    "`quorepo ref list` shows the refs",
+                )
+        head = head if head in refs else default_branch(list(refs))
+        return dataclasses.replace(choice, head=head), refs
+
+    def among(self, refs: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
+        """The chosen refs. Blocks."""
+        matches = compile_patterns(*self.patterns, with_tags=True).match
+        return {n: oid for n, oid in refs.items() if matches(n) and not is_hidden(n, self.hidden)}
+
+    def message(self) -> log_pb2.SomeRefs:
+        """The same choice in the words of the log."""
+        globs = [glob for pattern in self.patterns for glob in globs_of(pattern, with_tags=True)]
+        return log_pb2.SomeRefs(globs=globs, hidden=self.hidden, head=self.head)
