@@ -650,6 +650,67 @@ class DeleteTagResponse(_message.Message):
 Global___DeleteTagResponse: _TypeAlias = DeleteTagResponse  # noqa: Y015
 
 @_typing.final
+class FetchRefRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    FOREIGN_FIELD_NUMBER: _builtins.int
+    EXPECTED_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    """a UUID, the same when the request is repeated; empty: made by the server"""
+    repository: _builtins.str
+    name: _builtins.bytes
+    """the ref's full name, or the NAME of refs/heads/NAME"""
+    @_builtins.property
+    def foreign(self) -> _common_pb2.ForeignRevision:
+        """required; a branch gets the commit that a tag leads to"""
+
+    @_builtins.property
+    def expected(self) -> Global___BranchExpectation: ...
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.str = ...,
+        repository: _builtins.str = ...,
+        name: _builtins.bytes = ...,
+        foreign: _common_pb2.ForeignRevision | None = ...,
+        expected: Global___BranchExpectation | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected", "foreign", b"foreign"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected", "foreign", b"foreign", "name", b"name", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FetchRefRequest: _TypeAlias = FetchRefRequest  # noqa: Y015
+
+@_typing.final
+class FetchRefResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OID_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    oid: _builtins.str
+    """the ref's new value"""
+    @_builtins.property
+    def revision(self) -> _common_pb2.Revision: ...
+    def __init__(
+        self,
+        *,
+        oid: _builtins.str = ...,
+        revision: _common_pb2.Revision | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["oid", b"oid", "revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FetchRefResponse: _TypeAlias = FetchRefResponse  # noqa: Y015
+
+@_typing.final
 class MergeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1185,7 +1246,7 @@ class RebaseRequest(_message.Message):
 
     @_builtins.property
     def foreign(self) -> _common_pb2.ForeignRevision:
-        """in place of `onto`"""
+        """in place of `onto`, or of an empty `destination.start`"""
 
     @_builtins.property
     def destination(self) -> Global___Destination:

@@ -59,6 +59,11 @@ class OperationServiceStub:
                 request_serializer=quorepo_dot_v1_dot_operation__pb2.DeleteTagRequest.SerializeToString,
                 response_deserializer=quorepo_dot_v1_dot_operation__pb2.DeleteTagResponse.FromString,
                 _registered_method=True)
+        self.FetchRef = channel.unary_unary(
+                '/quorepo.v1.OperationService/FetchRef',
+                request_serializer=quorepo_dot_v1_dot_operation__pb2.FetchRefRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_operation__pb2.FetchRefResponse.FromString,
+                _registered_method=True)
         self.Merge = channel.unary_unary(
                 '/quorepo.v1.OperationService/Merge',
                 request_serializer=quorepo_dot_v1_dot_operation__pb2.MergeRequest.SerializeToString,
@@ -121,6 +126,15 @@ class OperationServiceServicer:
 
     def DeleteTag(self, request, context):
         """Deletes a tag; NOT_FOUND when there is none.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FetchRef(self, request, context):
+        """Points a ref to a revision of another repository. Copies the objects and the LFS files that
+        the revision needs and this repository lacks. As in UpdateRefs, only a rule or `expected`
+        refuses a change that is no fast-forward.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -191,6 +205,11 @@ def add_OperationServiceServicer_to_server(servicer, server):
                     servicer.DeleteTag,
                     request_deserializer=quorepo_dot_v1_dot_operation__pb2.DeleteTagRequest.FromString,
                     response_serializer=quorepo_dot_v1_dot_operation__pb2.DeleteTagResponse.SerializeToString,
+            ),
+            'FetchRef': grpc.unary_unary_rpc_method_handler(
+                    servicer.FetchRef,
+                    request_deserializer=quorepo_dot_v1_dot_operation__pb2.FetchRefRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_operation__pb2.FetchRefResponse.SerializeToString,
             ),
             'Merge': grpc.unary_unary_rpc_method_handler(
                     servicer.Merge,
@@ -353,6 +372,33 @@ class OperationService:
             '/quorepo.v1.OperationService/DeleteTag',
             quorepo_dot_v1_dot_operation__pb2.DeleteTagRequest.SerializeToString,
             quorepo_dot_v1_dot_operation__pb2.DeleteTagResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FetchRef(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.OperationService/FetchRef',
+            quorepo_dot_v1_dot_operation__pb2.FetchRefRequest.SerializeToString,
+            quorepo_dot_v1_dot_operation__pb2.FetchRefResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -49,6 +49,11 @@ class OperationServiceStub:
     """Creates a tag, which is annotated if it has a message; ABORTED when it exists."""
     DeleteTag: _grpc.UnaryUnaryMultiCallable[_operation_pb2.DeleteTagRequest, _operation_pb2.DeleteTagResponse]
     """Deletes a tag; NOT_FOUND when there is none."""
+    FetchRef: _grpc.UnaryUnaryMultiCallable[_operation_pb2.FetchRefRequest, _operation_pb2.FetchRefResponse]
+    """Points a ref to a revision of another repository. Copies the objects and the LFS files that
+    the revision needs and this repository lacks. As in UpdateRefs, only a rule or `expected`
+    refuses a change that is no fast-forward.
+    """
     Merge: _grpc.UnaryUnaryMultiCallable[_operation_pb2.MergeRequest, _operation_pb2.MergeResponse]
     """Merges a commit and its history into a branch. Conflicts give FAILED_PRECONDITION with a
     MergeConflict.
@@ -82,6 +87,11 @@ class OperationServiceAsyncStub(OperationServiceStub):
     """Creates a tag, which is annotated if it has a message; ABORTED when it exists."""
     DeleteTag: _aio.UnaryUnaryMultiCallable[_operation_pb2.DeleteTagRequest, _operation_pb2.DeleteTagResponse]  # type: ignore[assignment]
     """Deletes a tag; NOT_FOUND when there is none."""
+    FetchRef: _aio.UnaryUnaryMultiCallable[_operation_pb2.FetchRefRequest, _operation_pb2.FetchRefResponse]  # type: ignore[assignment]
+    """Points a ref to a revision of another repository. Copies the objects and the LFS files that
+    the revision needs and this repository lacks. As in UpdateRefs, only a rule or `expected`
+    refuses a change that is no fast-forward.
+    """
     Merge: _aio.UnaryUnaryMultiCallable[_operation_pb2.MergeRequest, _operation_pb2.MergeResponse]  # type: ignore[assignment]
     """Merges a commit and its history into a branch. Conflicts give FAILED_PRECONDITION with a
     MergeConflict.
@@ -142,6 +152,17 @@ class OperationServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_operation_pb2.DeleteTagResponse, _abc.Awaitable[_operation_pb2.DeleteTagResponse]]:
         """Deletes a tag; NOT_FOUND when there is none."""
+
+    @_abc_1.abstractmethod
+    def FetchRef(
+        self,
+        request: _operation_pb2.FetchRefRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_operation_pb2.FetchRefResponse, _abc.Awaitable[_operation_pb2.FetchRefResponse]]:
+        """Points a ref to a revision of another repository. Copies the objects and the LFS files that
+        the revision needs and this repository lacks. As in UpdateRefs, only a rule or `expected`
+        refuses a change that is no fast-forward.
+        """
 
     @_abc_1.abstractmethod
     def Merge(

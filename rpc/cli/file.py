@@ -10,6 +10,7 @@ import click
 
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
+from quorepo.rpc.cli.common.commit_options import author_option
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.common.options import (
@@ -24,21 +25,6 @@ if TYPE_CHECKING:
     from quorepo.types import Signature
 
 _MODES = {"file": 0o100644, "executable": 0o100755, "link": 0o120000}
-
-
-def _parse_person(
-    _context: click.Context, _parameter: click.Parameter, value: str | None
-) -> Signature | None:
-    """An option "Name <email>"."""
-    from quorepo.types import Signature
-
-    if value is None:
-        return None
-    name, separator, rest = value.partition("<")
-    email, end, after = rest.partition(">")
-    if not (separator and end and name.strip() and not after.strip()):
-        raise click.BadParameter(f'{value!r} is not of the form "Name <email>"')
-    return Signature(name.strip(), email.strip())
 
 
 @click.group("file", cls=CommandGroup)
@@ -91,14 +77,7 @@ def get(repository: str, path: str, revision: str, lfs: bool, settings: Settings
     "--branch", help="The branch; created if it does not exist.  [default: the default branch]"
 )
 @click.option("--message", help="Commit message.  [default: Write PATH]")
-@click.option(
-    "--author",
-    required=True,
-    envvar="QUOREPO_AUTHOR",
-    callback=_parse_person,
-    metavar='"NAME <EMAIL>"',
-    help="Commit author; or QUOREPO_AUTHOR.",
-)
+@author_option
 @click.option("--executable", is_flag=True, help="Give the file mode 0755.")
 @click.option(
     "--mode",

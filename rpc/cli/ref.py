@@ -12,6 +12,7 @@ import click
 
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
+from quorepo.rpc.cli.common.commit_options import Source, from_option
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import EXIT_UNKNOWN, Failure
@@ -116,6 +117,47 @@ def update(
     emit_done(
         {"name": name, "oid": oid, "revision": str(revision)}, settings.output, f"{name} is {oid}"
     )
+
+
+@command.command("fetch")
+@click.argument("repository", shell_complete=complete_repository)
+@click.argument("name")
+@from_option(needs_path=True)
+@click.option("--expect", metavar="OID", help="The value that the ref must have now.")
+@click.option("--create", is_flag=True, help="The ref must not exist.")
+@request_id_option
+@common_options
+def fetch(
+    repository: str,
+    name: str,
+    source: Source,
+    expect: str | None,
+    create: bool,
+    request_id: str | None,
+    settings: Settings,
+) -> None:
+    """Points a ref to a revision of another repository, and copies the objects that it needs.
+
+    Without --expect and --create it replaces any value, as a forced push does. A short NAME is a
+    branch. A large revision may need a longer --timeout.
+
+    \b
+    Example:
+      quorepo ref fetch team/app refs/merge-requests/1/head --from ada/app:fix
+    """
+    if create and expect is not None:
+        raise click.UsageError("--create contradicts --expect")
+    with api_client(settings) as client:
+        result = client.operations.fetch_ref(
+            repository,
+            name,
+            source.revision,
+            source_repository=source.path,
+            expected_oid="" if create else expect,
+            request_id=request_id,
+        )
+    document = {"name": name, "oid": result.oid, "revision": str(result.revision)}
+    emit_done(document, settings.output, f"{name} is {result.oid}")
 
 
 @command.command("delete")

@@ -134,6 +134,18 @@ def tree_entry(message: commit_pb2.TreeEntry) -> types.TreeEntry:
     return taken(types.TreeEntry, message, type=kind, last_commit=last)
 
 
+def foreign(source_repository: str, revision: str | bytes) -> common_pb2.ForeignRevision | None:
+    """The field `foreign` of a request; None without a source repository."""
+    if not source_repository:
+        return None
+    return common_pb2.ForeignRevision(repository=source_repository, revision=to_bytes(revision))
+
+
+def own(source_repository: str, revision: str | bytes) -> bytes:
+    """The field for which `foreign` stands: empty with a source repository."""
+    return b"" if source_repository else to_bytes(revision)
+
+
 def diff_range(base: str | bytes, head: str | bytes, from_merge_base: bool) -> diff_pb2.DiffRange:
     return diff_pb2.DiffRange(
         base=to_bytes(base), head=to_bytes(head), from_merge_base=from_merge_base

@@ -129,6 +129,7 @@ from quorepo.rpc.edge.grpc.commit_service import CommitService
 from quorepo.rpc.edge.grpc.diff_service import DiffService
 from quorepo.rpc.edge.grpc.event_paths import EventPaths
 from quorepo.rpc.edge.grpc.event_service import EventService
+from quorepo.rpc.edge.grpc.foreign_revisions import ForeignRevisions
 from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
 from quorepo.rpc.edge.grpc.import_service import ImportService
 from quorepo.rpc.edge.grpc.interceptor import Methods
@@ -164,6 +165,7 @@ from quorepo.rpc.edge.imports.lfs_import import LfsImports
 from quorepo.rpc.edge.imports.running import Imports
 from quorepo.rpc.edge.imports.separate_forks import SeparateForks
 from quorepo.rpc.edge.lfs.files import LfsFiles
+from quorepo.rpc.edge.lfs.foreign_files import ForeignFiles
 from quorepo.rpc.edge.lfs.locks import LfsLocks
 from quorepo.rpc.edge.lfs.tokens import TransferTokens
 from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
@@ -470,6 +472,8 @@ class Edge:
             self.tasks, self.metrics, config.api, config.limits, config.node, config.workers,
         )
         self.views = Views(self.reads, self.stale_reads, self.visible_refs)
+        commits = VisibleCommits(self.history, config.api)
+        self.foreign = ForeignRevisions(commits, self.guard, self.views)
         self.transfers = TransferService(
             self.fetches, self.guard, self.pushes, self.metrics, config.limits
         )
@@ -484,12 +488,12 @@ class Edge:
     def _read_services(self, config: NodeConfig) -> list[object]:
         event_paths = EventPaths(self.directory, self.guard, self.visible_repositories)
         return [
-            CommitService(self.guard, self.history, self.views, config.api),
+            CommitService(self.foreign, self.guard, self.history, self.views, config.api),
             BlobService(
                 self.blob_chunks, self.guard, self.history, self.lfs_files, self.reads, self.views,
                 config.api,
             ),
-            DiffService(self.guard, self.history, self.views, config.api),
+            DiffService(self.foreign, self.guard, self.history, self.views, config.api),
             LfsService(
                 self.guard, self.lfs_files, self.lfs_locks, self.reads, self.views, self.metrics,
                 config.api, config.limits,
@@ -515,21 +519,24 @@ class Edge:
         )
         return [
             RefService(
-                self.core, self.fork_walks, self.guard, self.history, self.reads, ref_log,
-                ref_restores, ref_updates, self.repository_rules, self.room, self.transactions,
-                self.views, self.visible_refs, self.origins, config.api, config.limits,
+                self.core, self.foreign, self.fork_walks, self.guard, self.history, self.reads,
+                ref_log, ref_restores, ref_updates, self.repository_rules, self.room,
+                self.transactions, self.views, self.visible_refs, self.origins, config.api,
+                config.limits,
             ),
             self._operation_service(config),
         ]
 
     def _operation_service(self, config: NodeConfig) -> OperationService:
+        files = ForeignFiles(self.lfs_files, self.reads, self.workers, config.limits)
         steps = OperationSteps(
-            self.guard, self.history, self.operations, self.visible_refs, self.origins, self.clock,
-            config.limits,
+            self.disk, self.foreign, files, self.guard, self.history, self.operations,
+            self.visible_refs, self.origins, self.clock, config.limits,
         )  # fmt: skip
         merges = MergeCalls(
-            self.guard, self.operations, steps, self.views, self.visible_refs, config.api
-        )
+            self.foreign, self.guard, self.operations, steps, self.views, self.visible_refs,
+            config.api,
+        )  # fmt: skip
         return OperationService(
             self.disk, self.guard, self.history, merges, self.operations, self.reads, steps,
             self.views, self.visible_refs, self.metrics, config.api, config.limits,

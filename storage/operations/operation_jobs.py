@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import dataclasses
 import io
 from collections.abc import Mapping
 from pathlib import Path
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from quorepo.storage.errors import CorruptPack, LimitExceeded, Rejected
+from quorepo.storage.git.fork_reach import RefValues, Without, reached_in_worker
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.operations.conflicts import Texts
 from quorepo.storage.operations.files import Action, edit
+from quorepo.storage.operations.foreign_objects import write_needed
 from quorepo.storage.operations.merging import (
     Answer,
     CleanMerge,
@@ -91,7 +95,16 @@ class MakeTag(Struct, tag=True):
         return tag, {"oid": tag.hex(), "target": self.target.hex()}
 
 
-Operation = CommitFiles | MakeTag | Merge | Pick | Rebase
+class Fetch(Struct, tag=True):
+    """Makes no object: the ref gets an object of the source."""
+
+    oid: bytes
+
+    def make(self, _objects: NewObjects) -> tuple[bytes, Answer]:
+        return self.oid, {"oid": self.oid.hex()}
+
+
+Operation = Fetch | CommitFiles | MakeTag | Merge | Pick | Rebase
 
 
 class Made(Struct, tag=True):
@@ -111,21 +124,37 @@ class Operate(Job[Made | Conflicts]):
     upload: Path
     folder: Path  # a merge creates and removes it
     fsck: Mapping[str, str] | None = None
+    fork: RefValues | None = None  # of a fork that gets objects of a source
 
     def run(self, context: JobContext) -> Made | Conflicts:
         objects = NewObjects(context.repository.open())
-        if isinstance(self.operation, CommitFiles | MakeTag):
+        if isinstance(self.operation, Fetch | CommitFiles | MakeTag):
             made = Made(*self.operation.make(objects))
         elif isinstance(combined := combine(objects, self.operation, self.folder), Conflicts):
             return combined
         else:
             made = Made(*combined)
-        with self.upload.open("xb") as file:
-            count = objects.write_pack(file)
-        if count:
-            made.pack = Ingest(self.upload, [(self.ref, made.oid)], self.fsck).run(context).pack
-        self.upload.unlink(missing_ok=True)
+        # The pack is verified against the repository alone, so it never depends on the source.
+        own = dataclasses.replace(context, repository=replace(context.repository, source=None))
+        try:
+            with self.upload.open("x+b") as file:
+                if context.repository.source is None:
+                    count = objects.write_pack(file)
+                else:
+                    count = write_needed(file, objects, made.oid, self._usable(own), own.limits)
+            if count:
+                ingest = Ingest(self.upload, [(self.ref, made.oid)], self.fsck, fork=self.fork)
+                made.pack = ingest.run(own).pack
+        finally:
+            self.upload.unlink(missing_ok=True)
         return made
+
+    def _usable(self, own: JobContext) -> PackSet:
+        """A fork also stores commits and tags that its refs never reached. They count as absent."""
+        stored = own.repository.open()
+        if self.fork is None:
+            return stored
+        return Without(stored, reached_in_worker(own, stored, self.fork))
 
     def abandoned_files(self) -> list[Path]:
         return [self.upload, index_in_progress(self.upload), self.folder]

@@ -54,6 +54,7 @@ ROWS = {
         "new", write=True, refs="topic"
     ),
     "limited MintToken": lambda client: client.access.mint_token("app", write=True, refs="topic"),
+    "FetchRef": operation_pb2.FetchRefRequest(name=b"fetched", **FOREIGN),
     "foreign Merge": operation_pb2.MergeRequest(branch=b"main", author=PERSON, **FOREIGN),
     "foreign MergeCheck": operation_pb2.MergeCheckRequest(target=b"main", **FOREIGN),
     "foreign CherryPick": operation_pb2.CherryPickRequest(

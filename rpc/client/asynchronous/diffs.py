@@ -18,7 +18,7 @@ class Diffs:
     """Calls of DiffService. All raise `quorepo.errors.ApiError`.
 
     `base` empty: the first parent of `head`, or nothing for a root commit. `from_merge_base`
-    compares as `git diff BASE...HEAD`.
+    compares as `git diff BASE...HEAD`. `source_repository`: another repository, which has `head`.
     """
 
     def __init__(self, calls: Calls) -> None:
@@ -33,6 +33,7 @@ class Diffs:
         paths: Sequence[str | bytes] = (),
         options: DiffOptions | None = None,
         from_merge_base: bool = False,
+        source_repository: str = "",
         consistency: Consistency | None = None,
     ) -> AsyncIterator[FilePatch]:
         """Each changed file with its patch; together what `git diff` prints.
@@ -43,7 +44,8 @@ class Diffs:
         """
         request = pb.DiffRequest(
             repository=repository,
-            range=codecs.diff_range(base, head, from_merge_base),
+            range=codecs.diff_range(base, codecs.own(source_repository, head), from_merge_base),
+            foreign=codecs.foreign(source_repository, head),
             options=codecs.diff_options(options, paths),
             format=pb.DIFF_FORMAT_PATCH,
             grouped=True,
@@ -84,6 +86,7 @@ class Diffs:
         paths: Sequence[str | bytes] = (),
         options: DiffOptions | None = None,
         from_merge_base: bool = False,
+        source_repository: str = "",
         consistency: Consistency | None = None,
     ) -> AsyncIterator[FileChange]:
         """Each changed file with its added and deleted lines, as `git diff --numstat` counts them.
@@ -94,7 +97,8 @@ class Diffs:
         """
         request = pb.DiffRequest(
             repository=repository,
-            range=codecs.diff_range(base, head, from_merge_base),
+            range=codecs.diff_range(base, codecs.own(source_repository, head), from_merge_base),
+            foreign=codecs.foreign(source_repository, head),
             options=codecs.diff_options(options, paths),
             format=pb.DIFF_FORMAT_NUMSTAT,
             grouped=True,
@@ -124,6 +128,7 @@ class Diffs:
         paths: Sequence[str | bytes] = (),
         options: DiffOptions | None = None,
         from_merge_base: bool = False,
+        source_repository: str = "",
         page_size: int = 0,
         consistency: Consistency | None = None,
     ) -> Listing[FileChange]:
@@ -133,7 +138,8 @@ class Diffs:
             pb.ListChangedPathsResponse,
             lambda: pb.ListChangedPathsRequest(
                 repository=repository,
-                range=codecs.diff_range(base, head, from_merge_base),
+                range=codecs.diff_range(base, codecs.own(source_repository, head), from_merge_base),
+                foreign=codecs.foreign(source_repository, head),
                 options=codecs.diff_options(options, paths),
                 page_size=page_size,
             ),
@@ -151,12 +157,14 @@ class Diffs:
         paths: Sequence[str | bytes] = (),
         options: DiffOptions | None = None,
         from_merge_base: bool = False,
+        source_repository: str = "",
         consistency: Consistency | None = None,
     ) -> DiffStats:
         """How many files and lines changed."""
         request = pb.GetDiffStatsRequest(
             repository=repository,
-            range=codecs.diff_range(base, head, from_merge_base),
+            range=codecs.diff_range(base, codecs.own(source_repository, head), from_merge_base),
+            foreign=codecs.foreign(source_repository, head),
             options=codecs.diff_options(options, paths),
         )
         answer: pb.GetDiffStatsResponse = await self._calls.unary(request, consistency=consistency)

@@ -6,6 +6,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Sequence
 from datetime import datetime
+from typing import Any
 
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.by_name import taken
@@ -81,6 +82,7 @@ class Commits:
         first_parent: bool = False,
         order: CommitOrder = "date",
         parents_max: int = 0,
+        source_repository: str = "",
         page_size: int = 0,
         consistency: Consistency | None = None,
     ) -> Listing[Commit]:
@@ -94,6 +96,7 @@ class Commits:
             since: and `until`: of the committer, both included.
             order: "date", or "topological": no parent before its children.
             parents_max: 1: no merges; 0: any number.
+            source_repository: another repository, which has the first of `revisions`.
             page_size: 0: 100; a loop over the rows asks for 1,000 after the first page.
         """
         call = PagedCall(
@@ -101,7 +104,7 @@ class Commits:
             pb.ListCommitsResponse,
             lambda: pb.ListCommitsRequest(
                 repository=repository,
-                revisions=[codecs.to_bytes(revision) for revision in revisions],
+                **_tips(source_repository, revisions),
                 exclusions=[codecs.to_bytes(exclusion) for exclusion in exclusions],
                 paths=[codecs.to_bytes(path) for path in paths],
                 author=codecs.to_bytes(author),
@@ -133,12 +136,13 @@ class Commits:
         until: datetime | None = None,
         first_parent: bool = False,
         count_max: int = 0,
+        source_repository: str = "",
         consistency: Consistency | None = None,
     ) -> int:
         """How many commits `list` has; counting stops at `count_max`, if that is not 0."""
         request = pb.CountCommitsRequest(
             repository=repository,
-            revisions=[codecs.to_bytes(revision) for revision in revisions],
+            **_tips(source_repository, revisions),
             exclusions=[codecs.to_bytes(exclusion) for exclusion in exclusions],
             paths=[codecs.to_bytes(path) for path in paths],
             since=codecs.timestamp(since),
@@ -156,17 +160,20 @@ class Commits:
         right: str | bytes,
         *,
         count_max: int = 0,
+        source_repository: str = "",
         consistency: Consistency | None = None,
     ) -> DivergingCounts:
         """How many commits each of two histories has that the other has not.
 
         Args:
             count_max: of both together; counting stops there; 0: no bound.
+            source_repository: another repository, which has `right`.
         """
         request = pb.CountDivergingCommitsRequest(
             repository=repository,
             left=codecs.to_bytes(left),
-            right=codecs.to_bytes(right),
+            right=codecs.own(source_repository, right),
+            foreign=codecs.foreign(source_repository, right),
             count_max=count_max,
         )
         answer: pb.CountDivergingCommitsResponse = self._calls.unary(
@@ -389,3 +396,12 @@ class Commits:
                 told = message.group.trailer.sha256
         if told != digest.digest():
             raise CutStream("the blame came damaged or in part", reason="CUT_STREAM")
+
+
+def _tips(source_repository: str, revisions: Sequence[str | bytes]) -> dict[str, Any]:
+    """The fields of a request that say where a log begins."""
+    names = [codecs.to_bytes(revision) for revision in revisions]
+    if not source_repository:
+        return {"revisions": names}
+    first, *rest = names or [b"HEAD"]
+    return {"revisions": [b"", *rest], "foreign": codecs.foreign(source_repository, first)}

@@ -19,7 +19,7 @@ class Diffs:
     """Calls of DiffService. All raise `quorepo.errors.ApiError`.
 
     `base` empty: the first parent of `head`, or nothing for a root commit. `from_merge_base`
-    compares as `git diff BASE...HEAD`.
+    compares as `git diff BASE...HEAD`. `source_repository`: another repository, which has `head`.
     """
 
     def __init__(self, calls: Calls) -> None:
@@ -34,6 +34,7 @@ class Diffs:
         paths: Sequence[str | bytes] = (),
         options: DiffOptions | None = None,
         from_merge_base: bool = False,
+        source_repository: str = "",
         consistency: Consistency | None = None,
     ) -> Iterator[FilePatch]:
         """Each changed file with its patch; together what `git diff` prints.
@@ -44,7 +45,8 @@ class Diffs:
         """
         request = pb.DiffRequest(
             repository=repository,
-            range=codecs.diff_range(base, head, from_merge_base),
+            range=codecs.diff_range(base, codecs.own(source_repository, head), from_merge_base),
+            foreign=codecs.foreign(source_repository, head),
             options=codecs.diff_options(options, paths),
             format=pb.DIFF_FORMAT_PATCH,
             grouped=True,
@@ -85,6 +87,7 @@ class Diffs:
         paths: Sequence[str | bytes] = (),
         options: DiffOptions | None = None,
         from_merge_base: bool = False,
+        source_repository: str = "",
         consistency: Consistency | None = None,
     ) -> Iterator[FileChange]:
         """Each changed file with its added and deleted lines, as `git diff --numstat` counts them.
@@ -95,7 +98,8 @@ class Diffs:
         """
         request = pb.DiffRequest(
             repository=repository,
-            range=codecs.diff_range(base, head, from_merge_base),
+            range=codecs.diff_range(base, codecs.own(source_repository, head), from_merge_base),
+            foreign=codecs.foreign(source_repository, head),
             options=codecs.diff_options(options, paths),
             format=pb.DIFF_FORMAT_NUMSTAT,
             grouped=True,
@@ -125,6 +129,7 @@ class Diffs:
         paths: Sequence[str | bytes] = (),
         options: DiffOptions | None = None,
         from_merge_base: bool = False,
+        source_repository: str = "",
         page_size: int = 0,
         consistency: Consistency | None = None,
     ) -> Listing[FileChange]:
@@ -134,7 +139,8 @@ class Diffs:
             pb.ListChangedPathsResponse,
             lambda: pb.ListChangedPathsRequest(
                 repository=repository,
-                range=codecs.diff_range(base, head, from_merge_base),
+                range=codecs.diff_range(base, codecs.own(source_repository, head), from_merge_base),
+                foreign=codecs.foreign(source_repository, head),
                 options=codecs.diff_options(options, paths),
                 page_size=page_size,
             ),
@@ -152,12 +158,14 @@ class Diffs:
         paths: Sequence[str | bytes] = (),
         options: DiffOptions | None = None,
         from_merge_base: bool = False,
+        source_repository: str = "",
         consistency: Consistency | None = None,
     ) -> DiffStats:
         """How many files and lines changed."""
         request = pb.GetDiffStatsRequest(
             repository=repository,
-            range=codecs.diff_range(base, head, from_merge_base),
+            range=codecs.diff_range(base, codecs.own(source_repository, head), from_merge_base),
+            foreign=codecs.foreign(source_repository, head),
             options=codecs.diff_options(options, paths),
         )
         answer: pb.GetDiffStatsResponse = self._calls.unary(request, consistency=consistency)

@@ -9,7 +9,7 @@ from typing import Any
 
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.choices import check_action, choice
-from quorepo.rpc.client.errors import node_too_old
+from quorepo.rpc.client.errors import InvalidArgument, node_too_old
 from quorepo.rpc.client.literals import CheckedOperation, Consistency, MergeMode
 from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.rpc.client.types import (
@@ -45,6 +45,7 @@ class Operations:
     """Calls of OperationService. All raise `quorepo.errors.ApiError`.
 
     `expected_oid`: what the branch has to be; None: any value, empty: it must not exist.
+    `source_repository`: another repository, which has the revision `source`, `commit` or `onto`.
 
     `to_ref`: the full name of a ref that gets the result, and is created or replaced. `branch` is
     then a branch or any revision to build on, and does not move; `expected_oid` is about `to_ref`.
@@ -202,6 +203,32 @@ class Operations:
         answer: pb.DeleteTagResponse = self._calls.unary(request)
         return BranchResult(answer.oid, codecs.revision(answer.revision))
 
+    def fetch_ref(
+        self,
+        repository: str,
+        name: str | bytes,
+        source: str | bytes,
+        *,
+        source_repository: str,
+        expected_oid: str | None = None,
+        timeout_s: float | None = None,
+        request_id: str | None = None,
+    ) -> BranchResult:
+        """Points a ref to a revision of another repository, and copies what the revision needs.
+
+        Raises:
+            NotFound, ReferenceMismatch
+        """
+        request = pb.FetchRefRequest(
+            request_id=codecs.request_uuid(request_id),
+            repository=repository,
+            name=codecs.to_bytes(name),
+            foreign=codecs.foreign(source_repository, source),
+            expected=codecs.expectation(expected_oid),
+        )
+        answer: pb.FetchRefResponse = self._calls.unary(request, timeout_s=timeout_s)
+        return BranchResult(answer.oid, codecs.revision(answer.revision))
+
     def merge(
         self,
         repository: str,
@@ -216,6 +243,7 @@ class Operations:
         committer: Signature | None = None,
         to_ref: str | bytes | None = None,
         resolved: Resolved | None = None,
+        source_repository: str = "",
         request_id: str | None = None,
     ) -> MergeResult:
         """Brings a commit and its history into a branch.
@@ -232,7 +260,8 @@ class Operations:
         request = pb.MergeRequest(
             request_id=codecs.request_uuid(request_id),
             repository=repository,
-            source=codecs.to_bytes(source),
+            source=codecs.own(source_repository, source),
+            foreign=codecs.foreign(source_repository, source),
             expected=codecs.expectation(expected_oid),
             mode=choice("mode", _MODES, mode),
             allow_unrelated_histories=allow_unrelated_histories,
@@ -254,6 +283,7 @@ class Operations:
         operation: CheckedOperation = "merge",
         mainline: int = 0,
         with_text: bool | Sequence[str | bytes] = False,
+        source_repository: str = "",
         consistency: Consistency | None = None,
     ) -> MergeCheck:
         """Tells whether a merge would be clean; writes nothing.
@@ -266,7 +296,8 @@ class Operations:
         request = pb.MergeCheckRequest(
             repository=repository,
             target=codecs.to_bytes(target),
-            source=codecs.to_bytes(source),
+            source=codecs.own(source_repository, source),
+            foreign=codecs.foreign(source_repository, source),
             allow_unrelated_histories=allow_unrelated_histories,
         )
         if (revert := choice("operation", _REVERTS, operation)) is not None:
@@ -295,6 +326,7 @@ class Operations:
         expected_oid: str | None = None,
         to_ref: str | bytes | None = None,
         resolved: Resolved | None = None,
+        source_repository: str = "",
         request_id: str | None = None,
     ) -> CommitResult:
         """Repeats on a branch what a commit changed; `mainline`: of a merge, the parent's number.
@@ -305,7 +337,8 @@ class Operations:
         request = pb.CherryPickRequest(
             request_id=codecs.request_uuid(request_id),
             repository=repository,
-            commit=codecs.to_bytes(commit),
+            commit=codecs.own(source_repository, commit),
+            foreign=codecs.foreign(source_repository, commit),
             expected=codecs.expectation(expected_oid),
             mainline=mainline,
             message=codecs.to_bytes(message),
@@ -357,21 +390,30 @@ class Operations:
         upstream: str | bytes = b"",
         expected_oid: str | None = None,
         to_ref: str | bytes | None = None,
+        source_repository: str = "",
+        branch_repository: str = "",
         request_id: str | None = None,
     ) -> BranchResult:
         """Replays a branch's commits that `upstream` (default: `onto`) has not, on `onto`.
 
+        Args:
+            branch_repository: another repository, which has `branch`. Needs `to_ref`.
+
         Raises:
             MergeConflict: and nothing was changed.
         """
+        if branch_repository and (source_repository or to_ref is None):
+            raise InvalidArgument.unsent("branch_repository needs to_ref, and no source_repository")
         request = pb.RebaseRequest(
             request_id=codecs.request_uuid(request_id),
             repository=repository,
-            onto=codecs.to_bytes(onto),
+            onto=codecs.own(source_repository, onto),
+            foreign=codecs.foreign(source_repository, onto)
+            or codecs.foreign(branch_repository, branch),
             upstream=codecs.to_bytes(upstream),
             expected=codecs.expectation(expected_oid),
             committer=codecs.signature_message(committer),
-            **_place(branch, to_ref),
+            **_place(codecs.own(branch_repository, branch), to_ref),
         )
         answer: pb.RebaseResponse = self._calls.unary(request)
         return BranchResult(

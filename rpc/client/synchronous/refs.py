@@ -317,12 +317,18 @@ class Refs:
         repository: str,
         commits: Sequence[str | bytes],
         *,
+        source_repository: str = "",
         consistency: Consistency | None = None,
     ) -> tuple[str, ...]:
-        """The best common ancestors of two or more commits; none: no common history."""
-        request = pb.FindMergeBaseRequest(
-            repository=repository, commits=[codecs.to_bytes(commit) for commit in commits]
-        )
+        """The best common ancestors of two or more commits; none: no common history.
+
+        Args:
+            source_repository: another repository, which has the last of `commits`.
+        """
+        names, foreign = [codecs.to_bytes(commit) for commit in commits], None
+        if source_repository and names:
+            foreign, names[-1] = codecs.foreign(source_repository, names[-1]), b""
+        request = pb.FindMergeBaseRequest(repository=repository, commits=names, foreign=foreign)
         answer: pb.FindMergeBaseResponse = self._calls.unary(request, consistency=consistency)
         return tuple(answer.oids)
 

@@ -103,14 +103,14 @@ class AuditedVisit(Visit):
     def _as_of(self) -> str:
         return "" if self.moment is None else f"as of {self.moment}"
 
-    def _read(self, path: str, repository_id: str, other_path: str = "") -> None:
+    def _read(self, path: str, repository_id: str, detail: str = "", other_path: str = "") -> None:
         user, trail = self.identity.user, self._auditor.trail
         entry = Entry(
             user=user,
             action=self.action,
             path=path,
             repository_id=repository_id,
-            detail=self._as_of(),
+            detail=detail or self._as_of(),
             other_path=other_path,
             via=self.via,
             client=self.client,
@@ -124,7 +124,9 @@ class AuditedVisit(Visit):
         if source := str(change.details.get("source", "")):
             source = self._auditor.place(source).path
         if source in self.used:
-            self._read(source, self.used[source], self._path_of(change))
+            target = self._path_of(change)
+            self._read(source, self.used[source], detail=f"to {target}", other_path=target)
+            self._read(*self._auditor.place(target), detail=f"from {source}", other_path=source)
         if change.has_parts or change.outcome not in ("refused", "partial"):
             return
         line: dict[str, Any] = change.line()

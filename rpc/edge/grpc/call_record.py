@@ -59,6 +59,9 @@ def describe(change: Change, message: Any) -> None:
         change.details["request"] = _text(message.name.rpartition("/")[2])  # that it cancels
     if isinstance(message, observation_pb2.CancelRequestRequest):
         change.details["running"] = _text(message.id)
+    if "foreign" in has and message.foreign.repository:
+        change.details["source"] = _text(message.foreign.repository)
+        change.details["source_revision"] = _text(message.foreign.revision)
     if "force" in has and message.force:
         change.forced = True
     if any(key in has and getattr(message, key) for key in ("dry_run", "advertise")):
@@ -81,6 +84,8 @@ def _add_refs(change: Change, message: Any, has: Any) -> None:
         change.details["head"] = (oid or branch)[:_TEXT_CHARACTERS_MAX]
         return
     names = message.names if "names" in has else ()
+    if isinstance(message, operation_pb2.FetchRefRequest):
+        names = [_name(message.name, "branch")]
     change.names = names or [_name(getattr(message, key), key) for key in _PREFIXES if key in has]
     change.refs_count = len(change.names)
 

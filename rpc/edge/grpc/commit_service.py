@@ -13,6 +13,7 @@ from quorepo.rpc.edge.grpc.commit_signatures import split_commit, split_tag
 from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, revision_message
 from quorepo.rpc.edge.grpc.diff_service import comparison_of
 from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.foreign_revisions import ForeignRevisions, page_fields, page_start
 from quorepo.rpc.edge.grpc.read_messages import (
     ANSWER_BYTES_MAX,
     TYPES,
@@ -61,7 +62,15 @@ _PASSED_BY_ONE, _PASSED_BY_EACH = 10_000, 4
 class CommitService(commit_pb2_grpc.CommitServiceServicer):
     """Has the calls in the order of protos/quorepo/v1/commit.proto."""
 
-    def __init__(self, guard: Guard, history: HistoryReads, views: Views, api: ApiSection) -> None:
+    def __init__(
+        self,
+        foreign: ForeignRevisions,
+        guard: Guard,
+        history: HistoryReads,
+        views: Views,
+        api: ApiSection,
+    ) -> None:
+        self._foreign = foreign
         self._guard = guard
         self._history = history
         self._views = views
@@ -215,10 +224,13 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         for field in ("page_token", "page_size", "consistency"):
             question.ClearField(field)
         key = PageKey("log", question.SerializeToString(deterministic=True))
-        token = decoded_page(key, request.page_token, ("tips", "exclusions"), ("offset",))
+        token = decoded_page(
+            key, request.page_token, ("tips", "exclusions", *page_fields(request)), ("offset",)
+        )
         size = page_size(request.page_size, _PAGE_SIZE, api.page_size_max)
         view = await self._views.open_page(context, request.repository, request.consistency, token)
-        start: dict[str, Any] = {"offset": 0}
+        view = await self._foreign.join(context, view, request, token)
+        start = page_start(view)
 
         def prepare(history: History) -> questions.Log:
             if token is None:
@@ -268,6 +280,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         paths = self._log_paths(request)
         _check_count_max(request.count_max)
         view = await self._views.open(context, request.repository, request.consistency)
+        view = await self._foreign.join(context, view, request)
 
         def prepare(history: History) -> questions.Count:
             tips, exclusions = _log_ends(history, view, request)
@@ -295,6 +308,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         await self._guard.authorize("read", request.repository)
         _check_count_max(request.count_max)
         view = await self._views.open(context, request.repository, request.consistency)
+        view = await self._foreign.join(context, view, request)
 
         def prepare(history: History) -> questions.Diverging:
             return questions.Diverging(

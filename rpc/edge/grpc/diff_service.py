@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import AsyncIterator
-from typing import Any
 
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, revision_message
 from quorepo.rpc.edge.grpc.diff_stream import diff_messages
 from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.foreign_revisions import ForeignRevisions, page_fields, page_start
 from quorepo.rpc.edge.grpc.read_messages import (
     change_message,
     decoded_page,
@@ -77,7 +77,15 @@ def comparison_of(
 class DiffService(diff_pb2_grpc.DiffServiceServicer):
     """See protos/quorepo/v1/diff.proto."""
 
-    def __init__(self, guard: Guard, history: HistoryReads, views: Views, api: ApiSection) -> None:
+    def __init__(
+        self,
+        foreign: ForeignRevisions,
+        guard: Guard,
+        history: HistoryReads,
+        views: Views,
+        api: ApiSection,
+    ) -> None:
+        self._foreign = foreign
         self._guard = guard
         self._history = history
         self._views = views
@@ -93,6 +101,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
             raise InvalidArgument(f"format {request.format} is unknown")
         api = self._api
         view = await self._views.open(context, request.repository, request.consistency)
+        view = await self._foreign.join(context, view, request)
         diff_range = await self._plain(context, view, request.range)
         header = diff_pb2.DiffResponse.Header(revision=revision_message(view))
 
@@ -124,14 +133,18 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         api = self._api
         question = request.options.SerializeToString(deterministic=True)
         asked = request.range.SerializeToString(deterministic=True)
+        asked += request.foreign.SerializeToString(deterministic=True)
         key = PageKey("changes", request.repository, asked, question)
-        token = decoded_page(key, request.page_token, ("old", "new"), ("offset",))
+        token = decoded_page(
+            key, request.page_token, ("old", "new", *page_fields(request)), ("offset",)
+        )
         size = page_size(request.page_size, _PAGE_SIZE, api.page_size_max)
         view = await self._views.open_page(context, request.repository, request.consistency, token)
+        view = await self._foreign.join(context, view, request, token)
         diff_range = request.range
         if token is None:
             diff_range = await self._plain(context, view, request.range)
-        start: dict[str, Any] = {"offset": 0}
+        start = page_start(view)
 
         def prepare(history: History) -> questions.Changes:
             if token is None:
@@ -192,6 +205,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         options: diff_pb2.DiffOptions,
     ) -> tuple[RepositoryView, Ends, questions.Comparison]:
         view = await self._views.open(context, request.repository, request.consistency)
+        view = await self._foreign.join(context, view, request)
         diff_range = await self._plain(context, view, diff_range)
         ends, comparison = await self._history.read(
             view, lambda history: comparison_of(history, view, self._api, diff_range, options)

@@ -18,7 +18,7 @@ from quorepo.v1 import common_pb2
 _REPLACED: dict[str, tuple[Callable[[Any], Sequence[bytes]], str]] = {
     **dict.fromkeys(("Merge", "MergeCheck"), (lambda r: [r.source], "source")),
     "CherryPick": (lambda r: [r.commit], "commit"),
-    "Rebase": (lambda r: [r.onto], "onto"),
+    "Rebase": (lambda r: [r.onto, *_start(r.destination)], "onto or destination.start"),
     "FetchRef": (lambda r: [b""], ""),
     **dict.fromkeys(
         ("Diff", "ListChangedPaths", "GetDiffStats"), (lambda r: [r.range.head], "range.head")
@@ -30,6 +30,10 @@ _REPLACED: dict[str, tuple[Callable[[Any], Sequence[bytes]], str]] = {
     "CountDivergingCommits": (lambda r: [r.left, r.right], "left or right"),
     "FindMergeBase": (lambda r: r.commits, "one of commits"),
 }
+
+
+def _start(destination: Any) -> list[bytes]:
+    return [destination.start] if destination.HasField("start") else []
 
 
 def page_fields(request: Any) -> tuple[str, ...]:

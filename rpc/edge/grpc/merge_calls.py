@@ -15,6 +15,7 @@ from quorepo.rpc.edge.grpc.conversions import (
 from quorepo.rpc.edge.grpc.error_status import (
     Context,
 )
+from quorepo.rpc.edge.grpc.foreign_revisions import ForeignRevisions
 from quorepo.rpc.edge.grpc.operation_steps import OperationSteps, expected_value
 from quorepo.rpc.edge.grpc.read_messages import fitting, read_timeout_s
 from quorepo.rpc.edge.grpc.views import Views
@@ -56,6 +57,7 @@ class MergeCalls:
 
     def __init__(
         self,
+        foreign: ForeignRevisions,
         guard: Guard,
         operations: Operations,
         steps: OperationSteps,
@@ -63,6 +65,7 @@ class MergeCalls:
         visible_refs: VisibleRefs,
         api: ApiSection,
     ) -> None:
+        self._foreign = foreign
         self._guard = guard
         self._operations = operations
         self._steps = steps
@@ -80,7 +83,9 @@ class MergeCalls:
         if request.author.ByteSize():
             author, committer = self._steps.people(request.author, request.committer)
         short = (request.destination.start or branch).removeprefix(b"refs/heads/")
-        message = request.message or b"Merge %b into %b" % (request.source, short)
+        # Without the source's path, which the readers of this repository may not know.
+        source = request.source or request.foreign.revision
+        message = request.message or b"Merge %b into %b" % (source, short)
 
         async def build(view: RepositoryView) -> Built:
             theirs = await self._steps.commit(view, request.source)
@@ -117,6 +122,7 @@ class MergeCalls:
         """Tries a merge and writes nothing."""
         await self._guard.authorize("read", request.repository)
         view = await self._views.open(context, request.repository, request.consistency)
+        view = await self._foreign.join(context, view, request)
         spec = await self._checked(view, request)
         theirs = spec.theirs if isinstance(spec, merging.Merge) else spec.commit
         response = PB.MergeCheckResponse(

@@ -46,7 +46,7 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.names import normalize_path
-from quorepo.storage.operations.operation_jobs import CommitFiles, MakeTag
+from quorepo.storage.operations.operation_jobs import CommitFiles, Fetch, MakeTag
 from quorepo.v1 import common_pb2, operation_pb2, operation_pb2_grpc
 
 PB = operation_pb2
@@ -243,6 +243,26 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
 
         done = await self._steps.change(request, tag, build, context, request.expected)
         return PB.DeleteTagResponse(
+            oid=done.answer["oid"], revision=revision_of(done.result.revision)
+        )
+
+    @_counted
+    async def FetchRef(self, request: PB.FetchRefRequest, context: Context) -> PB.FetchRefResponse:
+        """Copies what a revision of another repository needs, and moves the ref."""
+        prefix = b"refs/" if request.name.startswith(b"refs/") else b"refs/heads/"
+        ref = ref_name(request.name, prefix, self._limits, is_new=True)
+        request.foreign.SetInParent()  # so that an absent one is refused like an empty one
+
+        async def build(view: RepositoryView) -> Built:
+            assert view.foreign is not None
+            wanted = expected_value(view, ref, view.refs.get(ref), request.expected)
+            is_branch = ref.startswith(b"refs/heads/")
+            oid = await self._steps.commit(view, b"") if is_branch else view.foreign.oid
+            new, answer, packs = await self._steps.make(view, ref, Fetch(oid))
+            return Built(new, wanted, answer, packs)
+
+        done = await self._steps.change(request, ref, build, context, request.expected)
+        return PB.FetchRefResponse(
             oid=done.answer["oid"], revision=revision_of(done.result.revision)
         )
 

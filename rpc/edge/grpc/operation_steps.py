@@ -26,13 +26,16 @@ from quorepo.rpc.edge.grpc.error_status import (
     NameConflict,
     ReferencesMismatch,
 )
+from quorepo.rpc.edge.grpc.foreign_revisions import ForeignRevisions
 from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.lfs.foreign_files import ForeignFiles
 from quorepo.rpc.edge.reads.history import HistoryReads, commit_named
 from quorepo.rpc.edge.reads.objects import parse_oid
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Clock, Origins
 from quorepo.rpc.edge.writes.server_commits import Built, Done, Operations
 from quorepo.rpc.edge.writes.verification import pack_addition
+from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import (
     InvalidArgument,
     Rejected,
@@ -54,6 +57,9 @@ class OperationSteps:
 
     def __init__(
         self,
+        disk: DiskReserve,
+        foreign: ForeignRevisions,
+        foreign_files: ForeignFiles,
         guard: Guard,
         history: HistoryReads,
         operations: Operations,
@@ -62,6 +68,9 @@ class OperationSteps:
         clock: Clock,
         limits: StorageLimits,
     ) -> None:
+        self._disk = disk
+        self._foreign = foreign
+        self._foreign_files = foreign_files
         self._guard = guard
         self._history = history
         self._operations = operations
@@ -85,6 +94,10 @@ class OperationSteps:
         self, request: Any, ref: bytes, build: _Build, context: Context,
         expected: PB.BranchExpectation | None = None,
     ) -> Done:  # fmt: skip
+        async def joined(view: RepositoryView) -> Built:
+            """Only an attempt opens the source, so a repeat is answered after the source's end."""
+            return await build(await self._foreign.join(context, view, request))
+
         with telling_request_id(request_id := request_uuid(request.request_id)):
             await self._guard.authorize("write", request.repository)
             # Without an expectation of the client's a creation expects nothing to be there.
@@ -92,7 +105,7 @@ class OperationSteps:
             left_s = time_left_s(context, PROPOSE_TIMEOUT_S)
             async with self._operations.confirming(left_s) as confirmed:
                 return await self.run(
-                    request.repository, ref, request_id.bytes, build, wanted, context, confirmed
+                    request.repository, ref, request_id.bytes, joined, wanted, context, confirmed
                 )
 
     async def run(
@@ -154,10 +167,13 @@ class OperationSteps:
     async def make(
         self, view: RepositoryView, ref: bytes, operation: Operation
     ) -> tuple[bytes, merging.Answer, list[log_pb2.PackAddition]]:
+        if view.foreign:
+            self._disk.check_new()
         made = await self._operations.make(view, ref, operation)
         if isinstance(made, merging.Conflicts):
             assert isinstance(operation, merging.Merge | merging.Pick | merging.Rebase)
             raise MergeConflicted(conflict_message(made, operation.ours))
+        await self._foreign_files.bring(view, ref, made)
         return made.oid, made.answer, [] if made.pack is None else [pack_addition(made.pack)]
 
 

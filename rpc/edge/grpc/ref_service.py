@@ -24,6 +24,7 @@ from quorepo.rpc.edge.grpc.conversions import (
     telling_request_id,
 )
 from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.foreign_revisions import ForeignRevisions
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.grpc.read_messages import (
     check_count,
@@ -81,6 +82,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
     def __init__(
         self,
         core: Core,
+        foreign: ForeignRevisions,
         fork_walks: ForkWalks,
         guard: Guard,
         history: HistoryReads,
@@ -98,6 +100,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         limits: StorageLimits,
     ) -> None:
         self._core = core
+        self._foreign = foreign
         self._fork_walks = fork_walks
         self._guard = guard
         self._history = history
@@ -225,6 +228,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
             raise InvalidArgument(f"a merge base needs two commits, got {len(request.commits)}")
         check_count(self._api, len(request.commits), "commits")
         view = await self._views.open(context, request.repository, request.consistency)
+        view = await self._foreign.join(context, view, request)
 
         def prepare(history: History) -> questions.MergeBases:
             commits = [commit_named(history, view, name) for name in request.commits]

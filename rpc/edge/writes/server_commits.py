@@ -310,6 +310,9 @@ class Operations:
             async with self._push_slots.take():
                 fsck = self._fsck.policy(view.path).overrides
                 job = Operate(operation, ref, view.layout.new_upload(), self._merge_folder(), fsck)
+                if (foreign := view.foreign) and view.row.forked_from:
+                    reads = self._reads
+                    job.fork = await reads.in_thread(lambda: reads.forks.values(foreign.own))
                 timeout_s = self._limits.worker_timeout_s
                 return await self._workers.run(job, view.describe(), timeout_s)
 

@@ -152,6 +152,7 @@ def changes() -> list[tuple[str, Any]]:
         ("operations.DeleteBranch", OPERATION.DeleteBranchRequest(**of)),
         ("operations.CreateTag", new_tag),
         ("operations.DeleteTag", OPERATION.DeleteTagRequest(repository=PATH, tag=tag)),
+        ("operations.FetchRef", OPERATION.FetchRefRequest(repository=PATH, name=HIDDEN)),
         ("operations.Merge", OPERATION.MergeRequest(**of, source=b"main", author=ADA)),
         ("operations.CherryPick", OPERATION.CherryPickRequest(**of, commit=b"main", committer=ADA)),
         ("operations.Revert", OPERATION.RevertRequest(**of, commit=b"main", author=ADA)),

@@ -57,6 +57,9 @@ def good_writes(path: str, oid: str) -> dict[str, Any]:
             repository=path, tag=b"new", target=b"main", message=b"m", tagger=ADA
         ),
         "DeleteTag": op.DeleteTagRequest(repository=path, tag=b"v1"),
+        "FetchRef": op.FetchRefRequest(
+            repository=path, name=b"fetched", foreign={"repository": path, "revision": b"main"}
+        ),
         "Merge": op.MergeRequest(**on_main, source=b"other", author=ADA),
         "MergeCheck": op.MergeCheckRequest(repository=path, target=b"main", source=b"other"),
         "CherryPick": op.CherryPickRequest(**on_main, commit=b"other", committer=ADA),

@@ -109,6 +109,13 @@ def fast_forward(client: quorepo.Client, path: str, _demo: Demo) -> Any:
     return OPERATION.MergeRequest(repository=path, branch=b"main", source=b"ahead")
 
 
+def fetch_ref(client: quorepo.Client, path: str, _demo: Demo) -> Any:
+    source = client.repositories.fork(path, f"{path}-source").path
+    _commit(client, source, "fetched")
+    foreign = {"repository": source, "revision": b"fetched"}
+    return OPERATION.FetchRefRequest(repository=path, name=b"fetched", foreign=foreign)
+
+
 def cherry_pick(client: quorepo.Client, path: str, _demo: Demo) -> Any:
     oid = _commit(client, path, "picked")
     return OPERATION.CherryPickRequest(
@@ -337,6 +344,7 @@ CASES = {
     "OperationService/CommitFiles": Case(commit_files),
     "OperationService/Merge": Case(merge),
     "OperationService/Merge fast-forward": Case(fast_forward),
+    "OperationService/FetchRef": Case(fetch_ref),
     "OperationService/CherryPick": Case(cherry_pick),
     "OperationService/Revert": Case(revert),
     "OperationService/Rebase": Case(rebase),

@@ -31,7 +31,8 @@ MESSAGES = {
     "BatchBlob": "BatchGetBlobsResponse.Blob",
     "BlameHunk": "BlameResponse.Hunk",
     "Blob": "GetBlobResponse",
-    "BranchResult": "CreateBranchResponse DeleteBranchResponse DeleteTagResponse RebaseResponse",
+    "BranchResult": "CreateBranchResponse DeleteBranchResponse DeleteTagResponse RebaseResponse "
+    "FetchRefResponse",
     "Cancellation": "CancelRequestResponse",
     "Profile": "ProfileResponse",
     "ClusterHistory": "ListMembershipChangesResponse",

@@ -1,0 +1,73 @@
+"""`quorepo merge`: merges a revision, also of another repository, into a branch."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.commit_options import Source, author_option, from_option
+from quorepo.rpc.cli.common.completers import complete_repository
+from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
+from quorepo.rpc.cli.common.output import emit_done, note
+
+if TYPE_CHECKING:
+    from quorepo.rpc.client.literals import MergeMode
+    from quorepo.types import Signature
+
+
+@click.command("merge")
+@click.argument("repository", shell_complete=complete_repository)
+@click.argument("branch")
+@from_option(needs_path=False)
+@author_option
+@click.option("--message", help="Commit message.  [default: Merge REVISION into BRANCH]")
+@click.option(
+    "--mode",
+    type=click.Choice(["fast-forward-only", "merge-commit", "squash"]),
+    help="How to merge.  [default: a fast-forward if possible, else a merge commit]",
+)
+@click.option("--expect", metavar="OID", help="The commit that the branch has to be at.")
+@request_id_option
+@common_options
+def command(
+    repository: str,
+    branch: str,
+    source: Source,
+    author: Signature,
+    message: str | None,
+    mode: MergeMode | None,
+    expect: str | None,
+    request_id: str | None,
+    settings: Settings,
+) -> None:
+    """Merges a revision into a branch without a clone. A conflict changes nothing.
+
+    \b
+    Examples:
+      quorepo merge team/app main --from topic --author "Ada <ada@example.org>"
+      quorepo merge team/app main --from ada/app:fix --mode squash --author "Ada <ada@example.org>"
+    """
+    with api_client(settings) as client:
+        result = client.operations.merge(
+            repository,
+            branch,
+            source.revision,
+            source_repository=source.path,
+            mode=mode or "",
+            message=message or "",
+            author=author,
+            expected_oid=expect,
+            request_id=request_id,
+        )
+    for warning in result.warnings:
+        note(f"warning: {warning}")
+    document = {
+        "branch": branch,
+        "outcome": result.outcome,
+        "commit_oid": result.commit_oid,
+        "revision": str(result.revision),
+    }
+    outcome = result.outcome.replace("_", " ")
+    emit_done(document, settings.output, f"{branch} is {result.commit_oid} ({outcome})")
