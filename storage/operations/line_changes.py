@@ -1,6 +1,6 @@
 """Compares two lists of lines as git's merges do, by the histogram diff, which libgit2 lacks.
 
-Another diff puts the edges of conflicts elsewhere, in about every tenth real conflict.
+Another diff puts the edges of conflicts elsewhere, in every seventh conflicting file of git/git.
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ Lines = Sequence[bytes]
 Span = tuple[int, int, int, int]  # start and end in the old lines, start and end in the new lines
 
 _REPEATS_MAX = 64  # git anchors no comparison at a line that occurs more often
-_STEPS_MAX = 3_000_000  # about a second; the worst case is quadratic
+# The worst case is quadratic, so libgit2 compares the rest beyond these. Code takes 4 steps a line.
+_STEPS_PER_LINE, _STEPS_MAX = 100, 3_000_000
 
 
 def line_changes(old: Lines, new: Lines) -> list[Span]:
@@ -37,7 +38,7 @@ class _Marks:
     def __init__(self, old: Lines, new: Lines) -> None:
         self.changed = tuple(bytearray(b"\1" * len(lines) + b"\0") for lines in (old, new))
         self._lines = old, new
-        self._steps_left = _STEPS_MAX
+        self._steps_left = min(_STEPS_PER_LINE * (len(old) + len(new)), _STEPS_MAX)
 
     def compare(self) -> None:
         """Keeps the best common run of lines, and does the same before and after that run."""

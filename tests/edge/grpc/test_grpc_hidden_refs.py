@@ -141,6 +141,7 @@ def changes() -> list[tuple[str, Any]]:
     update = ref_pb2.RefUpdate(name=HIDDEN, any_old=True)
     update_refs = ref_pb2.UpdateRefsRequest(repository=PATH, updates=[update])
     of: dict[str, Any] = {"repository": PATH, "branch": private}
+    to: dict[str, Any] = {"repository": PATH, "destination": {"ref": HIDDEN, "start": b"main"}}
     new_tag = OPERATION.CreateTagRequest(repository=PATH, tag=tag, target=b"main")
     return [
         ("refs.UpdateRefs", update_refs),
@@ -157,6 +158,8 @@ def changes() -> list[tuple[str, Any]]:
         ("operations.CherryPick", OPERATION.CherryPickRequest(**of, commit=b"main", committer=ADA)),
         ("operations.Revert", OPERATION.RevertRequest(**of, commit=b"main", author=ADA)),
         ("operations.Rebase", OPERATION.RebaseRequest(**of, onto=b"main", committer=ADA)),
+        ("operations.Merge", OPERATION.MergeRequest(**to, source=b"main", author=ADA)),
+        ("operations.Rebase", OPERATION.RebaseRequest(**to, onto=b"main", committer=ADA)),
     ]
 
 
@@ -185,6 +188,9 @@ def test_a_hidden_ref_is_no_start_of_a_branch(api: Api) -> None:
     assert api.refused(api.operations.CreateBranch, request, WRITER).code == "NOT_FOUND"
     tag = OPERATION.CreateTagRequest(repository=PATH, tag=b"stolen", target=HIDDEN)
     assert api.refused(api.operations.CreateTag, tag, WRITER).code == "NOT_FOUND"
+    destination = OPERATION.Destination(ref=b"refs/own/stolen", start=HIDDEN)
+    merge = OPERATION.MergeRequest(repository=PATH, destination=destination, source=b"main")
+    assert api.refused(api.operations.Merge, merge, WRITER).code == "NOT_FOUND"
 
 
 @pytest.mark.parametrize(("token", "sees"), [(TOKEN, True), (READER, False)])

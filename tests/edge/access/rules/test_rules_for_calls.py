@@ -59,6 +59,8 @@ def test_no_force(admin, app, work):
         admin.operations.rebase(app, "other", "main", committer=ADA)
     with denied("non-fast-forward"):
         admin.refs.update(app, [RefUpdate(OTHER, work.head(), None)])
+    with denied("non-fast-forward"):
+        commit(admin, app, "main", b"x", to_ref=OTHER)
     with denied("deletion"):
         admin.refs.delete(app, [OTHER])
     with pytest.raises(ReferenceMismatch):
@@ -76,6 +78,7 @@ def test_sizes(admin, app):
         lambda: admin.operations.merge(app, "main", "other", author=ADA),
         lambda: admin.operations.merge(app, "main", "other", author=ADA, mode="squash"),
         lambda: admin.operations.cherry_pick(app, "main", large, committer=ADA),
+        lambda: admin.operations.merge(app, "other", "main", author=ADA, to_ref=MAIN),
     ):
         with denied("over 1000"):
             change()
