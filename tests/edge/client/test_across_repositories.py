@@ -125,6 +125,18 @@ def test_a_fetch_copies_exactly_what_the_revision_needs(
     assert client.repositories.get(target).pack_count == len(view.packs.packs)
 
 
+def test_sha256_repositories_merge_too(api, client, path, tmp_path):
+    work, fork = WorkTree(tmp_path / "work", object_format="sha256"), f"{path}-fork"
+    work.commit("base")
+    for name, file in ((path, "ours"), (fork, "theirs")):
+        work.git("switch", "--quiet", "--create", file, "main")
+        work.commit(file, {file: file})
+        work.git("push", "--quiet", api.under_test.url(name), "HEAD:refs/heads/main")
+    client.operations.merge(path, "main", "main", source_repository=fork, author=ADA)
+    merged = work.git("merge-tree", "--write-tree", "ours", "theirs").stdout.strip()
+    assert merged in stored(api, path) == reached(api, path, tmp_path)
+
+
 def test_the_reading_calls_answer_as_git_and_write_nothing(api, client, source, target):
     before, there = client.repositories.get(target), {"source_repository": SOURCE}
     for dots, from_merge_base in (("..", False), ("...", True)):
