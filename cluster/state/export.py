@@ -124,6 +124,8 @@ _LFS_QUERIES = (
     ("lfs_locks", "SELECT * FROM lfs_locks ORDER BY repository_id, path"),
 )
 _WORK_QUERIES = (
+    ("landed_commits", "SELECT * FROM landed_commits ORDER BY repository_id, branch, pushed_oid"),
+    ("landing_turns", "SELECT * FROM landing_turns ORDER BY repository_id, branch, node"),
     ("ends", "SELECT * FROM ends ORDER BY repository_id"),
 )  # fmt: skip
 

@@ -22,6 +22,7 @@ import dataclasses
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from quorepo.cluster.state import machine_landing
 from quorepo.cluster.state import machine_repositories as repositories
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context, object_format_of
@@ -81,6 +82,13 @@ def _transact(
     results, changes = evaluate(
         context.connection, repository_id, command.ref_updates, atomic=command.atomic
     )
+    if command.HasField("landing"):
+        machine_landing.record(context, command, is_applied=bool(changes))
+        if changes and changes[0].old_oid == changes[0].new_oid:  # it only records its commits
+            applied = _result(repositories.revision_of(repository), results, created=False)
+            assert applied.result is not None
+            applied.result.transaction.answer = command.answer
+            return applied
     sets_a_ref = any(change.new_oid for change in changes)
     if existing is None and not sets_a_ref:
         # Only deletes of refs that do not exist: nothing to create a repository for.
@@ -141,6 +149,9 @@ def _refuse(
         problem = shared.problem or repositories.head_problem(command.head)
     if problem is None and len(command.answer) > _ANSWER_BYTES_MAX:
         problem = f"answer has {len(command.answer)} bytes, over {_ANSWER_BYTES_MAX}"
+    is_one_ref = len(command.ref_updates) == 1 and not command.create_if_missing
+    if problem is None and command.HasField("landing") and not is_one_ref:
+        problem = "a landing moves one ref of a repository that exists"
     if problem is not None:
         return rejection(log_pb2.REJECTION_REASON_INVALID, problem)
     return None

@@ -22,6 +22,23 @@ _STATEMENTS = (
         is_living      INTEGER NOT NULL    -- 0: kept for an undeletion
     ) STRICT, WITHOUT ROWID""",
     "CREATE INDEX ends_by_time ON ends (end_ms) WHERE is_living",
+    """CREATE TABLE landed_commits (       -- that a push to refs/land/ has put on a branch
+        repository_id  TEXT NOT NULL,
+        branch         BLOB NOT NULL,
+        pushed_oid     BLOB NOT NULL,      -- as the pusher's clone has it
+        landed_oid     BLOB NOT NULL,      -- the commit of the branch that has its change
+        landed_ms      INTEGER NOT NULL,
+        PRIMARY KEY (repository_id, branch, pushed_oid)
+    ) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX landed_commits_by_time ON landed_commits (landed_ms)",
+    """CREATE TABLE landing_turns (        -- the nodes that wait to land pushes on a branch
+        repository_id  TEXT NOT NULL,
+        branch         BLOB NOT NULL,
+        node           TEXT NOT NULL,
+        asked_index    INTEGER NOT NULL,   -- orders the line
+        turn_ms        INTEGER NOT NULL,
+        PRIMARY KEY (repository_id, branch, node)
+    ) STRICT, WITHOUT ROWID""",
     f"PRAGMA user_version={WORK_FORMAT}",
 )
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING
 
-from pydantic import Field, create_model
+from pydantic import Field, create_model, field_validator
 
 from quorepo.cluster.config_section import AbsolutePath, Section
 from quorepo.rpc.config.config_types import NodeName, machine_name
@@ -60,6 +60,12 @@ class PushSection(Section):
         description="Whether a push to an unknown path creates the repository. It gets the "
         "client's object format; for SHA-256 over SSH that takes git 2.41 or newer.",
     )
+    land_prefix: str = Field(
+        "",
+        pattern=r"^(refs/[A-Za-z0-9_-]+)?$",
+        description="With `refs/land`, a push to refs/land/BRANCH puts its commits on top of "
+        "BRANCH, and no such ref is stored (docs/landing.md). Empty: off. The same on all nodes.",
+    )
     waiting_max: int = Field(
         1000,
         ge=1,
@@ -74,6 +80,17 @@ class PushSection(Section):
         description="How long a push may wait for its turn, in seconds; then the node refuses it "
         "as busy. The client hears nothing meanwhile, so stay below the idle timeout of any proxy.",
     )
+
+    @field_validator("land_prefix")
+    @classmethod
+    def _check_prefix(cls, prefix: str) -> str:
+        if prefix in ("refs/heads", "refs/tags", "refs/notes", "refs/replace"):
+            raise ValueError(f"git stores its own refs below {prefix}; use refs/land")
+        return prefix
+
+    def lands(self, ref: bytes) -> bool:
+        """Whether the ref is `land_prefix` or below it."""
+        return bool(self.land_prefix) and (ref + b"/").startswith(f"{self.land_prefix}/".encode())
 
 
 class WorkersSection(Section):

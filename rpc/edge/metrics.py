@@ -30,6 +30,7 @@ class EdgeMetrics:
         self._declare_tls()
         self._declare_config()
         self._declare_callbacks()
+        self._declare_landing()
         self._declare_access()
         self._declare_ssh()
         self._declare_git()
@@ -171,6 +172,20 @@ class EdgeMetrics:
             self.callback_seconds.labels(kind)
             for result in ("yes", "no", "failed", "busy"):
                 self.callbacks.labels(kind, result)
+
+    def _declare_landing(self) -> None:
+        self.landings = self._counter(
+            "quorepo_landings",
+            "Pushes to refs below push.land_prefix that reached their branch's line, by result:"
+            " fast_forward, rebased, merged, nothing_new, conflict, refused.",
+            "result",
+        )
+        self.landing_rounds = self._counter(
+            "quorepo_landing_rounds",
+            "Log entries with pushes that land, by result: won, or lost to another writer of the"
+            " branch and made again.",
+            "result",
+        )
 
     def _declare_access(self) -> None:
         self.rule_refusals = self._counter(

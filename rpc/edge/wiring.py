@@ -39,8 +39,9 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                                      rule_checker
                entry_sharing         core, directory, room
                transactions          core, entry_sharing, gate, reads, reservations, room
-               pushes                access_changes, directory, disk, guard, push_slots, reads,
-                                     repeats, room, rule_checker, transactions, verifier
+               landings              core, entry_sharing, fsck, gate, reads, transactions, workers
+               pushes                access_changes, directory, disk, guard, landings, push_slots,
+                                     reads, repeats, room, rule_checker, transactions, verifier
                operations            fsck, push_slots, questions, reads, transactions, workers
                repository_rules      callbacks, directory, guard, previews, reads, rule_checker,
                                      visible_refs, visible_repositories
@@ -216,6 +217,7 @@ from quorepo.rpc.edge.web.site import Site
 from quorepo.rpc.edge.web.spots import Spots
 from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
 from quorepo.rpc.edge.writes.fork_room import ForkRoom
+from quorepo.rpc.edge.writes.landing import Landings
 from quorepo.rpc.edge.writes.lfs_checks import LfsChecker
 from quorepo.rpc.edge.writes.lfs_uploads import LfsUploads
 from quorepo.rpc.edge.writes.new_repositories import NewRepositories
@@ -373,13 +375,19 @@ class Edge:
         )
         self.entry_sharing = EntrySharing(self.core, self.directory, self.room)
         self.transactions = Transactions(
-            self.core, self.entry_sharing, self.gate, self.reads, self.reservations, self.room
+            self.core, self.entry_sharing, self.gate, self.reads, self.reservations, self.room,
+            config.push,
+        )
+        self.landings = Landings(
+            self.core, self.entry_sharing, self.fsck, self.gate, self.reads, self.transactions,
+            self.workers, self.tasks, self.origins, self.clock, self.metrics, config.api,
+            config.limits, config.node,
         )
         self.pushes = Pushes(
-            self.access_changes, self.directory, self.disk, self.guard, self.push_slots, self.reads,
-            self.repeats, self.room, self.rule_checker, self.transactions, self.verifier,
-            self.tasks, self.origins, self.clock, self.failures, self.metrics, config.git,
-            config.limits, config.push,
+            self.access_changes, self.directory, self.disk, self.guard, self.landings,
+            self.push_slots, self.reads, self.repeats, self.room, self.rule_checker,
+            self.transactions, self.verifier, self.tasks, self.origins, self.clock, self.failures,
+            self.metrics, config.git, config.limits, config.push,
         )
         self.repository_rules = RepositoryRules(
             self.callbacks, self.directory, self.guard, self.previews, self.reads,

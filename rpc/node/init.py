@@ -168,6 +168,10 @@ raft = "0.0.0.0:{port + 4}"
 # For SSH, with or without a token: ssh_keys = ["ssh-ed25519 …"]
 tokens_file = "secrets/tokens"
 
+[push]
+# `git push origin HEAD:refs/land/main` puts the commits on top of main: docs/landing.md.
+land_prefix = "refs/land"
+
 [http.tls]
 # Empty: signed by the cluster's CA (tls/ca.pem is what clients have to trust). For a certificate of
 # another CA, which is read again when it changes:

@@ -8,7 +8,7 @@ exist here.
 from __future__ import annotations
 
 from binascii import hexlify
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Literal
@@ -104,6 +104,12 @@ def advertise_receive_pack(view: RefsView, version: int = 0) -> bytes:
     """The advertisement that a push sees: refs without HEAD and without peeled values."""
     words = capabilities.receive_pack_capabilities(view.object_format)
     return _advertisement(view, None, Form.PLAIN, words, version)
+
+
+def with_haves(advertisement: bytes, commits: Iterable[bytes]) -> bytes:
+    """Adds commits that no ref names, and whose history a push need not send."""
+    lines = (encode(_ref_line(oid, b".have") + b"\n") for oid in commits)
+    return b"".join([advertisement.removesuffix(FLUSH), *lines, FLUSH])
 
 
 def advertise_unborn(version: int = 0, client: PushClient = "any") -> bytes:

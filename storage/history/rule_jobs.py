@@ -20,6 +20,7 @@ from quorepo.storage.git.walk import commits_between
 from quorepo.storage.history.ancestors import Ancestors
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE, PackFile
+from quorepo.storage.packs.stacked_packs import StackedPacks
 from quorepo.storage.upkeep.replacement import locate_pack
 from quorepo.storage.workers.jobs import Job, JobContext
 
@@ -136,13 +137,16 @@ def changed_blobs(
 
 def open_with_new(repository: PackSetDescription, new: Sequence[NewPack]) -> CommitReader:
     """Reads the repository as if it had the new packs."""
-    stored = repository.open()
+    return CommitReader(with_new(repository, repository.open(), new))
+
+
+def with_new(repository: PackSetDescription, stored: PackSet, new: Sequence[NewPack]) -> PackSet:
+    """The objects of `stored` and of the new packs."""
     if not new:
-        return CommitReader(stored)
-    files = [_open_new(repository, pack) for pack in new]
-    objects = PackSet((*stored.packs, *files), repository.object_format)
+        return stored
+    objects = StackedPacks(stored, [_open_new(repository, pack) for pack in new])
     scan_in_memory(stored, objects)
-    return CommitReader(objects)
+    return objects
 
 
 def _open_new(repository: PackSetDescription, new: NewPack) -> PackFile:

@@ -72,6 +72,10 @@ class NewObjects:
             self._new.setdefault(oid, (type_num, content))
         return oid
 
+    def is_new(self, oid: bytes) -> bool:
+        """Whether the object was made here, and is not stored."""
+        return oid in self._new
+
     def get(self, oid: bytes) -> tuple[int, bytes]:
         """Type and content. Raises NotFound."""
         if oid in self._new:

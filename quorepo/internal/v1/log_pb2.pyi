@@ -773,6 +773,7 @@ class Transaction(_message.Message):
     MUST_CREATE_FIELD_NUMBER: _builtins.int
     HEAD_FIELD_NUMBER: _builtins.int
     VERIFIED_CHECKSUM_FIELD_NUMBER: _builtins.int
+    LANDING_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     create_if_missing: _builtins.bool
     """Push-to-create: the repository comes into being when at least one ref is set."""
@@ -802,6 +803,10 @@ class Transaction(_message.Message):
     def packs_added(self) -> _containers.RepeatedCompositeFieldContainer[Global___PackAddition]: ...
     @_builtins.property
     def push_options(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def landing(self) -> Global___Landing:
+        """level 9"""
+
     def __init__(
         self,
         *,
@@ -818,14 +823,75 @@ class Transaction(_message.Message):
         must_create: _builtins.bool = ...,
         head: _builtins.bytes = ...,
         verified_checksum: _builtins.bytes = ...,
+        landing: Global___Landing | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["landing", b"landing"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "atomic", b"atomic", "create_if_missing", b"create_if_missing", "head", b"head", "must_create", b"must_create", "object_format", b"object_format", "packs_added", b"packs_added", "prune_epoch", b"prune_epoch", "push_options", b"push_options", "ref_updates", b"ref_updates", "repository_id", b"repository_id", "verified_checksum", b"verified_checksum", "verified_revision", b"verified_revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "atomic", b"atomic", "create_if_missing", b"create_if_missing", "head", b"head", "landing", b"landing", "must_create", b"must_create", "object_format", b"object_format", "packs_added", b"packs_added", "prune_epoch", b"prune_epoch", "push_options", b"push_options", "ref_updates", b"ref_updates", "repository_id", b"repository_id", "verified_checksum", b"verified_checksum", "verified_revision", b"verified_revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Transaction: _TypeAlias = Transaction  # noqa: Y015
+
+@_typing.final
+class Landing(_message.Message):
+    """What a push to `push.land_prefix` stores beside its one ref update. If the ref keeps its value, the transaction
+    makes no revision.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMMITS_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    TURN_MS_FIELD_NUMBER: _builtins.int
+    OVERTAKEN_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    """The proposer. It leaves the branch's line if the update succeeds or `turn_ms` is 0; else it has a place there."""
+    turn_ms: _builtins.int
+    """how long other nodes wait for the proposer once it is the first in line"""
+    overtaken: _builtins.str
+    """a node that let its turn pass, and leaves the line"""
+    @_builtins.property
+    def commits(self) -> _containers.RepeatedCompositeFieldContainer[Global___LandedCommit]:
+        """recorded if the ref update succeeds"""
+
+    def __init__(
+        self,
+        *,
+        commits: _abc.Iterable[Global___LandedCommit] | None = ...,
+        node: _builtins.str = ...,
+        turn_ms: _builtins.int = ...,
+        overtaken: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commits", b"commits", "node", b"node", "overtaken", b"overtaken", "turn_ms", b"turn_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Landing: _TypeAlias = Landing  # noqa: Y015
+
+@_typing.final
+class LandedCommit(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PUSHED_OID_FIELD_NUMBER: _builtins.int
+    LANDED_OID_FIELD_NUMBER: _builtins.int
+    pushed_oid: _builtins.bytes
+    landed_oid: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        pushed_oid: _builtins.bytes = ...,
+        landed_oid: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["landed_oid", b"landed_oid", "pushed_oid", b"pushed_oid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LandedCommit: _TypeAlias = LandedCommit  # noqa: Y015
 
 @_typing.final
 class SharedEntry(_message.Message):

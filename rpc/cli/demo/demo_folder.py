@@ -334,6 +334,7 @@ tokens_file = {_toml_string(secrets_dir / "tokens")}
 
 [push]
 create_on_push = {str(create_on_push).lower()}
+land_prefix = "refs/land"
 """
 
 

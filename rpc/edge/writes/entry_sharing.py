@@ -87,6 +87,22 @@ class EntrySharing:
         kind = OutcomeUnknown if is_unknown else Unavailable
         raise kind(answer.message, next_step=answer.next_step)  # a copy: callers add to an error
 
+    def chain(self, commands: Sequence[log_pb2.Command]) -> tuple[log_pb2.Command, int]:
+        """One entry for the first of some transactions that each build on the one before, and how
+        many it has. They are all in the joined pack, so that pack lacks no object that it needs."""
+        object_format = object_format_of(commands[0].transaction.object_format)
+        assert object_format is not None
+        joined, room, members = JoinedPack(object_format), self._bytes_max, []
+        for command in commands[:_MEMBERS_MAX]:
+            packs = command.transaction.packs_added
+            room -= command.ByteSize() + _FRAMING_BYTES
+            if room < 0 or beside_the_log(packs):
+                break
+            if packs and not joined.add(packs[0].pack, packs[0].index, packs[0].thin_bytes):
+                break
+            members.append((command, bool(packs)))
+        return (_joined_entry(members, joined), len(members)) if members[1:] else (commands[0], 1)
+
     def _may_share(self, transaction: log_pb2.Transaction) -> bool:
         if (
             transaction.create_if_missing
@@ -141,6 +157,12 @@ def _shared_entry(commands: Sequence[log_pb2.Command]) -> log_pb2.Command:
         )
         changed |= names
         members.append((command, is_joined))
+    return _joined_entry(members, joined)
+
+
+def _joined_entry(
+    members: Sequence[tuple[log_pb2.Command, bool]], joined: JoinedPack
+) -> log_pb2.Command:
     entry = share_entry(members, [_addition(joined)] if joined.object_count else [])
     for member in entry.shared_entry.members:
         if member.in_packs:  # in the entry's copy: the caller may need its command again

@@ -167,9 +167,9 @@ class NewRepositories:
         return await self._reads.in_thread(lambda: self._kept(origin))
 
     def visible(self, refs: Sequence[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-        """The refs that are not hidden here; a push could not have set the others."""
-        hidden = self._git.hidden_prefixes
-        return [(name, oid) for name, oid in refs if not is_hidden(name, hidden)]
+        """The refs that a push could have stored here: none that is hidden, or that lands."""
+        hidden, lands = self._git.hidden_prefixes, self._transactions.push_config.lands
+        return [(name, oid) for name, oid in refs if not (is_hidden(name, hidden) or lands(name))]
 
     async def check_refs(self, content: Content) -> None:
         """Makes the checks that need no pack.

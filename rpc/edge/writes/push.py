@@ -19,10 +19,11 @@ import dataclasses
 import logging
 import shlex
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
+from quorepo.cluster.state.landing_lookups import former_tips
 from quorepo.cluster.state.purge_lookups import was_deleted_since
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import GitSection
@@ -49,7 +50,9 @@ from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.request.timings import timing_table
 from quorepo.rpc.edge.request.uploads import Incoming, Upload
 from quorepo.rpc.edge.request.visits import error_to_tell
+from quorepo.rpc.edge.writes.landing import Landings
 from quorepo.rpc.edge.writes.push_checks import ATOMIC_FAILURE, early_refusals
+from quorepo.rpc.edge.writes.push_landings import PushLandings
 from quorepo.rpc.edge.writes.push_outcome import Outcome, is_fault
 from quorepo.rpc.edge.writes.push_parts import PushParts
 from quorepo.rpc.edge.writes.ref_parts import Room
@@ -72,6 +75,7 @@ from quorepo.storage.git.advertise import (
     RefsView,
     advertise_receive_pack,
     advertise_unborn,
+    with_haves,
 )
 from quorepo.storage.git.pack_changes import CHANGES_OBJECTS_MIN
 from quorepo.storage.git.receive_pack import (
@@ -115,6 +119,7 @@ class Pushes:
     directory: Directory
     disk: DiskReserve
     guard: Guard
+    landings: Landings
     push_slots: PushSlots
     reads: Reads
     repeats: Repeats
@@ -144,8 +149,11 @@ class Pushes:
         self.metrics.advertisements.labels(RECEIVE_PACK).inc()
         spoken = 1 if version == 1 else 0
 
+        haves: list[bytes] = []
+
         def encode_refs(refs: RefsView) -> bytes:
-            return preamble + advertise_receive_pack(refs, spoken)
+            encoded = advertise_receive_pack(refs, spoken)
+            return preamble + (with_haves(encoded, haves) if haves else encoded)
 
         try:
             view = await self.reads.find(path)
@@ -154,10 +162,21 @@ class Pushes:
             raise
         if view is not None:
             key = f"{RECEIVE_PACK} {spoken} {len(preamble)}"
+            if self.push_config.land_prefix and not view.has_encoded(key):
+                haves = await self.reads.in_thread(lambda: self._former_tips(view))
             body = await encoded_refs(self.reads, view, key, encode_refs)
             return Advertisement(body, view)
         self.check_creates(path)
         return Advertisement(preamble + advertise_unborn(spoken, client), None)
+
+    def _former_tips(self, view: RepositoryView) -> list[bytes]:
+        """A client that lands lacks the branch's tip. If it knew no other commit of this
+        repository, it would send its whole history. Blocks."""
+        found = self.reads.reader(view.group).read(
+            lambda db: former_tips(db, view.repository_id, view.row.counter)
+        )
+        tips = (oid for name, oid in found if view.resolve(name) not in (None, oid))
+        return [oid for oid in dict.fromkeys(tips) if not view.row.prune_epoch or oid in view.packs]
 
     async def receive_pack(
         self,
@@ -236,6 +255,7 @@ class _Push:
         self.revision: log_pb2.Revision | None = None
         self._outcome = Outcome()
         self._changes: list[RefChange] = []
+        self._asked: Sequence[RefChange] = ()  # under the names that the client gave
         self._capabilities = PushCapabilities()
         self._push_options: list[str] = []
         self._is_shallow = False  # the client's repository ends somewhere
@@ -270,7 +290,7 @@ class _Push:
             self._explain()
             self._tell_record()
             result = self._outcome.in_a_word(self._error)
-            await self._finish(self._outcome.report(self._changes, self._capabilities))
+            await self._finish(self._outcome.report(self._asked, self._capabilities))
         except QuorepoError as error:
             result = "failed" if is_fault(error) else "rejected"
             raise
@@ -350,6 +370,15 @@ class _Push:
             visit.note_request(msgspec.msgpack.encode(asked))
         self._is_shallow = bool(parser.shallow)
         self._expects_pack = parser.expects_pack
+        self._asked = tuple(self._changes)
+        self._landings = PushLandings(
+            self._pushes.landings,
+            self._pushes.push_config,
+            target,
+            self._changes,
+            self._outcome,
+            self._push_options,
+        )
         self._parts = PushParts(
             self._pushes.reads,
             self._pushes.room,
@@ -373,6 +402,7 @@ class _Push:
                 await self._check_repeat(target)
                 target = await self._parts.tell_again(target, self._origin)
                 self.revision = self._parts.revision or self.revision
+                self._landings.reopen()
                 if not self._outcome.open():
                     return
             with self._phase("check"):
@@ -442,6 +472,8 @@ class _Push:
             self._outcome.statuses[positions[index]] = Ng(reason)
         if refused and self._capabilities.atomic:
             self._outcome.settle(Ng(ATOMIC_FAILURE))
+        atomic = self._capabilities.atomic
+        self._refuse(self._landings.refusals(self._pushes.directory, atomic=atomic))
         if view is None and not any(self._changes[i].new for i in self._outcome.open()):
             # The push only deletes refs that do not exist, so it creates no repository.
             self._outcome.settle(Ok())
@@ -503,6 +535,13 @@ class _Push:
             # else has this id.
             now_ms = self._pushes.clock.now_ms()
             self._origin = dataclasses.replace(self._origin, first_seen_ms=now_ms)
+        if self._landings.open():
+            say("Landing\n")
+            self._proposed = self._record.is_proposed = True
+            with self._phase("commit"):
+                await self._pushes.tasks.finish(self._land(verified, verification), "land")
+            if not self._outcome.open():
+                return
         place = await self._transactions.place(verified.target, self._origin)
         with self._phase("replicate"):
             for pack in beside_the_log(verified.packs):
@@ -521,6 +560,13 @@ class _Push:
             # A new view starts the work on the derived files of a large pack.
             look = self._pushes.reads.find(self._path, consistency="local")
             self._pushes.tasks.spawn(look, f"look at {self._path}")
+
+    async def _land(self, verified: Verified, verification: Verification) -> None:
+        try:
+            await self._landings.land(verified, verification, self._origin)
+            self.revision = self._landings.revision or self.revision
+        finally:
+            self._tell_record()
 
     async def _set_refs(
         self,

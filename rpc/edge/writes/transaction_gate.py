@@ -9,11 +9,14 @@ between the last question and the proposal.
 from __future__ import annotations
 
 import asyncio
+import collections
 import contextlib
+import copy
 import dataclasses
 from collections.abc import Mapping, Sequence
 
 from quorepo.cluster.state import access_lookups
+from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for
 from quorepo.rpc.edge.callbacks.previews import Previews
 from quorepo.rpc.edge.callbacks.records import Callback, callbacks_on
@@ -55,6 +58,9 @@ class Proposal:
     is_begun: bool  # an earlier part of the request has stored the packs
     final_path: str  # of an import, which may fill a temporary path; else empty
     walks: asyncio.Semaphore | None  # held while a worker examines the objects
+    # Of a landing: the packs of the landings before it in its entry. It is judged as if its ref had
+    # the expected value already, which apply compares.
+    ahead: Sequence[log_pb2.PackAddition] | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -85,6 +91,7 @@ class Verdict:
 
     changes: Sequence[RefChange]
     refused: Mapping[bytes, str]  # reasons by ref name
+    terms: Terms | None = None
 
 
 class Gate:
@@ -120,7 +127,7 @@ class Gate:
         terms = await self._terms(visit, proposal)
         for _round in range(_ROUNDS_MAX):
             if not terms.may_refuse(changes):
-                return Verdict(changes, {})
+                return Verdict(changes, {}, terms)
             # The view comes first, so that a request is never judged against its own effect.
             view = await self._view(proposal, terms)
             if await self._is_answered(proposal):  # apply answers a repeat without reading it
@@ -135,8 +142,13 @@ class Gate:
             if terms == before:
                 if refused and proposal.atomic:
                     raise RefsRefused(refused)
-                return Verdict(pinned, refused)
+                return Verdict(pinned, refused, terms)
         raise Unavailable("the rules change faster than they are checked", next_step="try again")
+
+    async def still_holds(self, proposal: Proposal, verdict: Verdict) -> bool:
+        """For a caller that had to wait after `judge`. Raises what `Visit.require` raises."""
+        visit = proposal.origin.visit
+        return visit is None or verdict.terms == await self._terms(visit, proposal)
 
     async def _terms(self, visit: Visit, proposal: Proposal) -> Terms:
         """Raises unless the caller has the right, now and on the repository's present path."""
@@ -172,7 +184,7 @@ class Gate:
         path = reservation.path if proposal.final_path else terms.place.path
         view = await self._reads.find(path, consistency="local")
         if view is not None and view.repository_id == reservation.repository_id:
-            return view
+            return view if proposal.ahead is None else _as_expected(view, proposal.changes)
         if proposal.verified.target.view is not None or proposal.is_begun:
             raise RepositoryNotFound(reservation.path)
         return None
@@ -195,6 +207,7 @@ class Gate:
             raise Reverify("objects were pruned since they were verified")
         stored = view.pack_digests if view else ()
         new = [] if proposal.is_begun else [pack for pack in packs if pack.digest not in stored]
+        new = [*(proposal.ahead or ()), *new]
         added = sum(pack.pack_bytes for pack in new)
         size = added and added + await self._rule_checker.own_bytes(view, terms.rules)
         checks = self._rule_checker.begin(terms.rules, changes)
@@ -225,7 +238,7 @@ class Gate:
     ) -> dict[bytes, str]:
         """A no refuses all of these changes."""
         verified, new = proposal.verified, {change.name: change.new for change in changes}
-        packs = () if proposal.is_begun else verified.packs
+        packs = () if proposal.is_begun else (*(proposal.ahead or ()), *verified.packs)
         async with proposal.walks or contextlib.nullcontext():
             with Phase("rules"), admitted():
                 forced = await self._rule_checker.forced(view, changes, packs)
@@ -239,6 +252,13 @@ class Gate:
         )
         reason = await self._callbacks.refusal_by(terms.callbacks, question)
         return dict.fromkeys(new, reason) if reason else {}
+
+
+def _as_expected(view: RepositoryView, changes: Sequence[RefChange]) -> RepositoryView:
+    seen = copy.copy(view)
+    expected = {change.name: change.expected for change in changes if change.expected}
+    seen.refs = collections.ChainMap(expected, view.refs)  # type: ignore[arg-type]  # only read
+    return seen
 
 
 def _hex(oid: bytes | None) -> str | None:

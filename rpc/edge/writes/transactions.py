@@ -16,6 +16,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.config.sections import PushSection
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import RepositoryDeleted, Reverify
 from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
@@ -35,7 +36,13 @@ from quorepo.rpc.edge.writes.repository_paths import object_format_message
 from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
 from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE, Gate, Proposal, Verdict
 from quorepo.rpc.edge.writes.verification import Target, Verified
-from quorepo.storage.errors import AppliedBefore, NotFound, RepositoryNotFound, Unavailable
+from quorepo.storage.errors import (
+    AppliedBefore,
+    InvalidArgument,
+    NotFound,
+    RepositoryNotFound,
+    Unavailable,
+)
 from quorepo.storage.objectformat import ObjectFormat
 
 _ATTEMPTS_MAX = 4  # of prunes or deletions that come between verifying and applying
@@ -69,6 +76,7 @@ class Transactions:
         reads: Reads,
         reservations: Reservations,
         room: Room,
+        push_config: PushSection,
     ) -> None:
         self._core = core
         self._entry_sharing = entry_sharing
@@ -76,6 +84,7 @@ class Transactions:
         self._reads = reads
         self._reservations = reservations
         self._room = room
+        self.push_config = push_config
 
     @staticmethod
     def steps(origin: Origin) -> list[Origin]:
@@ -185,6 +194,7 @@ class Transactions:
         self._room.check_count(len(changes), "ref changes in one transaction")
         if (record := current_change()) is not None and not record.knows_refs:
             record.asked(changes)
+        self._check_stored(changes)
         if not any_names:
             _check_names(changes, verified.target.view)
         place = None if series is None else series.place
@@ -222,6 +232,15 @@ class Transactions:
             place = None
         raise Unavailable("objects are pruned faster than they are checked", next_step="try again")
 
+    def _check_stored(self, changes: Sequence[RefChange]) -> None:
+        for change in changes:
+            if change.new and self.push_config.lands(change.name):
+                raise InvalidArgument(
+                    f"no ref is stored below {self.push_config.land_prefix}, which is for pushes "
+                    "that land (push.land_prefix); nothing was changed",
+                    next_step="use another name",
+                )
+
     async def _propose(
         self, proposal: Proposal, extras: log_pb2.Transaction, timeout_s: float
     ) -> log_pb2.TransactionResult:
@@ -230,7 +249,7 @@ class Transactions:
         ends = time.monotonic() + timeout_s
         for attempt in itertools.count(1):
             verdict = await self._gate.judge(proposal)
-            command = _command(proposal, verdict)
+            command = transaction_command(proposal, verdict)
             command.transaction.MergeFrom(extras)
             with Phase("commit"):
                 applied = await self._entry_sharing.propose(place.group, command, timeout_s)
@@ -319,7 +338,8 @@ def _gone(target: Target) -> NotFound:
     return NotFound(f"repository {target.path!r} was deleted meanwhile")
 
 
-def _command(proposal: Proposal, verdict: Verdict) -> log_pb2.Command:
+def transaction_command(proposal: Proposal, verdict: Verdict) -> log_pb2.Command:
+    """The command for a proposal that has passed the gate."""
     verified, refused = proposal.verified, verdict.refused
     command = proposal.origin.command()
     transaction = command.transaction

@@ -1,0 +1,65 @@
+"""Reads what machine_landing.py stores."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from quorepo.cluster.state.work_schema import has_work_tables
+
+_REFS_PER_REVISION_MAX = 4
+
+
+class Turn(NamedTuple):
+    """A node's place in the line of a branch."""
+
+    node: str
+    asked_index: int
+    turn_ms: int
+
+
+def turns_of(connection: sqlite3.Connection, repository_id: str, branch: bytes) -> list[Turn]:
+    """The nodes that wait for a branch. The first node has the turn."""
+    if not has_work_tables(connection):
+        return []
+    rows = connection.execute(
+        "SELECT node, asked_index, turn_ms FROM landing_turns"
+        " WHERE repository_id = ? AND branch = ? ORDER BY asked_index, node",
+        (repository_id, branch),
+    )
+    return [Turn._make(row) for row in rows]
+
+
+def landed_among(
+    connection: sqlite3.Connection,
+    repository_id: str,
+    branch: bytes,
+    tip: bytes,
+    oids: Iterable[bytes],
+) -> dict[bytes, bytes] | None:
+    """By pushed id, the commit that it landed as. None: the branch is no longer at `tip`."""
+    key, found = (repository_id, branch), {}
+    query = (
+        "SELECT pushed_oid, landed_oid FROM landed_commits"
+        " WHERE repository_id = ? AND branch = ? AND pushed_oid = ?"
+    )
+    for oid in oids if has_work_tables(connection) else ():
+        found.update(connection.execute(query, (*key, oid)).fetchall())
+    now = connection.execute("SELECT oid FROM refs WHERE repository_id = ? AND name = ?", key)
+    return found if [row[0] for row in now] == [tip] else None
+
+
+def former_tips(
+    connection: sqlite3.Connection, repository_id: str, counter: int
+) -> list[tuple[bytes, bytes]]:
+    """(branch, id) for the values that branches had 1 to 8, 16, 32 … revisions before `counter`."""
+    found = []
+    for back in (*range(1, 8), *(2**power for power in range(3, counter.bit_length() + 1))):
+        rows = connection.execute(
+            "SELECT name, coalesce(old_oid, new_oid) FROM ref_changes"
+            " WHERE repository_id = ? AND counter = ? ORDER BY position LIMIT ?",
+            (repository_id, max(1, counter + 1 - back), _REFS_PER_REVISION_MAX),
+        )
+        found += [(name, oid) for name, oid in rows if name.startswith(b"refs/heads/")]
+    return found

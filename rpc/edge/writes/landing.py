@@ -1,0 +1,395 @@
+"""Pushes that land on top of a branch: rpc/DESIGN.md, "Landing".
+
+The pushes that wait for one branch on this node go through rounds. A round chains them in a worker,
+passes each through the gate as its own pusher, and proposes them in one entry. Each transaction
+expects the result of the one before it, so a verdict counts only if all before it have landed; the
+other pushes wait for the next round. Must not know the wire protocol.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import dataclasses
+import json
+import logging
+import time
+import uuid
+from collections.abc import Coroutine, Sequence
+from typing import Any, TypeVar
+
+from quorepo.cluster.state.landing_lookups import landed_among
+from quorepo.cluster.state.work_schema import WORK_LEVEL
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.config.sections import ApiSection, NodeSection
+from quorepo.rpc.edge.config_watch import FsckRules
+from quorepo.rpc.edge.core_client.batches import beside_the_log
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.core_client.rejections import Reverify, check_result
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.origin import Clock, Origin, Origins
+from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.edge.request.tasks import Tasks
+from quorepo.rpc.edge.writes.batching import PATIENCE_S
+from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
+from quorepo.rpc.edge.writes.landing_turns import Turns
+from quorepo.rpc.edge.writes.reservations import Reservation
+from quorepo.rpc.edge.writes.transaction_gate import Gate, Proposal, Verdict
+from quorepo.rpc.edge.writes.transactions import Transactions, transaction_command
+from quorepo.rpc.edge.writes.verification import Target, Verified, pack_addition
+from quorepo.storage.errors import (
+    OutcomeUnknown,
+    QuorepoError,
+    Rejected,
+    RepositoryNotFound,
+    Unavailable,
+)
+from quorepo.storage.history.rule_jobs import NewPack
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.logs import fields
+from quorepo.storage.operations.landing import Landed, LandPushes, ListPushed, NotLanded, Pushed
+from quorepo.storage.workers.shares import admitted
+from quorepo.storage.workers.worker_pool import WorkerPool
+
+log = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
+_PUSHES_MAX = 64  # of one round
+_WAIT_S_MAX = 120.0  # the client hears keepalives meanwhile
+
+
+class LandingRefused(Rejected):
+    """This ref cannot land; the other refs of its push go on."""
+
+    def __init__(self, reason: str, result: str = "refused") -> None:
+        super().__init__(reason)
+        self.result = result
+
+
+def no_branch(branch: bytes) -> LandingRefused:
+    """A typing error must not create a branch."""
+    name = branch.decode("utf-8", "replace")
+    return LandingRefused(f"there is no branch '{name}' to land on; push to that name to create it")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Receipt:
+    """What became of a push that landed, or that brought nothing new. Ids are hex."""
+
+    old: str
+    new: str
+    holder: str  # the commit that has the push's last change
+    outcome: str
+    skipped: int
+    revision: log_pb2.Revision
+
+
+@dataclasses.dataclass(eq=False, slots=True)
+class _Waiting:
+    origin: Origin
+    verified: Verified
+    pushed: Pushed
+    push_options: Sequence[str]
+    deadline: float  # by `time.monotonic`
+    answer: asyncio.Future[Receipt]
+    context: contextvars.Context
+    attempt: int = 0
+    goes_alone: bool = False  # a job with other pushes failed, and this one may be the cause
+
+    def run(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+        """Does work as this pusher."""
+        return asyncio.create_task(work, name="landing", context=self.context.copy())
+
+    def settle(self, outcome: Receipt | Exception) -> None:
+        if self.answer.done():
+            return
+        if isinstance(outcome, Receipt):
+            self.answer.set_result(outcome)
+        else:
+            self.answer.set_exception(outcome)
+
+    def take(self, result: log_pb2.TransactionResult) -> None:
+        """Apply's verdict on this attempt, through whichever node."""
+        if result.refs[0].status == log_pb2.REF_STATUS_OK:
+            self.settle(Receipt(**json.loads(result.answer), revision=result.revision))
+        else:
+            self.attempt += 1
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Judged:
+    proposal: Proposal
+    verdict: Verdict
+    command: log_pb2.Command
+
+
+# What a push gets if all pushes before it land. None: another round.
+_Step = _Judged | Receipt | Exception | None
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class Landings:
+    """Lives in the edge's event loop."""
+
+    core: Core
+    entry_sharing: EntrySharing
+    fsck: FsckRules
+    gate: Gate
+    reads: Reads
+    transactions: Transactions
+    workers: WorkerPool
+    tasks: Tasks
+    origins: Origins
+    clock: Clock
+    metrics: EdgeMetrics
+    api: ApiSection
+    limits: StorageLimits
+    node: NodeSection
+
+    def __post_init__(self) -> None:
+        self._lines: dict[tuple[str, str, bytes], list[_Waiting]] = {}
+
+    async def land(
+        self, verified: Verified, change: RefChange, origin: Origin, push_options: Sequence[str]
+    ) -> Receipt:
+        """Puts the commits up to `change.new` on the branch `change.name`, once for this origin.
+
+        Raises:
+            LandingRefused, Reverify, and what `Transactions.commit` raises.
+        """
+        view = verified.target.view
+        assert view is not None
+        assert change.new is not None
+        packs = [NewPack(pack.digest, pack.pack, pack.index) for pack in verified.packs]
+        loop = asyncio.get_running_loop()
+        left_s = _WAIT_S_MAX if origin.visit is None else origin.visit.deadline - loop.time()
+        one = _Waiting(
+            origin.step(f"land {change.name.hex()}"),
+            verified,
+            Pushed(change.new, packs, "land=merge" in push_options),
+            push_options,
+            time.monotonic() + min(left_s, _WAIT_S_MAX),
+            loop.create_future(),
+            contextvars.copy_context(),
+        )
+        await self._recall(one, view)
+        if not one.answer.done():
+            key = view.path, view.repository_id, change.name
+            if key not in self._lines:
+                self._lines[key] = []
+                place = Reservation(view.path, view.repository_id, view.group)
+                # The rounds belong to no pusher, so they start without this request's context.
+                work = self._serve(place, change.name)
+                contextvars.Context().run(self.tasks.spawn, work, f"land {view.path}")
+            self._lines[key].append(one)
+        return await one.answer
+
+    async def _recall(self, one: _Waiting, view: RepositoryView) -> None:
+        """Takes the verdicts on the attempts that a repeated request has made."""
+        while not one.answer.done():
+            request_id = one.origin.attempt(one.attempt).request_id
+            kept = await self.reads.kept(view.group, request_id, view.repository_id)
+            if kept is None:
+                return
+            one.take(check_result(kept).transaction)
+
+    async def _serve(self, place: Reservation, branch: bytes) -> None:
+        key = place.path, place.repository_id, branch
+        line = self._lines[key]
+        turns = Turns(self.core, self.reads, self.origins, self.node.name, place, branch)
+        try:
+            while _still_waiting(line):
+                try:
+                    await self.reads.confirm()
+                    await turns.wait()
+                    with admitted():  # each push holds a slot
+                        await self._round(line, turns)
+                except Exception as error:  # noqa: BLE001 - it belongs to the pushers
+                    for one in line:
+                        one.settle(error)
+        finally:
+            del self._lines[key]
+            for one in line:
+                one.answer.cancel()
+        try:
+            await turns.leave()
+        except Rejected as error:  # the next node overtakes this one
+            log.info("a turn at a branch was not given back", extra=fields(why=str(error)))
+
+    async def _round(self, line: list[_Waiting], turns: Turns) -> None:
+        started, place, branch = time.monotonic(), turns.place, turns.branch
+        view = await self.reads.find(place.path, consistency="local")
+        if view is None or view.repository_id != place.repository_id:
+            raise RepositoryNotFound(place.path)
+        if branch not in view.refs:
+            raise no_branch(branch)
+        for one in line:
+            if one.verified.target.prune_epoch != view.row.prune_epoch:
+                one.settle(Reverify("objects were pruned since they were verified"))
+        if not _still_waiting(line):
+            return
+        batch = line[: 1 if line[0].goes_alone else _PUSHES_MAX]
+        try:
+            chain = await self._chain(view, branch, batch)
+        except QuorepoError as error:
+            for one in batch:
+                one.goes_alone = True
+            if not batch[1:]:
+                batch[0].settle(error)
+            return
+        steps = await self._judge_all(view, branch, batch, chain) if chain else []
+        turns.round_s = time.monotonic() - started
+        await self._commit(view, list(zip(batch, steps, strict=False)), turns)
+
+    async def _chain(
+        self, view: RepositoryView, branch: bytes, batch: Sequence[_Waiting]
+    ) -> list[Landed | NotLanded]:
+        """The results for the first pushes; none if the branch has moved meanwhile."""
+        tip, pushes = view.refs[branch], [one.pushed for one in batch]
+        objects, timeout_s = view.describe(), self.limits.worker_timeout_s
+        commits_max = self.api.rebase_commits_max
+        listed = await self.workers.run(ListPushed(tip, pushes), objects, timeout_s)
+        oids = {oid for commits in listed for oid in commits[:commits_max]}
+        landed = await self.reads.in_group(
+            view.group, lambda db: landed_among(db, view.repository_id, branch, tip, oids)
+        )
+        if landed is None:
+            return []
+        job = LandPushes(
+            branch, tip, pushes, listed, landed, self.clock.now_ms() // 1000, commits_max,
+            view.layout.new_upload(), self.node.data_dir / "tmp" / f"merge-{uuid.uuid4().hex}",
+            self.fsck.policy(view.path).overrides,
+        )  # fmt: skip
+        return await self.workers.run(job, objects, timeout_s)
+
+    async def _judge_all(
+        self,
+        view: RepositoryView,
+        branch: bytes,
+        batch: Sequence[_Waiting],
+        chain: Sequence[Landed | NotLanded],
+    ) -> list[_Step]:
+        """Judges side by side. The steps end with the first push that does not pass the gate."""
+        place = Reservation(view.path, view.repository_id, view.group)
+        target = Target(view.path, view, view.object_format)
+        pending: list[_Step | asyncio.Task[_Step]] = []
+        ahead: list[log_pb2.PackAddition] = []
+        for one, made in zip(batch, chain, strict=False):
+            if isinstance(made, NotLanded):
+                pending.append(
+                    LandingRefused(made.reason, "conflict" if made.is_conflict else "refused")
+                )
+                continue
+            if made.tip == made.onto and not made.commits:
+                pending.append(Receipt(**_answer(made), revision=view.revision))
+                continue
+            packs = [pack_addition(made.pack)] if made.pack else []
+            verified = Verified(target, one.verified.packs if made.needs_pushed_pack else packs)
+            if beside_the_log(verified.packs) and any(isinstance(p, asyncio.Task) for p in pending):
+                break  # it needs an entry of its own
+            proposal = Proposal(
+                one.origin.attempt(one.attempt), place, verified,
+                [RefChange(branch, made.tip, made.onto)], False, one.push_options, False, "", None,
+                ahead=tuple(ahead),
+            )  # fmt: skip
+            pending.append(one.run(self._judge(one, proposal, made)))
+            ahead += packs
+        started = time.monotonic()
+        steps: list[_Step] = []
+        try:
+            for step in pending:
+                steps.append(await step if isinstance(step, asyncio.Task) else step)
+                if isinstance(step, asyncio.Task) and not isinstance(steps[-1], _Judged):
+                    break
+        finally:
+            for step in pending:
+                if isinstance(step, asyncio.Task):
+                    step.cancel()
+        if time.monotonic() - started > PATIENCE_S:  # a right or a rule may have changed meanwhile
+            for position, (one, step) in enumerate(zip(batch, steps, strict=False)):
+                if isinstance(step, _Judged) and not await one.run(self._still_holds(step)):
+                    return steps[:position]
+        return steps
+
+    async def _judge(self, one: _Waiting, proposal: Proposal, made: Landed) -> _Step:
+        view, packs = proposal.verified.target.view, proposal.verified.packs
+        assert view is not None
+        try:
+            for pack in beside_the_log(packs):
+                await self.transactions.replicate(proposal.reservation, pack)
+            verdict = await self.gate.judge(proposal)
+            if verdict.refused:
+                attempt = one.attempt
+                await self._recall(one, view)  # the same request may run through another node
+                is_known = one.answer.done() or one.attempt != attempt
+                return None if is_known else LandingRefused(*verdict.refused.values())
+            command = transaction_command(proposal, verdict)
+        except Exception as error:  # noqa: BLE001 - it belongs to this pusher alone
+            return error
+        command.level = WORK_LEVEL
+        command.transaction.answer = json.dumps(_answer(made)).encode("ascii")
+        command.transaction.landing.SetInParent()
+        for pushed, landed in made.commits:
+            command.transaction.landing.commits.add(pushed_oid=pushed, landed_oid=landed)
+        return _Judged(proposal, verdict, command)
+
+    async def _still_holds(self, judged: _Judged) -> bool:
+        try:
+            return await self.gate.still_holds(judged.proposal, judged.verdict)
+        except Rejected:  # the next round tells the pusher
+            return False
+
+    async def _commit(
+        self, view: RepositoryView, steps: Sequence[tuple[_Waiting, _Step]], turns: Turns
+    ) -> None:
+        commands = [step.command for _, step in steps if isinstance(step, _Judged)]
+        results: list[log_pb2.Result] = []
+        if commands:
+            commands[0].transaction.landing.MergeFrom(turns.claim())
+            entry, count = self.entry_sharing.chain(commands)
+            try:
+                result = await self.core.propose(view.group, entry, PROPOSE_TIMEOUT_S)
+            except Exception as error:  # noqa: BLE001 - it belongs to the entry's pushers
+                is_certain = isinstance(error, Rejected | OutcomeUnknown)
+                told = error if is_certain else OutcomeUnknown(f"the proposal failed: {error!r}")
+                for one in [one for one, step in steps if isinstance(step, _Judged)][:count]:
+                    one.settle(told)
+                return
+            results = list(result.shared_entry.results) or [result]
+        is_unbroken, verdicts = True, iter(results)
+        for one, step in steps:
+            if isinstance(step, _Judged):
+                if (verdict := next(verdicts, None)) is None:
+                    break
+                try:
+                    one.take(check_result(verdict).transaction)
+                except QuorepoError as error:
+                    one.settle(error)
+                is_unbroken &= verdict.transaction.answer == step.command.transaction.answer
+            elif step is not None and is_unbroken:
+                one.settle(step)
+        if commands:
+            self.metrics.landing_rounds.labels("won" if is_unbroken else "lost").inc()
+
+
+def _answer(made: Landed) -> dict[str, Any]:
+    """The log stores it as JSON for repeated requests, so the keys must not change."""
+    return {
+        "old": made.onto.hex(),
+        "new": made.tip.hex(),
+        "holder": (made.holder or made.tip).hex(),
+        "outcome": made.outcome,
+        "skipped": made.skipped,
+    }
+
+
+def _still_waiting(line: list[_Waiting]) -> bool:
+    """Takes the pushes out of the line that have their answer, or whose time is over."""
+    for one in line:
+        if time.monotonic() > one.deadline:
+            problem = "others kept changing the branch until the time was over; nothing was changed"
+            one.settle(Unavailable(problem, next_step="push again"))
+    line[:] = [one for one in line if not one.answer.done()]
+    return bool(line)

@@ -1,0 +1,86 @@
+"""Whose turn it is to land on a branch, among the nodes.
+
+A node with one waiting push would always beat a node with thirty. So a node that loses a race, or
+finds others waiting, joins a line in the replicated state, and leaves it with the entry that lands
+its pushes. The line is only advice: the branch's old value decides. Must not know what lands.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from sqlite3 import Connection
+
+from quorepo.cluster.state.landing_lookups import Turn, turns_of
+from quorepo.cluster.state.work_schema import WORK_LEVEL
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.request.origin import Origins
+from quorepo.rpc.edge.writes.reservations import Reservation
+from quorepo.storage.errors import OutcomeUnknown, Unavailable
+
+_LOOK_S = 0.005
+_TURN_S_MIN, _TURN_S_MAX = 1.0, 30.0
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class Turns:
+    """This node in the line of one branch."""
+
+    core: Core
+    reads: Reads
+    origins: Origins
+    node: str
+    place: Reservation
+    branch: bytes
+    round_s: float = 0.0  # how long this node's last round took
+
+    def claim(self) -> log_pb2.Landing:
+        """For a round's first transaction. If it is stale, the node gets or keeps a place."""
+        turn_s = min(_TURN_S_MAX, _TURN_S_MIN + 2 * self.round_s)
+        return log_pb2.Landing(node=self.node, turn_ms=int(turn_s * 1000))
+
+    async def wait(self) -> None:
+        """Returns when no other node is before this node. Raises Rejected."""
+        while (line := await self._line()) and line[0].node != self.node:
+            if all(turn.node != self.node for turn in line):
+                await self._tell(self.claim())
+            elif not await self._ends_in_time(line[0]):
+                await self._tell(log_pb2.Landing(overtaken=line[0].node))
+
+    async def leave(self) -> None:
+        """Gives up a place that no push needs any more. Raises Rejected."""
+        if any(turn.node == self.node for turn in await self._line()):
+            await self._tell(log_pb2.Landing(node=self.node))
+
+    async def _ends_in_time(self, first: Turn) -> bool:
+        now = asyncio.get_running_loop().time
+        end_s = now() + first.turn_ms / 1000
+        while await self.reads.quickly(self.place.group, lambda db: self._read(db)[:1] == [first]):
+            if now() > end_s:
+                return False
+            await asyncio.sleep(_LOOK_S)
+        return True
+
+    async def _line(self) -> list[Turn]:
+        return await self.reads.in_group(self.place.group, self._read)
+
+    def _read(self, connection: Connection) -> list[Turn]:
+        return turns_of(connection, self.place.repository_id, self.branch)
+
+    async def _tell(self, landing: log_pb2.Landing) -> None:
+        """A transaction whose ref is refused changes only the line."""
+        command = self.origins.new(self.node).command()
+        command.level = WORK_LEVEL
+        command.transaction.repository_id = self.place.repository_id
+        command.transaction.ref_updates.add(name=self.branch, refused=True)
+        command.transaction.landing.CopyFrom(landing)
+        try:
+            await self.core.propose(self.place.group, command, PROPOSE_TIMEOUT_S)
+        except OutcomeUnknown as error:  # no push was in the entry
+            raise Unavailable(
+                "no majority gave this node a turn at the branch; nothing was changed",
+                next_step="push again",
+            ) from error
+        await self.reads.confirm()

@@ -1,0 +1,116 @@
+"""The refs of one push that lie below `push.land_prefix`, and what the pusher is told of them.
+
+The report says a plain `ok` under the pushed name. git would print the option lines of
+report-status-v2, but it would also point a remote-tracking ref at a commit that it lacks, and fail
+(transport.c, transport_update_tracking_ref()). So the new id travels as a message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from quorepo.cluster.state.work_schema import WORK_LEVEL
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.config.sections import PushSection
+from quorepo.rpc.edge.core_client.rejections import Reverify
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.edge.writes.landing import LandingRefused, Landings, Receipt, no_branch
+from quorepo.rpc.edge.writes.push_outcome import Outcome
+from quorepo.rpc.edge.writes.verification import Target, Verification, Verified
+from quorepo.storage.git.receive_pack import Ng, Ok
+
+_BRANCHES = b"refs/heads"
+_TOO_OLD = (
+    "no push can land while a member runs a quorepo before 0.5.0; push to the branch itself, or "
+    "upgrade all nodes"
+)
+_NOT_ATOMIC = "a push that lands can't be atomic with other refs; push it alone"
+_NO_SUCH_WAY = "the push option land takes one value: -o land=merge"
+_WORDS = {"fast_forward": "fast-forward", "rebased": "rebased", "merged": "merged"}
+
+
+class PushLandings:
+    """Rewrites `changes` in place: a landing becomes a change of its branch, for every check and
+    for the record."""
+
+    def __init__(
+        self,
+        landings: Landings,
+        config: PushSection,
+        target: Target,
+        changes: list[RefChange],
+        outcome: Outcome,
+        push_options: Sequence[str],
+    ) -> None:
+        self._landings = landings
+        self._changes = changes
+        self._outcome = outcome
+        self._push_options = push_options
+        self.revision: log_pb2.Revision | None = None
+        self._positions = [i for i, c in enumerate(changes) if c.new and config.lands(c.name)]
+        for position in self._positions:
+            change = changes[position]
+            branch = _BRANCHES + change.name.removeprefix(config.land_prefix.encode())
+            tip = None if target.view is None else target.view.refs.get(branch)
+            changes[position] = RefChange(branch, change.new, tip)
+
+    def open(self) -> list[int]:
+        """The positions of the landings that have no status yet."""
+        return [i for i in self._positions if i not in self._outcome.statuses]
+
+    def reopen(self) -> None:
+        """A landing finds its own first answer, so those of the other refs say nothing of it."""
+        for position in self._positions:
+            self._outcome.statuses.pop(position, None)
+
+    def refusals(self, directory: Directory, *, atomic: bool) -> dict[bytes, str]:
+        """Reasons by branch that need no pack."""
+        refused = {}
+        for change in (self._changes[position] for position in self.open()):
+            if directory.level < WORK_LEVEL:
+                refused[change.name] = _TOO_OLD
+            elif atomic and len(self._changes) > 1:
+                refused[change.name] = _NOT_ATOMIC
+            elif any(o.split("=")[0] == "land" and o != "land=merge" for o in self._push_options):
+                refused[change.name] = _NO_SUCH_WAY
+            elif change.expected is None:
+                refused[change.name] = str(no_branch(change.name))
+        return refused
+
+    async def land(self, verified: Verified, verification: Verification, origin: Origin) -> None:
+        """Lands the open refs one by one. Raises what concerns the whole push."""
+        for position in self.open():
+            change = self._changes[position]
+            try:
+                try:
+                    receipt = await self._landings.land(
+                        verified, change, origin, self._push_options
+                    )
+                except Reverify:
+                    view = await self._landings.reads.open(verified.target.path)
+                    verified = await verification.verify(
+                        Target(view.path, view, view.object_format)
+                    )
+                    receipt = await self._landings.land(
+                        verified, change, origin, self._push_options
+                    )
+            except LandingRefused as error:
+                self._landings.metrics.landings.labels(error.result).inc()
+                self._outcome.statuses[position] = Ng(str(error))
+                continue
+            self._landings.metrics.landings.labels(receipt.outcome).inc()
+            self.revision = receipt.revision
+            new, old = bytes.fromhex(receipt.new), bytes.fromhex(receipt.old)
+            self._changes[position] = RefChange(change.name, new, old)
+            self._outcome.statuses[position] = Ok()
+            self._outcome.explanation += _told(change.name, receipt)
+
+
+def _told(branch: bytes, receipt: Receipt) -> str:
+    name = branch.decode("utf-8", "replace")
+    how = _WORDS.get(receipt.outcome, "nothing new")
+    if receipt.skipped:
+        how += f"; skipped {receipt.skipped} that landed before"
+    return f"landed on {name} as {receipt.holder} ({how})\n"

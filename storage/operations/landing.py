@@ -1,0 +1,331 @@
+"""The worker jobs that put pushes on top of a branch, each on the result of the push before it.
+
+A push is read with its own pack and the results before it, and gets a pack of only the objects that
+its result needs. So nothing of a refused push reaches another push, or the repository.
+"""
+
+from __future__ import annotations
+
+import functools
+import io
+import re
+import shutil
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from msgspec import Struct
+
+from quorepo.storage.errors import CorruptPack, LimitExceeded, Rejected
+from quorepo.storage.git.commit_reader import CommitReader, tree_entry_pattern
+from quorepo.storage.git.pack_entries import deflate, encode_header
+from quorepo.storage.git.tree_modes import KIND_OF
+from quorepo.storage.history.ancestors import Ancestors
+from quorepo.storage.history.history_source import History
+from quorepo.storage.history.merge_base import merge_bases
+from quorepo.storage.history.revisions import shown
+from quorepo.storage.history.rule_jobs import NewPack, with_new
+from quorepo.storage.operations.conflicts import Conflict
+from quorepo.storage.operations.content_merges import Contents
+from quorepo.storage.operations.merging import Conflicts, Merge, combine
+from quorepo.storage.operations.new_objects import NewObjects
+from quorepo.storage.operations.threeway import ThreeWay
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import COMMIT, TREE
+from quorepo.storage.verify.ingest import IngestResult, index_in_progress
+from quorepo.storage.verify.ingest_job import Ingest
+from quorepo.storage.workers.jobs import Job, JobContext
+
+_NAMED_MAX = 10  # files in a refusal
+_HELD_BYTES_MAX = 256 * 1024  # a larger pack is verified from its file
+_REBASE = "fetch, rebase and push again"
+_SIGNATURE = re.compile(rb"^gpgsig(-sha256)? ", re.MULTILINE)
+_COMMITTER = re.compile(rb"^committer (.*>).*?( [+-]\d{4})?$", re.MULTILINE)
+_ENCODING = re.compile(rb"^encoding (.*)$", re.MULTILINE)
+
+
+class Pushed(Struct):
+    """A verified push. With `merges` it is merged, not replayed."""
+
+    tip: bytes
+    packs: Sequence[NewPack]
+    merges: bool = False
+
+
+class Landed(Struct, tag=True):
+    """The branch moves from `onto` to `tip`; the two are equal if the push brings nothing."""
+
+    onto: bytes
+    tip: bytes
+    outcome: str  # fast_forward, rebased, merged or nothing_new
+    skipped: int = 0  # commits that had landed before
+    commits: list[tuple[bytes, bytes]] = []  # a pushed id, and the commit that has its change
+    pack: IngestResult | None = None
+    needs_pushed_pack: bool = False
+    holder: bytes = b""  # the commit with the push's last change, where that is not `tip`
+
+
+class NotLanded(Struct, tag=True):
+    """Why a push cannot land on the results before it."""
+
+    reason: str
+    is_conflict: bool
+
+
+class _Conflicted(Rejected):
+    def __init__(self, commit: bytes, first: Sequence[Conflict], count: int) -> None:
+        paths = sorted(conflict.path for conflict in first)[:_NAMED_MAX]
+        more = f" and {count - len(paths)} more" if count > len(paths) else ""
+        names = ", ".join(map(shown, paths))
+        super().__init__(f"commit {_short(commit)} conflicts in {names}{more}", next_step=_REBASE)
+
+
+class _Branch:
+    """The commits of a branch. One walk serves all pushes of a job."""
+
+    def __init__(self, stored: PackSet, tip: bytes) -> None:
+        self._stored = stored
+        self._get = CommitReader(stored).get
+        self._ancestors = Ancestors([tip], self._get)
+        self.added: set[bytes] = set()
+
+    def __contains__(self, oid: bytes) -> bool:
+        if oid in self.added:
+            return True
+        return oid in self._stored and bool(self._ancestors.find(oid, self._get, lambda: None))
+
+
+class ListPushed(Job[list[list[bytes]]]):
+    """For each push: its commits that the branch lacks. Without merges, the newest comes first."""
+
+    name = "land"
+    tip: bytes
+    pushes: Sequence[Pushed]
+
+    def run(self, context: JobContext) -> list[list[bytes]]:
+        stored = context.repository.open()
+        branch, lists = _Branch(stored, self.tip), []
+        for push in self.pushes:
+            get = CommitReader(with_new(context.repository, stored, push.packs)).get
+            found: dict[bytes, None] = {}
+            pending = [push.tip]
+            while pending:
+                if (oid := pending.pop()) not in found and oid not in branch:
+                    found[oid] = None
+                    pending += get(oid).parents
+            lists.append(list(found))
+        return lists
+
+
+class LandPushes(Job[list[Landed | NotLanded]]):
+    """Answers for the first pushes: it ends behind a pack that travels beside the log."""
+
+    name = "land"
+    ref: bytes
+    tip: bytes
+    pushes: Sequence[Pushed]
+    listed: Sequence[Sequence[bytes]]  # from `ListPushed`
+    landed: Mapping[bytes, bytes]  # what earlier pushes recorded of these commits
+    now_s: int
+    commits_max: int
+    upload: Path
+    folder: Path
+    fsck: Mapping[str, str] | None = None
+
+    def run(self, context: JobContext) -> list[Landed | NotLanded]:
+        chain = _Chain(self, context)
+        results: list[Landed | NotLanded] = []
+        try:
+            for push, listed in zip(self.pushes, self.listed, strict=True):
+                try:
+                    results.append(made := chain.add(push, listed))
+                except Rejected as error:
+                    if type(error) not in (Rejected, _Conflicted, CorruptPack, LimitExceeded):
+                        raise  # it says something about this node, not about the push
+                    results.append(NotLanded(str(error), isinstance(error, _Conflicted)))
+                    continue
+                if made.needs_pushed_pack or (made.pack and not made.pack.pack):
+                    break
+        finally:
+            if self.folder.exists():
+                shutil.rmtree(self.folder)
+        return results
+
+    def abandoned_files(self) -> list[Path]:
+        return [self.upload, index_in_progress(self.upload), self.folder]
+
+
+class _Chain:
+    """The branch as it is after the pushes so far."""
+
+    def __init__(self, job: LandPushes, context: JobContext) -> None:
+        self._job = job
+        self._context = context
+        self._base = context.repository.open()
+        self._branch = _Branch(self._base, job.tip)
+        self._tip = job.tip
+        self._landed = dict(job.landed)
+
+    def add(self, push: Pushed, listed: Sequence[bytes]) -> Landed:
+        """Raises Rejected, and then changes nothing."""
+        packs = with_new(self._context.repository, self._base, push.packs)
+        objects = NewObjects(packs)
+        commits = [oid for oid in reversed(listed) if oid not in self._branch.added]
+        done = [oid for oid in commits if oid in self._landed]
+        todo = [oid for oid in commits if oid not in self._landed]
+        self._check_kept(done)
+        if not todo:
+            tip = self._landed[push.tip] if push.tip in done else push.tip
+            return Landed(self._tip, self._tip, "nothing_new", len(done), holder=tip)
+        if any(self._tip in objects.parents_of(oid) for oid in commits):
+            made = Landed(self._tip, push.tip, "fast_forward")
+            # A large pack keeps its deltas.
+            made.needs_pushed_pack = any(not pack.pack for pack in push.packs)
+        elif len(commits) > self._job.commits_max:
+            raise Rejected(
+                f"the branch lacks {len(commits)} of the pushed commits, "
+                f"api.rebase_commits_max is {self._job.commits_max}",
+                next_step=_REBASE,
+            )
+        elif push.merges:
+            made = Landed(self._tip, self._merge(objects, push.tip, done), "merged", len(done))
+        else:
+            made = self._replay(objects, todo)
+            made.skipped = len(done)
+        if not made.needs_pushed_pack:
+            made.pack = self._pack(objects, made.tip)
+        if made.pack and made.pack.pack:
+            own = NewPack(made.pack.digest, made.pack.pack, made.pack.index)
+            self._base = with_new(self._context.repository, self._base, [own])
+        self._tip = made.tip
+        self._landed.update(made.commits)
+        self._branch.added.update([new for _, new in made.commits] or [*commits, made.tip])
+        return made
+
+    def _check_kept(self, done: Sequence[bytes]) -> None:
+        """To skip a lost commit would lose work, and to replay it could bring a secret back."""
+        for oid in done:
+            if (new := self._landed[oid]) not in self._branch:
+                raise Rejected(
+                    f"commit {_short(oid)} landed as {_short(new)}, and a force push or a restore "
+                    "has taken it off the branch since",
+                    next_step="drop it; or, if it should return, give it a new id with "
+                    "`git rebase --force-rebase`",
+                )
+
+    def _replay(self, objects: NewObjects, todo: Sequence[bytes]) -> Landed:
+        for oid in reversed(todo):
+            _check_replayable(objects, oid)
+        tip, commits = self._tip, []
+        for oid in todo:
+            before, after = objects.tree_of(objects.parents_of(oid)[0]), objects.tree_of(oid)
+            tree = self._applied(objects, before, tip, oid)
+            if tree != objects.tree_of(tip) or before == after:  # else the branch has the change
+                header, gap, message = objects.get(oid)[1].partition(b"\n\n")
+                rest = _COMMITTER.sub(self._dated, header.split(b"\n", 2)[2], count=1)
+                start = b"tree %b\nparent %b\n" % (tree.hex().encode(), tip.hex().encode())
+                tip = objects.add(COMMIT, start + rest + gap + message)
+            commits.append((oid, tip))
+        return Landed(self._tip, tip, "nothing_new" if tip == self._tip else "rebased", 0, commits)
+
+    def _merge(self, objects: NewObjects, theirs: bytes, done: Sequence[bytes]) -> bytes:
+        """Commits that have landed count as common history, so a revert of them holds."""
+        header = objects.get(theirs)[1].partition(b"\n\n")[0]
+        committer, encoding = _COMMITTER.search(header), _ENCODING.search(header)
+        bases = merge_bases(History(objects.packs), theirs, [self._tip, *done])
+        if not bases:
+            raise _unrelated()
+        if committer is None or (done and bases[1:]):
+            raise Rejected(f"commit {_short(theirs)} can only be merged in a clone")
+        who = self._dated(committer).removeprefix(b"committer ")
+        branch = self._job.ref.removeprefix(b"refs/heads/")
+        message = b"Merge commit '%b' into %b\n" % (theirs.hex().encode(), branch)
+        if bases[1:]:
+            self._job.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            spec = Merge(self._tip, theirs, "commit", who, who, message)
+            merged = combine(objects, spec, self._job.folder / "crossed")
+            if isinstance(merged, Conflicts):
+                raise _Conflicted(theirs, merged.first, merged.count)
+            tree = objects.tree_of(merged[0])
+        else:
+            tree = self._applied(objects, objects.tree_of(bases[0]), self._tip, theirs)
+        parents = [self._tip, theirs]
+        return objects.add_commit(
+            tree, parents, who, who, message, encoding[1] if encoding else b""
+        )
+
+    def _dated(self, committer: re.Match[bytes]) -> bytes:
+        return b"committer %b %d%b" % (committer[1], self._job.now_s, committer[2] or b" +0000")
+
+    def _applied(self, objects: NewObjects, before: bytes, ours: bytes, theirs: bytes) -> bytes:
+        """The tree of commit `ours`, with what changed from tree `before` to commit `theirs`."""
+        trees = objects.tree_of(ours), objects.tree_of(theirs)
+        made = ThreeWay(objects, self._contents).merge(before, *trees)
+        if not isinstance(made, bytes):
+            raise _Conflicted(theirs, made, len(made))
+        return made
+
+    @functools.cached_property
+    def _contents(self) -> Contents:
+        self._job.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        return Contents(self._job.folder / "contents")
+
+    def _pack(self, objects: NewObjects, tip: bytes) -> IngestResult | None:
+        """Verifies the objects that `tip` needs and the branch so far lacks, like a push."""
+        oids = self._lacking(objects, tip)
+        if not oids:
+            return None
+        upload, hasher = self._job.upload, self._base.object_format.new_hash()
+        is_small = sum(map(objects.size, oids)) <= _HELD_BYTES_MAX
+        with io.BytesIO() if is_small else upload.open("xb") as file:
+            file.write(piece := b"PACK" + (2).to_bytes(4, "big") + len(oids).to_bytes(4, "big"))
+            hasher.update(piece)
+            for kind, content in map(objects.get, oids):
+                file.write(piece := encode_header(kind, len(content)) + deflate(content))
+                hasher.update(piece)
+            file.write(hasher.digest())
+            held = file.getvalue() if isinstance(file, io.BytesIO) else b""
+        job = Ingest(upload, [(self._job.ref, tip)], self._job.fsck, held=held)
+        return job.against(self._base, self._context).pack
+
+    def _lacking(self, objects: NewObjects, tip: bytes) -> list[bytes]:
+        base = self._base
+        pushed = PackSet(objects.packs.packs[len(base.packs) :], base.object_format)
+        entries = tree_entry_pattern(base.object_format.hash_bytes).findall
+        found, seen, pending = [], set(), [(tip, COMMIT)]
+        while pending:
+            oid, kind = pending.pop()
+            if oid in seen:
+                continue
+            seen.add(oid)
+            # The repository may have hundreds of packs, so it is asked last.
+            if not (objects.is_new(oid) or (oid in pushed and oid not in base)):
+                continue
+            found.append(oid)
+            if kind == COMMIT:
+                pending += [(parent, COMMIT) for parent in objects.parents_of(oid)]
+                pending.append((objects.tree_of(oid), TREE))
+            elif kind == TREE:
+                below = ((entry, KIND_OF[mode]) for mode, entry in entries(objects.get(oid)[1]))
+                pending += [entry for entry in below if entry[1] != COMMIT]  # no submodules
+        return found
+
+
+def _check_replayable(objects: NewObjects, oid: bytes) -> None:
+    parents = objects.parents_of(oid)
+    if not parents:
+        raise _unrelated()
+    is_signed = _SIGNATURE.search(objects.get(oid)[1].partition(b"\n\n")[0])
+    if is_signed or parents[1:]:
+        raise Rejected(
+            f"commit {_short(oid)} is {'signed' if is_signed else 'a merge'}, and the branch has "
+            "moved; the server does not rewrite such a commit",
+            next_step=f"push with `-o land=merge`, or {_REBASE}",
+        )
+
+
+def _unrelated() -> Rejected:
+    return Rejected("the pushed commits have no history in common with the branch")
+
+
+def _short(oid: bytes) -> str:
+    return oid.hex()[:12]

@@ -1,0 +1,23 @@
+"""A repository's objects, read as if it had some more packs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import PackFile
+
+
+class StackedPacks(PackSet):
+    """Asks the set below for its own packs: that set has indexed them, and they may be hundreds."""
+
+    __slots__ = ("_below",)
+
+    def __init__(self, below: PackSet, more: Sequence[PackFile]) -> None:
+        self._below: PackSet = below._below if isinstance(below, StackedPacks) else below
+        above = (*below.packs[len(self._below.packs) :], *more)
+        super().__init__(above, below.object_format, below._cache)
+        self.packs = (*self._below.packs, *above)
+
+    def locate(self, oid: bytes) -> tuple[PackFile, int] | None:
+        return self._below.locate(oid) or super().locate(oid)

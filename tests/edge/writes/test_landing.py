@@ -1,0 +1,349 @@
+"""A push to refs/land/BRANCH puts its commits on top of the branch."""
+
+import asyncio
+import random
+import re
+import subprocess
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from support.access import add_user
+from support.callbacks import NO, SECRET, YES, serving_hook
+from support.edge import TOKEN, edge_config, running_edge
+from support.git import ENVIRONMENT, WorkTree, clone, git, refs_of
+from support.grpc_api import serving_api
+from support.levels import raise_level
+from support.other_clients import installed
+from support.raw_http import ZERO, commands
+
+from quorepo import errors, types
+from quorepo.internal.v1 import log_pb2
+
+LAND = "HEAD:refs/land/main"
+LANDING = {"create_on_push": True, "land_prefix": "refs/land"}
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("node") / "data"
+    hidden = {"hidden_refs": ["refs/heads/secret"]}
+    near = {"allow_http": True, "allow_private": True}
+    with serving_api(folder, push=LANDING, git=hidden, callbacks=near) as api:
+        raise_level(api.under_test)
+        yield api
+
+
+@pytest.fixture(scope="module")
+def server(api):
+    return api.under_test
+
+
+class Project:
+    """One work tree plays all clones: `fork` starts a clone's commits at the first commit."""
+
+    def __init__(self, server, path, work):
+        self.server, self.path, self.work, self.url = server, path, work, server.url(path)
+        self.first = work.commit("first", {"shared": "a\nb\nc\nd\ne\nf\ng\n"})
+        work.git("push", self.url, "main")
+
+    def fork(self, name, files=None):
+        self.work.git("switch", "--quiet", "--force-create", name, self.first)
+        return self.work.commit(name, files or {name: name})
+
+    def moved(self, files=None):
+        oid = self.fork("other", files)
+        self.work.git("push", self.url, "HEAD:main")
+        return oid
+
+    def land(self, *options, spec=LAND, token=TOKEN):
+        url = self.server.url(self.path, token)
+        return self.work.git("push", *options, url, *spec.split(), check=False)
+
+    def landed(self, *options, **more):
+        """The id and the words that the pusher is told."""
+        done = self.land(*options, **more)
+        assert done.returncode == 0, done.stderr
+        assert not re.search("error|fatal|warning", done.stderr)
+        return re.search(r"landed on refs/heads/main as (\w+) \((.*)\)", done.stderr).groups()
+
+    def refused(self, *options, **more):
+        before = refs_of(self.url)
+        done = self.land(*options, **more)
+        assert (done.returncode, refs_of(self.url)) == (1, before), done.stderr
+        return done.stderr
+
+    def log(self, form="%s"):
+        self.work.git("fetch", "--quiet", self.url, "+main:refs/fetched")
+        return self.work.git("log", f"--format={form}", "refs/fetched").stdout.splitlines()
+
+    def has(self, oid):
+        return bytes.fromhex(oid) in self.server.do(self.server.edge.reads.open(self.path)).packs
+
+    def together(self, monkeypatch, *pushes):
+        """The pushes (commit, token) wait in this order before the first round begins."""
+        landings, confirm, opened = self.server.edge.landings, self.server.edge.reads.confirm, []
+
+        async def waiting(count):
+            while sum(map(len, landings._lines.values())) < count:
+                await asyncio.sleep(0.005)
+
+        async def held(*arguments):
+            if asyncio.current_task().get_name().startswith("land ") and not opened:
+                await waiting(len(pushes))
+                opened.append(True)
+            await confirm(*arguments)
+
+        monkeypatch.setattr(self.server.edge.reads, "confirm", held)
+        self.server.core.commands.clear()
+        with ThreadPoolExecutor(len(pushes)) as threads:
+            running = []
+            for oid, token in pushes:
+                self.server.do(waiting(len(running)))
+                running.append(threads.submit(self.land, spec=f"{oid}:refs/land/main", token=token))
+            return [one.result() for one in running]
+
+
+@pytest.fixture
+def project(server, path, work):
+    return Project(server, path, work)
+
+
+def signed(work):
+    """HEAD with a signature, which the server never checks."""
+    header, _, message = work.git("cat-file", "commit", "HEAD").stdout.partition("\n\n")
+    text = f"{header}\ngpgsig -----BEGIN\n x\n -----END\n\n{message}"
+    arguments = "hash-object", "-w", "-t", "commit", "--stdin"
+    oid = git(*arguments, cwd=work.path, stdin=text.encode()).stdout.strip()
+    work.git("reset", "--quiet", "--hard", oid)
+    return oid
+
+
+@pytest.mark.parametrize("object_format", ["sha1", "sha256"])
+def test_the_commits_land_as_git_would_rebase_them(server, path, tmp_path, object_format):
+    work = WorkTree(tmp_path / "work", object_format=object_format)
+    project = Project(server, path, work)
+    other = project.moved({"shared": "A\nb\nc\nd\ne\nf\ng\n"})
+    project.fork("one", {"shared": "a\nb\nc\nd\ne\nf\nG\n"})
+    pushed = work.commit("two", {"deep/er/file": "two"})
+    new, how = project.landed("--force", "--atomic")
+    assert how == "rebased"
+    assert refs_of(project.url) == {"HEAD": new, "refs/heads/main": new}
+    assert not project.has(pushed)
+    form = "%T %an %ae %ad %cn %ce %s"
+    work.git("rebase", "--quiet", other)
+    assert project.log(form) == work.git("log", f"--format={form}").stdout.splitlines()
+    clone(project.url, tmp_path / "clone")
+
+
+@pytest.mark.parametrize("version", ["2.12.2", "2.56.0"])
+def test_a_shallow_clone_of_any_git_hears_no_error_and_keeps_its_refs(project, tmp_path, version):
+    project.first = project.moved()
+    program, folder = installed(f"git-{version}/bin/git"), tmp_path / "shallow"
+    git("clone", "--depth=1", project.url, str(folder))
+    project.moved({"later": "later"})
+    git("commit", "--allow-empty", "--message=mine", cwd=folder)
+    done = subprocess.run(
+        [program, "push", "origin", LAND],
+        cwd=folder, env=ENVIRONMENT, capture_output=True, text=True, check=True,
+    )  # fmt: skip
+    assert refs_of(project.url)["HEAD"] in done.stderr
+    assert not re.search("error|fatal", done.stderr)
+    assert git("rev-parse", "origin/main", cwd=folder).stdout.strip() == project.first
+    assert project.log()[0] == "mine"
+
+
+def test_a_clone_that_lacks_the_tip_does_not_send_its_history_again(project, tmp_path):
+    project.first = project.moved({"large": random.Random(1).randbytes(100_000)})
+    folder = clone(project.url, tmp_path / "clone")
+    for number in range(5):
+        project.work.commit(f"later {number}")
+        project.work.git("push", project.url, "HEAD:main")
+    git("commit", "--allow-empty", "--message=mine", cwd=folder)
+    told = git("push", "--progress", "origin", LAND, cwd=folder).stderr
+    assert re.search(r"Total (\d+)", told)[1] == "1"
+
+
+def test_signed_commits_and_merges_keep_their_ids_or_are_refused(project):
+    project.fork("signed")
+    first = signed(project.work)
+    assert project.landed() == (first, "fast-forward")
+    assert project.landed() == (first, "nothing new")
+    project.fork("late")
+    late = signed(project.work)
+    assert f"commit {late[:12]} is signed" in project.refused()
+    merge, how = project.landed("-o", "land=merge")
+    assert (how, project.log("%H %P")[0]) == ("merged", f"{merge} {first} {late}")
+    project.fork("side")
+    project.fork("merger")
+    project.work.git("merge", "--no-edit", "side")
+    assert "is a merge" in project.refused()
+    assert "-o land=merge" in project.refused("-o", "land=squash")
+
+
+def test_later_pushes_skip_what_has_landed(project):
+    work = project.work
+    project.moved()
+    project.fork("mine")
+    new, _ = project.landed()
+    assert project.landed() == (new, "nothing new; skipped 1 that landed before")
+    project.log()
+    work.git("switch", "--quiet", "--detach", new)
+    work.git("revert", "--no-edit", new)
+    project.landed()
+    work.git("switch", "--quiet", "mine")
+    work.commit("second", {"second": "2"})
+    assert project.landed()[1] == "rebased; skipped 1 that landed before"
+    work.commit("third", {"third": "3"})
+    assert project.landed("-o", "land=merge")[1] == "merged; skipped 2 that landed before"
+    project.log()
+    files = work.git("ls-tree", "--name-only", "refs/fetched").stdout.split()
+    assert files == ["other", "second", "shared", "third"]
+
+
+def test_a_change_that_the_branch_had_already_is_skipped_later_too(project, client):
+    other = project.moved({"same": "1"})
+    project.fork("mine", {"same": "1"})
+    before = client.repositories.get(project.path).revision
+    assert project.landed() == (other, "nothing new")
+    assert client.repositories.get(project.path).revision == before
+    project.work.commit("more", {"same": "2"})
+    assert project.landed()[1] == "rebased; skipped 1 that landed before"
+
+
+def test_a_commit_that_a_force_push_removed_neither_counts_as_landed_nor_returns(project):
+    project.moved()
+    secret = project.fork("mine")
+    new, _ = project.landed()
+    project.work.git("push", "--force", project.url, f"{project.first}:main")
+    project.work.commit("more")
+    assert f"commit {secret[:12]} landed as {new[:12]}, and a force push" in project.refused()
+
+
+def test_refusals_name_their_cause(project, client):
+    project.moved({"shared": "theirs", "added": "theirs"})
+    project.fork("mine", {"shared": "mine", "added": "mine"})
+    assert "conflicts in 'added', 'shared'" in project.refused()
+    assert "conflicts in 'added', 'shared'" in project.refused("-o", "land=merge")
+    assert "no branch 'refs/heads/mian'" in project.refused(spec="HEAD:refs/land/mian")
+    assert "hidden ref" in project.refused(spec="HEAD:refs/land/secret")
+    assert "push it alone" in project.refused("--atomic", spec=f"{LAND} HEAD:refs/heads/side")
+    assert "non-commit" in project.refused(spec="HEAD^{tree}:refs/land/main")
+    project.work.git("switch", "--quiet", "--orphan", "apart")
+    project.work.commit("apart")
+    assert "no history in common" in project.refused()
+    with pytest.raises(errors.InvalidArgument, match=r"push\.land_prefix"):
+        client.refs.update(project.path, [types.RefUpdate("refs/land/main", project.first, "")])
+
+
+def test_other_refs_of_the_push_have_their_own_outcome(project):
+    project.moved({"shared": "theirs"})
+    mine = project.fork("mine", {"shared": "mine"})
+    assert project.land(spec=f"{LAND} HEAD:refs/heads/kept").returncode == 1
+    good = project.fork("good")
+    new, _ = project.landed(spec=f"{LAND} HEAD:refs/heads/good")
+    names = {"main": new, "good": good, "kept": mine}
+    assert refs_of(project.url) == {"HEAD": new} | {f"refs/heads/{n}": v for n, v in names.items()}
+
+
+def test_waiting_pushes_share_an_entry_and_each_is_judged_as_its_own(
+    project, api, client, monkeypatch, tmp_path
+):
+    users = [add_user(api, "write", project.path) for _ in range(6)]
+    client.rules.set(project.path, "refs/heads/main", no_force=True, max_file_bytes=100)
+    files = [{"a": "a"}, {"a": "conflict"}, {"b": "b"}, {"c": "c" * 200}, {"d": "d"}, {"c": "c"}]
+    oids = [project.fork(f"push-{number}", one) for number, one in enumerate(files)]
+    large = project.work.git("rev-parse", f"{oids[3]}:c").stdout.strip()
+    with serving_hook() as hook:
+        hook.answer = lambda asked: NO if users[4].user in str(asked) else YES
+        client.callbacks.set(project.path, hook.url, secret=SECRET)
+        done = project.together(monkeypatch, *zip(oids, (u.token for u in users), strict=True))
+    assert [one.returncode for one in done] == [0, 1, 0, 1, 1, 0], [one.stderr for one in done]
+    assert "conflicts in 'a'" in done[1].stderr
+    assert "file 'c' of 200 bytes" in done[3].stderr
+    assert project.log() == ["push-5", "push-2", "push-0", "first"]
+    assert not project.has(large)
+    shared = project.server.core.commands[0].shared_entry.members
+    assert [member.command.actor for member in shared] == [users[0].user, users[2].user]
+    history = project.log("%H")
+    assert all(any(oid in str(asked) for asked in hook.asked) for oid in history[:3])
+    clone(project.url, tmp_path / "clone")
+
+
+def test_a_lock_holds_against_others_and_not_against_the_push_behind_its_owner(
+    project, api, server, monkeypatch
+):
+    owner, other = (add_user(api, "write", project.path) for _ in range(2))
+    command = server.edge.origins.new(owner.user).command()
+    command.lock_lfs_path.repository_id = server.do(
+        server.edge.reads.open(project.path)
+    ).repository_id
+    command.lock_lfs_path.path = "shared"
+    server.do(server.core.propose(1, command, 10))
+    pushes = [
+        (project.fork("owner", {"shared": "A\nb\nc\nd\ne\nf\ng\n"}), owner.token),
+        (project.fork("free"), other.token),
+        (project.fork("locked", {"shared": "a\nb\nc\nd\ne\nf\nG\n"}), other.token),
+    ]
+    done = project.together(monkeypatch, *pushes)
+    assert [one.returncode for one in done] == [0, 0, 1], [one.stderr for one in done]
+    assert "changes locked files" in done[2].stderr
+
+
+def test_equal_and_large_pushes_in_one_round_land_once_each(project, monkeypatch, tmp_path):
+    project.moved()
+    twice = project.fork("twice")
+    large = project.fork("large", {"large": random.Random(2).randbytes(400_000)})
+    oids = twice, twice, large, project.fork("last")
+    done = project.together(monkeypatch, *((oid, TOKEN) for oid in oids))
+    assert [one.returncode for one in done] == [0] * 4, [one.stderr for one in done]
+    assert project.log() == ["last", "large", "twice", "other", "first"]
+    project.work.git("switch", "--quiet", "--detach", "refs/fetched")
+    ahead = project.work.commit("ahead", {"ahead": random.Random(3).randbytes(400_000)})
+    assert project.landed() == (ahead, "fast-forward")
+    clone(project.url, tmp_path / "clone")
+
+
+def test_a_repeated_call_gets_its_first_answer(project, client):
+    other = project.moved()
+    mine = project.fork("mine")
+    packed = subprocess.run(
+        ["git", "pack-objects", "--revs", "--stdout"],
+        cwd=project.work.path, input=mine.encode(), capture_output=True, check=True,
+    ).stdout  # fmt: skip
+    body = commands(f"{ZERO} {mine} refs/land/main", f"{ZERO} {mine} refs/heads/side") + packed
+    request_id = str(uuid.uuid4())
+
+    def report():
+        return b"".join(client.transfers.receive_pack(project.path, body, request_id=request_id))
+
+    assert b"ok refs/land/main" in report()
+    assert project.log()[0] == "mine"
+    project.work.git("push", "--force", project.url, f"{other}:main")
+    assert re.findall(rb"ok (refs/\S+)", report()) == [b"refs/land/main", b"refs/heads/side"]
+    assert refs_of(project.url)["HEAD"] == other
+
+
+def test_a_node_waits_behind_another_node_and_overtakes_it_if_it_is_gone(project, server):
+    command = server.edge.origins.new("n2").command()
+    view = server.do(server.edge.reads.open(project.path))
+    command.transaction.repository_id = view.repository_id
+    command.transaction.ref_updates.add(name=b"refs/heads/main", refused=True)
+    command.transaction.landing.CopyFrom(log_pb2.Landing(node="n2", turn_ms=50))
+    server.do(server.core.propose(view.group, command, 10))
+    server.core.commands.clear()
+    project.fork("mine")
+    project.landed()
+    steps = [one.transaction.landing for one in server.core.commands]
+    assert [(one.node, one.overtaken) for one in steps] == [("n1", ""), ("", "n2"), ("n1", "")]
+
+
+@pytest.mark.parametrize("push", [LANDING, {"create_on_push": True}], ids=["old level", "off"])
+def test_an_upgraded_cluster(tmp_path, path, work, push):
+    with running_edge(edge_config(tmp_path / "data", push=push)) as server:
+        project = Project(server, path, work)
+        if push == LANDING:
+            assert "before 0.5.0" in project.refused()
+        else:
+            assert project.land().returncode == 0
+            assert "refs/land/main" in refs_of(project.url)
