@@ -15,7 +15,7 @@ _Value = TypeVar("_Value")
 
 _CONSISTENCIES = get_args(Consistency)
 _ACTION_KINDS = get_args(FileActionKind)
-_FILE_MODES = (0o100644, 0o100755, 0o120000)
+_FILE_MODES = (0o100644, 0o100755, 0o120000, 0o160000)
 
 
 class _WrongKind(InvalidArgument, ValueError):

@@ -7,6 +7,7 @@ became empty goes, as in git. Refusals name the path and change nothing.
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections.abc import Sequence
 
 from quorepo.storage.errors import AlreadyExists, InvalidArgument, NotFound, Rejected
@@ -19,7 +20,9 @@ from quorepo.storage.operations.clones import check_checkout, dirty_files
 from quorepo.storage.operations.new_objects import NewObjects, encode_tree
 from quorepo.storage.operations.rewriting import Entry, rewritten
 from quorepo.storage.packs.packfile import BLOB, TREE
+from quorepo.storage.verify.fsck_names import Name, classify_name
 
+PATH_BYTES_MAX = 4096
 _FOLDER, _FILE, _LINK, _GITLINK = 0o040000, 0o100644, 0o120000, 0o160000
 
 
@@ -33,6 +36,29 @@ class Action:
     mode: int = 0
     content: bytes | None = None
     expected: bytes = b""  # raw id of the blob
+
+
+def check_path(path: bytes) -> None:
+    """Raises InvalidArgument unless a tree may have this path."""
+    if not path or len(path) > PATH_BYTES_MAX:
+        raise InvalidArgument(f"a path must have 1 to {PATH_BYTES_MAX} bytes, got {len(path)}")
+    if path.startswith(b"/"):
+        raise InvalidArgument(f"path {shown(path)} is absolute")
+    for name in path.split(b"/"):
+        if not name or b"\0" in name:
+            raise InvalidArgument(f"path {shown(path)} has an empty part or a NUL")
+        if name in (b".", b"..") or classify_name(name) & Name.DOTGIT:
+            raise InvalidArgument(f"path {shown(path)}: {shown(name)} is not allowed")
+
+
+def submodule_commit(objects: NewObjects, path: bytes, text: bytes) -> bytes:
+    """The raw id. The commit is in another repository, so only its form can be checked."""
+    digits = 2 * objects.packs.object_format.hash_bytes
+    if not re.fullmatch(rb"[0-9a-fA-F]{%d}\n?" % digits, text) or not text.strip(b"0\n"):
+        raise InvalidArgument(
+            f"submodule {shown(path)} needs a commit id of {digits} hex digits, got {shown(text)}"
+        )
+    return bytes.fromhex(text.decode())
 
 
 class _Folder:
@@ -129,7 +155,7 @@ def _converted(
     attributes, converted = Attributes(history, new), {}
     for path, (mode, oid) in files.items():
         conversion = Conversion.of(attributes.of(path))
-        if mode == _LINK or conversion == Conversion():
+        if mode in (_LINK, _GITLINK) or conversion == Conversion():
             continue
         was = history.entry(old, path.split(b"/")) if conversion.is_auto else None
         is_file = was is not None and mode_number(was[0]) not in (_FOLDER, _GITLINK)
@@ -163,15 +189,20 @@ def _apply(objects: NewObjects, root: _Folder, action: Action) -> bytes | None:
     mode, oid = found or (_FILE, b"")
     if mode == _FOLDER and (action.content is not None or action.mode):
         raise Rejected(f"path {shown(source)} is a folder")
-    if mode == _GITLINK and (action.content is not None or action.mode):
-        raise Rejected(f"path {shown(source)} is a submodule")
+    if mode == _GITLINK != action.mode and (action.content is not None or action.mode):
+        raise Rejected(
+            f"path {shown(source)} is a submodule",
+            next_step="mode 160000 with a commit id as the content sets its commit",
+        )
     if mode == _LINK and action.content is not None and not action.mode:
         raise Rejected(
             f"path {shown(source)} is a symbolic link, and the content would become its target",
             next_step="write to the file that it points to, or give a mode: 100644 (--mode file) "
             "replaces the link, and 120000 (--mode link) sets its target",
         )
-    if action.content is not None:
+    if action.mode == _GITLINK:
+        oid = submodule_commit(objects, action.path, action.content or b"")
+    elif action.content is not None:
         oid = objects.add(BLOB, action.content)
     folder, name = _parent(root, action.path)
     folder.folders.pop(name, None)

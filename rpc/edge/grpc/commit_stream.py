@@ -13,13 +13,14 @@ from typing import Any
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.grpc.byte_streams import CHUNK_BYTES_MAX
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
+from quorepo.storage.history.revisions import shown
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.operations.files import PATH_BYTES_MAX, check_path
 from quorepo.storage.operations.operation_jobs import FileAction
-from quorepo.storage.verify.fsck_names import Name, classify_name
 from quorepo.v1 import operation_pb2
 
-_PATH_BYTES_MAX = 4096
-_MODES = (0, 0o100644, 0o100755, 0o120000)
+_MODES = (0, 0o100644, 0o100755, 0o120000, 0o160000)
+_PARENTS_MAX = 100
 _PB = operation_pb2.CommitFilesRequest
 _KINDS = {
     _PB.KIND_CREATE: "create",
@@ -42,6 +43,8 @@ class CommitStream:
         self._in_header: Sequence[Any] = ()
         self.actions: list[FileAction] = []
         self.apply_attributes = False
+        self.parents: Sequence[bytes] | None = None  # revisions; None: the stream gives none
+        self.is_patch = False  # then all content is the patch, and there are no actions
 
     async def header(self) -> operation_pb2.CommitFilesRequest.Header:
         """The first message. Raises InvalidArgument: it is something else."""
@@ -64,7 +67,7 @@ class CommitStream:
             for action in self._in_header:
                 self._begin(action, object_format)
                 checked_bytes += len(action.path) + len(action.previous_path)
-                if checked_bytes > _PATH_BYTES_MAX:  # as much as one message of a stream may have
+                if checked_bytes > PATH_BYTES_MAX:  # as much as one message of a stream may have
                     checked_bytes = 0
                     await asyncio.sleep(0)  # a turn for others
                 if action.content:
@@ -76,13 +79,20 @@ class CommitStream:
         digest = hashlib.sha256()
         async for message in self._messages:
             part = message.WhichOneof("part")
-            if part == "action":
+            is_early = not (self.actions or self.is_patch)
+            if part == "action" and not self.is_patch:
                 self._begin(message.action, object_format)
                 piece = message.action.content
             elif part == "chunk":
                 piece = self._continue(message.chunk)
-            elif part == "options" and not self.actions:
+            elif part == "options" and is_early:
                 self.apply_attributes, piece = message.options.apply_attributes, b""
+            elif part == "parents" and is_early and self.parents is None:
+                self.parents, piece = message.parents.revisions, b""
+                if len(message.parents.revisions) > _PARENTS_MAX:
+                    raise InvalidArgument(f"a commit takes at most {_PARENTS_MAX} parents")
+            elif part == "patch" and is_early and not self.apply_attributes:
+                self.is_patch, piece = True, message.patch
             elif part == "sha256":
                 if message.sha256 != digest.digest():
                     raise InvalidArgument("sha256 is not that of the content that arrived")
@@ -98,16 +108,17 @@ class CommitStream:
         raise InvalidArgument("the stream was cut: its last message must be sha256")
 
     def _add(self, piece: bytes) -> None:
-        """More content of the last action."""
+        """More content of the last action, or of the patch."""
         self._size += len(piece)
         if self._size > self._limits.commit_bytes_max:
             raise LimitExceeded(
                 f"the content exceeds api.commit_bytes_max ({self._limits.commit_bytes_max})",
                 limit="api.commit_bytes_max",
             )
-        last = self.actions[-1]
-        assert last.content is not None
-        last.content = last.content[0], self._size
+        if not self.is_patch:
+            last = self.actions[-1]
+            assert last.content is not None
+            last.content = last.content[0], self._size
 
     def _begin(self, action: Any, object_format: ObjectFormat) -> None:
         if len(self.actions) >= self._limits.commit_files_max:
@@ -119,19 +130,19 @@ class CommitStream:
         kind = _KINDS.get(action.kind)
         if kind is None:
             raise InvalidArgument(f"action {len(self.actions) + 1} has no kind")
-        _check_path(action.path)
+        check_path(action.path)
         if (kind == "move") != bool(action.previous_path):
-            raise InvalidArgument(f"{_shown(action.path)}: previous_path belongs to a move")
+            raise InvalidArgument(f"{shown(action.path)}: previous_path belongs to a move")
         if action.previous_path:
-            _check_path(action.previous_path)
+            check_path(action.previous_path)
         if action.mode not in _MODES or (kind == "chmod" and not action.mode):
             raise InvalidArgument(
-                f"{_shown(action.path)}: mode {action.mode:o} is none of 100644, 100755, 120000 "
-                "(in octal; JSON needs 33188, 33261 or 40960)"
+                f"{shown(action.path)}: mode {action.mode:o} is none of 100644, 100755, 120000, "
+                "160000 (in octal; JSON needs 33188, 33261, 40960 or 57344)"
             )
         has_content = kind in _WITH_CONTENT or (kind == "move" and action.has_content)
         if action.content and not has_content:
-            raise InvalidArgument(f"{_shown(action.path)}: {kind} takes no content")
+            raise InvalidArgument(f"{shown(action.path)}: {kind} takes no content")
         self.actions.append(
             FileAction(
                 kind=kind,
@@ -144,7 +155,7 @@ class CommitStream:
         )
 
     def _continue(self, chunk: bytes) -> bytes:
-        if not self.actions or self.actions[-1].content is None:
+        if not self.is_patch and (not self.actions or self.actions[-1].content is None):
             raise InvalidArgument("a chunk must follow an action that takes content")
         if len(chunk) > CHUNK_BYTES_MAX:
             raise InvalidArgument(f"a chunk has {len(chunk)} bytes, at most {CHUNK_BYTES_MAX}")
@@ -159,19 +170,3 @@ def _oid(text: str, object_format: ObjectFormat) -> bytes:
     if raw and len(raw) != object_format.hash_bytes:
         raise InvalidArgument(f"expected_oid must be a full object id, got {text[:80]!r}")
     return raw
-
-
-def _check_path(path: bytes) -> None:
-    if not path or len(path) > _PATH_BYTES_MAX:
-        raise InvalidArgument(f"a path must have 1 to {_PATH_BYTES_MAX} bytes, got {len(path)}")
-    if path.startswith(b"/"):
-        raise InvalidArgument(f"path {_shown(path)} is absolute")
-    for name in path.split(b"/"):
-        if not name or b"\0" in name:
-            raise InvalidArgument(f"path {_shown(path)} has an empty part or a NUL")
-        if name in (b".", b"..") or classify_name(name) & Name.DOTGIT:
-            raise InvalidArgument(f"path {_shown(path)}: {_shown(name)} is not allowed")
-
-
-def _shown(path: bytes) -> str:
-    return repr(path[:200].decode("utf-8", "backslashreplace"))

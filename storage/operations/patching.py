@@ -1,0 +1,263 @@
+"""Makes commits of a patch, as `git apply --cached` and `git am` do, or refuses all of it.
+
+A content comes only from the patch and from the tree that it changes. Git also takes a blob by the
+id that a binary patch names; here that would show objects which the caller may not read.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+import zlib
+from collections.abc import Iterator
+from pathlib import Path
+
+from dulwich.errors import ApplyDeltaError
+from msgspec import Struct
+
+from quorepo.storage.errors import InvalidArgument, LimitExceeded, Rejected
+from quorepo.storage.history.history_source import mode_number
+from quorepo.storage.history.revisions import shown
+from quorepo.storage.operations.clones import check_checkout, dirty_files
+from quorepo.storage.operations.files import check_path, submodule_commit
+from quorepo.storage.operations.merging import Answer
+from quorepo.storage.operations.new_objects import NewObjects
+from quorepo.storage.operations.patch_mails import read_mail, split_mails
+from quorepo.storage.operations.patch_text import FilePatch, Hunk, as_git_wrote, file_patches
+from quorepo.storage.operations.rewriting import Entry, rewritten
+from quorepo.storage.packs.pack_set import apply_delta_bytes, delta_sizes
+from quorepo.storage.packs.packfile import BLOB, TREE
+
+_FOLDER, _GITLINK, _TYPE = 0o040000, 0o160000, 0o170000
+_SUBMODULE = re.compile(rb"Subproject commit (.*?)(?:-dirty)?\n")
+_LINE = re.compile(rb".*\n|.+")
+_COMPARED_LINES_MAX = 100_000_000  # in the search for hunks that have moved: some seconds
+_REMAKE = "make the patch again, on the commit that it is applied to"
+
+
+class ApplyPatch(Struct, tag=True):
+    """One commit of a diff; without `author`, a commit of each mail."""
+
+    parents: list[bytes]  # of the first commit; the patch changes the tree of the first parent
+    content_file: Path | None
+    small_content: bytes  # used when there is no file
+    author: bytes
+    committer: bytes
+    message: bytes
+    allow_empty: bool
+    commits_max: int
+    files_max: int
+    bytes_max: int
+
+    def make(self, objects: NewObjects) -> tuple[bytes, Answer]:
+        """Raises InvalidArgument (a corrupt patch), LimitExceeded, Rejected (it does not apply)."""
+        content = self.content_file.read_bytes() if self.content_file else self.small_content
+        text, was_converted = as_git_wrote(content)
+        patcher = _Patcher(objects, self, was_converted)
+        if self.author:
+            patcher.commit(text, self.author, self.message)
+        else:
+            self._commit_mails(patcher, text)
+        (tip,) = patcher.parents
+        answer: Answer = {"commit": tip.hex(), "tree": patcher.tree.hex()}
+        if warnings := dirty_files(objects.history, patcher.tree, patcher.changed):
+            answer["warnings"] = warnings
+        objects.keep_only(tip)
+        return tip, answer
+
+    def _commit_mails(self, patcher: _Patcher, text: bytes) -> None:
+        mails = list(itertools.islice(split_mails(text), self.commits_max + 1))
+        if len(mails) > self.commits_max:
+            raise _over("mails", "api.rebase_commits_max", self.commits_max)
+        for number, raw in enumerate(mails, 1):
+            try:
+                mail = read_mail(raw, now=self.committer.rpartition(b"> ")[2])
+                patcher.commit(mail.diff, mail.author, mail.message)
+            except Rejected as error:
+                error.message = f"mail {number} of {len(mails)}: {error.message}"
+                raise
+
+
+class _Patcher:
+    """Puts commit on commit. The limits count for all of them together."""
+
+    def __init__(self, objects: NewObjects, spec: ApplyPatch, was_converted: bool) -> None:
+        self._objects = objects
+        self._spec = spec
+        self._was_converted = was_converted
+        self._files_left, self._bytes_left = spec.files_max, spec.bytes_max
+        self._compared_lines = 0
+        self.parents = spec.parents
+        self.tree = objects.tree_of(spec.parents[0]) if spec.parents else objects.add(TREE, b"")
+        self.changed: dict[bytes, Entry | None] = {}
+
+    def commit(self, diff: bytes, author: bytes, message: bytes) -> None:
+        spec, objects = self._spec, self._objects
+        files = list(itertools.islice(file_patches(diff), self._files_left + 1))
+        self._files_left -= len(files)
+        if self._files_left < 0:
+            raise _over("files", "api.commit_files_max", spec.files_max)
+        # An empty commit has no diff. Other text without a diff is a mistake of the caller.
+        if not files and (not spec.allow_empty or (spec.author and diff.strip())):
+            raise InvalidArgument(
+                "the patch holds no diff",
+                next_step="send git's output without colors, and leave out a cover letter",
+            )
+        changed = self._changes(files)
+        tree, in_the_way = rewritten(objects, self.tree, changed)
+        if in_the_way:
+            raise Rejected(f"path {shown(in_the_way[0])} would be both a file and a folder")
+        if tree == self.tree and len(self.parents) < 2 and not spec.allow_empty:
+            raise Rejected(
+                "the commit would change nothing", next_step="set allow_empty to want that"
+            )
+        check_checkout(objects, changed)
+        self.changed |= changed
+        self.tree = tree
+        self.parents = [objects.add_commit(tree, self.parents, author, spec.committer, message)]
+
+    def _changes(self, files: list[FilePatch]) -> dict[bytes, Entry | None]:
+        """A diff is no sequence: renames and copies read the old tree, so two files can swap."""
+        leaving = {file.old_path for file in files if file.kind in ("delete", "rename")}
+        written: dict[bytes, Entry] = {}
+        for file in files:
+            check_path(file.old_path)
+            check_path(file.path)
+            old = None if file.kind == "create" else self._entry(file.old_path)
+            if file.kind == "change":
+                if file.path in leaving:
+                    raise _misfit(file, "the patch also deletes or renames it")
+                old = written.get(file.path, old)
+            elif file.kind != "delete" and (
+                file.path in written or (file.path not in leaving and self._entry(file.path))
+            ):
+                raise _misfit(file, "it exists already")
+            if old is None and file.kind != "create":
+                raise _misfit(file, f"there is no file {shown(file.old_path)}")
+            if new := self._patched(file, old):
+                written[file.path] = new
+        return {**dict.fromkeys(leaving), **written}
+
+    def _entry(self, path: bytes) -> Entry | None:
+        found = self._objects.history.entry(self.tree, path.split(b"/"))
+        if found is None or mode_number(found[0]) == _FOLDER:
+            return None
+        return mode_number(found[0]), found[1]
+
+    def _patched(self, file: FilePatch, old: Entry | None) -> Entry | None:
+        old_mode, old_id = old or (file.mode, b"")
+        mode = file.mode or old_mode
+        if any((told ^ old_mode) & _TYPE for told in (mode, file.old_mode or mode)):
+            raise _misfit(file, f"its mode is {old_mode:o}, which is another kind of file")
+        if file.kind not in ("create", "delete") and not (file.hunks or file.binary):
+            if file.old_id != file.new_id:
+                raise _misfit(file, "its content changes, but the patch has no hunk")
+            return mode, old_id
+        is_same_base = old is None or bool(file.old_id and old_id.hex().startswith(file.old_id))
+        if file.binary and not (is_same_base and len(file.new_id) == 2 * len(self.tree)):
+            raise _misfit(file, "the binary patch was made for another content")
+        before = self._content(old)
+        content = self._inflated(file, before) if file.binary else self._with_hunks(file, before)
+        if file.kind == "delete":
+            if content:
+                raise _misfit(file, "it has more content than the patch deletes")
+            return None
+        if mode == _GITLINK:
+            found = _SUBMODULE.fullmatch(content)
+            return mode, submodule_commit(self._objects, file.path, found[1] if found else b"")
+        self._spend(max(0, len(content) - len(before)))
+        oid = self._objects.add(BLOB, content)
+        # People edit hunks and leave the ids, so the ids count only where nothing else can tell.
+        needs_proof = self._was_converted or not file.hunks
+        if needs_proof and is_same_base and not oid.hex().startswith(file.new_id):
+            raise Rejected(
+                f"the patch of {shown(file.path)} does not give the content that its `index` names",
+                next_step="write it with git's --output, so that no program changes its bytes",
+            )
+        return mode, oid
+
+    def _content(self, entry: Entry | None) -> bytes:
+        if entry is None:
+            return b""
+        if entry[0] == _GITLINK:
+            return b"Subproject commit %b\n" % entry[1].hex().encode()
+        self._spend(self._objects.size(entry[1]))
+        return self._objects.get(entry[1])[1]
+
+    def _spend(self, size: int) -> None:
+        self._bytes_left -= size
+        if self._bytes_left < 0:
+            raise _over("bytes in its files", "api.commit_bytes_max", self._spec.bytes_max)
+
+    def _inflated(self, file: FilePatch, before: bytes) -> bytes:
+        assert file.binary is not None
+        size = file.binary.size
+        try:
+            if size <= self._spec.bytes_max:
+                data = zlib.decompressobj().decompress(file.binary.deflated, size + 1)
+                if len(data) != size:
+                    raise zlib.error
+                size = delta_sizes(data)[1] if file.binary.is_delta else size
+            if size > self._spec.bytes_max:
+                raise _over("bytes in its files", "api.commit_bytes_max", self._spec.bytes_max)
+            return apply_delta_bytes(before, data) if file.binary.is_delta else data
+        except (zlib.error, IndexError, ApplyDeltaError):
+            raise InvalidArgument(f"the binary patch of {shown(file.path)} is damaged") from None
+
+    def _with_hunks(self, file: FilePatch, before: bytes) -> bytes:
+        lines: list[bytes] = _LINE.findall(before)
+        # No hunk may match what an earlier hunk wrote, so None stands for those lines here.
+        untouched: list[bytes | None] = list(lines)
+        for number, hunk in enumerate(file.hunks, 1):
+            at = self._find(hunk, untouched)
+            if at is None:
+                why = "the file does not have its lines"
+                if not hunk.has_context:
+                    why = "it has no lines of context, and is not the whole file"
+                raise Rejected(
+                    f"hunk {number} of {shown(file.path)}, at line {hunk.old_start}, does not "
+                    f"apply: {why}",
+                    next_step=_REMAKE,
+                )
+            lines[at : at + len(hunk.old)] = hunk.new
+            untouched[at : at + len(hunk.old)] = [None] * len(hunk.new)
+        return b"".join(lines)
+
+    def _find(self, hunk: Hunk, lines: list[bytes | None]) -> int | None:
+        old = hunk.old
+        for at in _places(hunk, last=len(lines) - len(old)):
+            self._compared_lines += 10  # a step here costs as much as ten lines of a slice
+            if not old or lines[at] == old[0]:
+                self._compared_lines += len(old)
+                if lines[at : at + len(old)] == old:
+                    return at
+            if self._compared_lines > _COMPARED_LINES_MAX:
+                raise Rejected("the hunks are too far from their lines", next_step=_REMAKE)
+        return None
+
+
+def _places(hunk: Hunk, last: int) -> Iterator[int]:
+    """Where a hunk may begin, in git's order: the nearest first, and of two the later one."""
+    # Git puts a hunk without context at the end of the file, wherever it belongs.
+    at_start, at_end = hunk.old_start <= 1 or not hunk.has_context, not hunk.ends_with_context
+    if last < 0 or (at_start and at_end and last):
+        return
+    if at_start or at_end:
+        yield 0 if at_start else last
+        return
+    start = min(max(hunk.new_start - 1, 0), last)
+    yield start
+    for pair in itertools.zip_longest(range(start + 1, last + 1), range(start - 1, -1, -1)):
+        yield from (at for at in pair if at is not None)
+
+
+def _misfit(file: FilePatch, why: str) -> Rejected:
+    return Rejected(f"the patch of {shown(file.path)} does not apply: {why}", next_step=_REMAKE)
+
+
+def _over(what: str, limit: str, value: int) -> LimitExceeded:
+    return LimitExceeded(
+        f"the patch has more {what} than {limit} ({value})",
+        limit=limit,
+        next_step="apply it in parts, or in a clone",
+    )

@@ -1,0 +1,224 @@
+"""A patch gives what `git apply` and `git am` give, or a refusal that names the place."""
+
+import base64
+import quopri
+import random
+import re
+
+import pytest
+from support.git import WorkTree
+from support.patches import Patching
+
+from quorepo.storage.errors import LimitExceeded, Rejected
+
+LINES = "".join(f"line {number}\n" for number in range(30))
+NOISE = random.Random(1).randbytes(5000)
+FILE, PROGRAM, LINK, SUBMODULE = "100644", "100755", "120000", "160000"
+# By path: (mode, content) before and after; a text alone is a plain file.
+CHANGES = {
+    "text": (LINES, LINES.replace("e 2\n", "e two\n").replace("line 20\n", "")),
+    "b/a name with b/ in it": ("1\n", "2\n"),
+    'quoted "\t\\\n ü': ("1\n", "2\n"),
+    "ends/gains": ("1\n2", "1\n2\n"),
+    "ends/loses": ("1\n2\n", "1\n2"),
+    "ends/lacks": ("1\n2", "0\n1\n2"),
+    "dos": ("1\r\n2\r\n", "1\r\n3\r\nlone\rcr\n"),
+    "latin": (b"\xe4\n", b"\xf6\n\x0c\x85\n"),
+    "looks like a patch": ("-- a\n- \n", "++ b\nFrom x\n@@ -1 +1 @@\n"),
+    "gone/only": ("gone\n", None),
+    "empty/new": (None, ""),
+    "emptied": ("all\n", ""),
+    "mode": ("same\n", (PROGRAM, "same\n")),
+    "old name": (LINES.upper(), None),
+    "new/näme": (None, (PROGRAM, LINES.upper() + "more\n")),
+    "copy": (None, LINES),
+    "link": ((LINK, "text"), (LINK, "dos")),
+    "becomes a link": ("file\n", (LINK, "text")),
+    "folder/file": ("in a folder\n", None),
+    "folder": (None, "a file now\n"),
+    "file": ("a file\n", None),
+    "file/below": (None, "a folder now\n"),
+    "binary/delta": (b"\0" + NOISE, b"\0changed" + NOISE),
+    "binary/new": (None, b"\0\1\2"),
+    "binary/gone": (b"\0gone", None),
+    "module/moves": ((SUBMODULE, "1"), (SUBMODULE, "2")),
+    "module/new": (None, (SUBMODULE, "3")),
+}
+MESSAGE = "Größer: " + "a long subject " * 8 + "\n\nBody  \n\n\n# kept\nFrom here on\n"
+DIFF = b"diff --git a/text b/text\n--- a/text\n+++ b/text\n"
+HUNK = b"@@ -5,3 +5,3 @@\n line 4\n-line 5\n+five\n line 6\n"
+HEAD = b"From: A <a@b>\nDate: Thu, 31 Jan 2030 14:00:00 -0330\nSubject: s\n"
+BODY = "Grüße\n---\n".encode() + DIFF + HUNK
+
+
+def make(folder, object_format):
+    """Has three commits: `base`, all CHANGES, and one more by another author."""
+    work = WorkTree(folder, object_format=object_format)
+    run, stream = Patching(folder, folder / ".git").run, b""
+    for side, message in enumerate(("base", MESSAGE)):
+        stream += f'commit refs/heads/main\ncommitter Doe, Jörg "J" X <j@x> {side} +0530\n'.encode()
+        stream += b"data %d\n%b\ndeleteall\n" % (len(message.encode()), message.encode())
+        for path, entry in ((path, both[side]) for path, both in CHANGES.items()):
+            mode, content = entry if isinstance(entry, tuple) else (FILE, entry)
+            name = '"' + "".join(f"\\{byte:03o}" for byte in path.encode()) + '"'
+            if mode == SUBMODULE:
+                digits = 40 if object_format == "sha1" else 64
+                stream += f"M {mode} {content * digits} {name}\n".encode()
+            elif content is not None:
+                data = content.encode() if isinstance(content, str) else content
+                stream += f"M {mode} inline {name}\ndata {len(data)}\n".encode() + data + b"\n"
+    run("fast-import", stdin=stream)
+    run("reset", "--hard")
+    work.commit("[tag] last", {"text": LINES + "end\n", "twice": "a\nb\nc\n" * 5})
+    run("repack", "-ad")
+    repository = Patching(folder, folder / ".git")
+    repository.base, repository.tip = repository.oid("main~2"), repository.oid("main")
+    return repository
+
+
+@pytest.fixture(scope="module")
+def repository(tmp_path_factory):
+    return make(tmp_path_factory.mktemp("sha1"), "sha1")
+
+
+@pytest.mark.parametrize("options", ["", "--no-prefix", "-C -C", "--no-renames", "-B", "-U1"])
+def test_a_diff_gives_the_tree_that_it_was_made_of(repository, options):
+    diff = repository.run("diff", "--binary", *options.split(), "main~2", "main~")
+    assert repository.ours(repository.base, diff)["tree"] == repository.oid("main~^{tree}")
+
+
+@pytest.mark.parametrize("options", ["-C", "--attach", "--from=Sender <s@x>", "--base=main~2"])
+def test_mails_give_the_commits_of_git_am(repository, options):
+    mails = repository.run("format-patch", "--stdout", options, "-2", "main")
+    ours = repository.ours(repository.base, mails, mails=True)
+    assert ours["commit"] == repository.am(repository.base, mails)
+
+
+def test_sha256(tmp_path):
+    repository = make(tmp_path, "sha256")
+    mails = repository.run("format-patch", "--stdout", "-2", "main")
+    ours = repository.ours(repository.base, mails, mails=True)
+    assert ours["commit"] == repository.am(repository.base, mails)
+
+
+MAILS = {
+    "base64": HEAD + b"Content-Transfer-Encoding: base64\n\n" + base64.encodebytes(BODY),
+    "quoted": HEAD + b"Content-Transfer-Encoding: quoted-printable\n\n" + quopri.encodestring(BODY),
+    "latin": HEAD + b"Content-Type: text/plain; charset=latin1\n\n" + BODY.decode().encode("l1"),
+    **{
+        headers: HEAD + b"\n" + headers.encode() + b"\n\n" + BODY
+        for headers in (
+            'From: "Doe, \\"J\\" D" <j@x>',
+            "From: j@x (John Doe)",
+            "from: j@x",
+            "From: John (a) Doe <j@x> (b)",
+            "From: John <local>",
+            f"From: {'long ' * 13}<j@x>",
+            "From: =?ISO-8859-1?Q?J=F6rg_?= =?UTF-8?B?w6Q=?= x <j@x>",
+            "Subject: Re: [PATCH v2 1/2] [x]: a\n\tfolded   [y] one\nSubject: second",
+            "Date: 1 Feb 2001 01:02:03 -0000",
+            "[PATCH] in the body",
+        )
+    },
+}
+
+
+@pytest.mark.parametrize("name", MAILS)
+def test_headers_are_read_as_git_reads_them(repository, name):
+    ours = repository.ours(repository.base, MAILS[name], mails=True)
+    assert ours["commit"] == repository.am(repository.base, MAILS[name])
+
+
+@pytest.mark.parametrize("line", [2, 3, 5, 6, 9, 99])
+def test_a_hunk_at_an_offset_lands_where_git_puts_it(repository, line):
+    hunk = b"@@ -%d,3 +%d,4 @@\n a\n b\n+%%d\n c\n" % (line, line)
+    diff = b"--- a/twice\n+++ b/twice\n" + hunk % 1 + hunk % 2
+    assert repository.ours(repository.tip, diff)["tree"] == repository.apply(repository.tip, diff)
+
+
+SAVED = {
+    "CRLF": lambda patch: patch.replace(b"\n", b"\r\n"),
+    "BOM": lambda patch: b"\xef\xbb\xbf" + patch,
+    "UTF-16": lambda patch: patch.decode().replace("\n", "\r\n").encode("utf-16"),
+}
+
+
+@pytest.mark.parametrize("name", SAVED)
+@pytest.mark.parametrize("mails", [False, True])
+def test_a_patch_that_windows_saved_gives_the_same(repository, name, mails):
+    command = ("format-patch", "--stdout", "-1") if mails else ("diff", "--binary", "main~2")
+    patch = repository.run(*command, "main~", "--", "text", "dos", "ends", "binary")
+    saved = repository.ours(repository.base, SAVED[name](patch), mails=mails)
+    assert saved == repository.ours(repository.base, patch, mails=mails)
+
+
+def test_line_ends_that_an_editor_lost_are_not_guessed(repository):
+    diff = repository.run("diff", repository.oid("main:empty"), "main^{tree}", "--", "dos")
+    diff = re.sub(rb"\r?\n", b"\r\n", diff.replace(b"/dos", b"/other"))
+    with pytest.raises(Rejected, match="'other' does not give the content"):
+        repository.ours(repository.base, diff)
+
+
+def new_file(path, mode=b"100644"):
+    return b"diff --git a/%b b/%b\nnew file mode %b\n" % (path, path, mode)
+
+
+REFUSED = {
+    "hunk 2 of 'text', at line 5, does not apply": DIFF + HUNK + HUNK,
+    "hunk 1 of 'text'.*no lines of context": DIFF + b"@@ -5,0 +6 @@\n+where\n",
+    "hunk 1 of 'text'.*outside of the lines": DIFF + HUNK + b"\n+one more\n",
+    "hunk 1 of 'text'.*fewer lines": DIFF + HUNK[:-8],
+    "hunk 1 of 'text'.*is cut": DIFF + HUNK[:-1],
+    "'text'.*no hunk follows": DIFF,
+    "'x'.*does not fit its header": DIFF.replace(b"a/text b/text", b"a/x b/x") + HUNK,
+    "there is no file 'x'": DIFF.replace(b"text", b"x") + HUNK,
+    "'text'.*exists already": new_file(b"text"),
+    "'text'.*more content": b"diff --git a/text b/text\ndeleted file mode 100644\n",
+    "'x' does not give the content": new_file(b"x") + b"index 0000000..1234567\n",
+    "'link'.*another kind": b"diff --git a/link b/link\nold mode 100644\nnew mode 100755\n",
+    "'text' would be both": new_file(b"text/x"),
+    "'ends' would be both": new_file(b"ends"),
+    "'.GIT' is not allowed": new_file(b".GIT/config"),
+    "'..' is not allowed": new_file(b"../x"),
+    "empty part": new_file(b"a//b"),
+    "break every clone": new_file(b"x", b"120000"),
+    "mode '040000'": new_file(b"x", b"040000"),
+    "submodule 'x' needs a commit id": new_file(b"x", b"160000"),
+    "binary file 'x'": new_file(b"x") + b"Binary files /dev/null and b/x differ\n",
+    "diff --cc": DIFF + HUNK + b"diff --cc x\n",
+    "Submodule": b"Submodule m 1234567..89abcde:\n" + DIFF + HUNK,
+    "holds no diff": b"hello\n",
+}
+
+
+@pytest.mark.parametrize("words", REFUSED)
+def test_a_refusal_names_the_place(repository, words):
+    with pytest.raises(Rejected, match=words):
+        repository.ours(repository.base, REFUSED[words])
+
+
+def test_a_binary_patch_cannot_take_a_blob_by_its_id(repository):
+    diff = repository.run("diff", "--binary", "main~2", "main~", "--", "binary/new")
+    other = repository.oid("main:twice").encode()
+    with pytest.raises(Rejected, match="does not give the content"):
+        repository.ours(repository.base, re.sub(rb"\.\.\w{40}", b".." + other, diff))
+
+
+@pytest.mark.parametrize("limit", ["commits_max", "files_max", "bytes_max"])
+def test_sizes_are_bounded(repository, limit):
+    mails = repository.run("format-patch", "--stdout", "-2", "main")
+    with pytest.raises(LimitExceeded, match="the patch has more"):
+        repository.ours(repository.base, mails, mails=True, **{limit: 1})
+
+
+def test_a_damaged_patch_gives_no_other_error_than_a_refusal(repository):
+    mails, chance = repository.run("format-patch", "--stdout", "-2", "main"), random.Random(1)
+    refused = 0
+    for _ in range(300):
+        at, put = chance.randrange(len(mails)), chance.choice([b"", b"\n", b"\0", b"\xff", b"9"])
+        try:
+            damaged = mails[:at] + put + mails[at + chance.choice([0, 1, 40]) :]
+            repository.ours(repository.base, damaged, mails=True)
+        except Rejected:
+            refused += 1
+    assert refused > 100
