@@ -295,7 +295,8 @@ class CommitFilesRequest(_message.Message):
         """of a move"""
         mode: _builtins.int
         """0100644, 0100755 or 0120000 (its content is the target). 0: 0100644 for a new file, else
-        unchanged; content for a symbolic link is refused without a mode.
+        unchanged; content for a symbolic link is refused without a mode. 0160000: a submodule,
+        whose content is the id of its commit in hex.
         """
         content: _builtins.bytes
         """the content, or its beginning if chunks follow"""
@@ -342,15 +343,47 @@ class CommitFilesRequest(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class Parents(_message.Message):
+        """The parents of the commit, in place of the branch's commit and of `start`. The actions or the
+        patch change the tree of the first parent; without parents, an empty tree. If the branch exists
+        and its commit is not a parent, `expected` must name that commit.
+        """
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        REVISIONS_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def revisions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+            """at most 100"""
+
+        def __init__(
+            self,
+            *,
+            revisions: _abc.Iterable[_builtins.bytes] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["revisions", b"revisions"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     HEADER_FIELD_NUMBER: _builtins.int
     ACTION_FIELD_NUMBER: _builtins.int
     CHUNK_FIELD_NUMBER: _builtins.int
     SHA256_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
+    PARENTS_FIELD_NUMBER: _builtins.int
+    PATCH_FIELD_NUMBER: _builtins.int
     chunk: _builtins.bytes
     """at most 256 KiB of the content of the last action"""
     sha256: _builtins.bytes
     """last: the digest of the concatenated content of all actions"""
+    patch: _builtins.bytes
+    """In place of all actions: a patch, or its beginning if chunks follow. With the header's
+    `author`, a diff that gives one commit, as `git apply`. With `committer` alone and no
+    `message`, mails that give a commit each, as `git am`.
+    """
     @_builtins.property
     def header(self) -> Global___CommitFilesRequest.Header:
         """first"""
@@ -363,6 +396,10 @@ class CommitFilesRequest(_message.Message):
     def options(self) -> Global___CommitFilesRequest.Options:
         """optional, before the actions; not after a header that has the actions"""
 
+    @_builtins.property
+    def parents(self) -> Global___CommitFilesRequest.Parents:
+        """optional, placed as `options`"""
+
     def __init__(
         self,
         *,
@@ -371,12 +408,14 @@ class CommitFilesRequest(_message.Message):
         chunk: _builtins.bytes = ...,
         sha256: _builtins.bytes = ...,
         options: Global___CommitFilesRequest.Options | None = ...,
+        parents: Global___CommitFilesRequest.Parents | None = ...,
+        patch: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "chunk", b"chunk", "header", b"header", "options", b"options", "part", b"part", "sha256", b"sha256"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "chunk", b"chunk", "header", b"header", "options", b"options", "parents", b"parents", "part", b"part", "patch", b"patch", "sha256", b"sha256"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "chunk", b"chunk", "header", b"header", "options", b"options", "part", b"part", "sha256", b"sha256"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "chunk", b"chunk", "header", b"header", "options", b"options", "parents", b"parents", "part", b"part", "patch", b"patch", "sha256", b"sha256"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_part: _TypeAlias = _typing.Literal["header", "action", "chunk", "sha256", "options"]  # noqa: Y015
+    _WhichOneofReturnType_part: _TypeAlias = _typing.Literal["header", "action", "chunk", "sha256", "options", "parents", "patch"]  # noqa: Y015
     _WhichOneofArgType_part: _TypeAlias = _typing.Literal["part", b"part"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_part) -> _WhichOneofReturnType_part | None: ...
 

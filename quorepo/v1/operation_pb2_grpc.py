@@ -97,7 +97,7 @@ class OperationServiceServicer:
     def CommitFiles(self, request_iterator, context):
         """Commits files to a branch: first `header`, then for each file an `action` and the `chunk`s of
         its content, last `sha256`. A stream that was cut writes nothing. A small commit is one message: its
-        header has the actions.
+        header has the actions. A `patch` and its `chunk`s can take the place of the actions.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -39,7 +39,7 @@ class OperationServiceStub:
     CommitFiles: _grpc.StreamUnaryMultiCallable[_operation_pb2.CommitFilesRequest, _operation_pb2.CommitFilesResponse]
     """Commits files to a branch: first `header`, then for each file an `action` and the `chunk`s of
     its content, last `sha256`. A stream that was cut writes nothing. A small commit is one message: its
-    header has the actions.
+    header has the actions. A `patch` and its `chunk`s can take the place of the actions.
     """
     CreateBranch: _grpc.UnaryUnaryMultiCallable[_operation_pb2.CreateBranchRequest, _operation_pb2.CreateBranchResponse]
     """Creates a branch; ABORTED when it exists."""
@@ -77,7 +77,7 @@ class OperationServiceAsyncStub(OperationServiceStub):
     CommitFiles: _aio.StreamUnaryMultiCallable[_operation_pb2.CommitFilesRequest, _operation_pb2.CommitFilesResponse]  # type: ignore[assignment]
     """Commits files to a branch: first `header`, then for each file an `action` and the `chunk`s of
     its content, last `sha256`. A stream that was cut writes nothing. A small commit is one message: its
-    header has the actions.
+    header has the actions. A `patch` and its `chunk`s can take the place of the actions.
     """
     CreateBranch: _aio.UnaryUnaryMultiCallable[_operation_pb2.CreateBranchRequest, _operation_pb2.CreateBranchResponse]  # type: ignore[assignment]
     """Creates a branch; ABORTED when it exists."""
@@ -118,7 +118,7 @@ class OperationServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_operation_pb2.CommitFilesResponse, _abc.Awaitable[_operation_pb2.CommitFilesResponse]]:
         """Commits files to a branch: first `header`, then for each file an `action` and the `chunk`s of
         its content, last `sha256`. A stream that was cut writes nothing. A small commit is one message: its
-        header has the actions.
+        header has the actions. A `patch` and its `chunk`s can take the place of the actions.
         """
 
     @_abc_1.abstractmethod

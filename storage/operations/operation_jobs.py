@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import io
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from msgspec import Struct
@@ -27,6 +27,7 @@ from quorepo.storage.operations.merging import (
     combine,
 )
 from quorepo.storage.operations.new_objects import NewObjects
+from quorepo.storage.operations.patching import ApplyPatch
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.read_budget import TooMuchWork
 from quorepo.storage.verify.fsck_policy import FsckPolicy
@@ -62,17 +63,18 @@ class CommitFiles(Struct, tag=True):
     message: bytes
     allow_empty: bool
     apply_attributes: bool = False
+    other_parents: Sequence[bytes] = ()
 
     def make(self, objects: NewObjects) -> tuple[bytes, Answer]:
         old_tree = objects.tree_of(self.base) if self.base else None
         content = self.content_file.read_bytes() if self.content_file else self.small_content
         actions = [action.with_content(content) for action in self.actions]
         tree, warnings = edit(objects, old_tree, actions, converts=self.apply_attributes)
-        if tree == old_tree and not self.allow_empty:
+        if tree == old_tree and not (self.allow_empty or self.other_parents):
             raise Rejected(
                 "the commit would change nothing", next_step="set allow_empty to want that"
             )
-        parents = [self.base] if self.base else []
+        parents = [self.base, *self.other_parents] if self.base else []
         commit = objects.add_commit(tree, parents, self.author, self.committer, self.message)
         if self.apply_attributes:
             objects.keep_only(commit)
@@ -104,7 +106,7 @@ class Fetch(Struct, tag=True):
         return self.oid, {"oid": self.oid.hex()}
 
 
-Operation = Fetch | CommitFiles | MakeTag | Merge | Pick | Rebase
+Operation = Fetch | CommitFiles | ApplyPatch | MakeTag | Merge | Pick | Rebase
 
 
 class Made(Struct, tag=True):
@@ -128,7 +130,7 @@ class Operate(Job[Made | Conflicts]):
 
     def run(self, context: JobContext) -> Made | Conflicts:
         objects = NewObjects(context.repository.open())
-        if isinstance(self.operation, Fetch | CommitFiles | MakeTag):
+        if isinstance(self.operation, Fetch | CommitFiles | ApplyPatch | MakeTag):
             made = Made(*self.operation.make(objects))
         elif isinstance(combined := combine(objects, self.operation, self.folder), Conflicts):
             return combined

@@ -18,6 +18,7 @@ FOREIGN = {
     "foreign": common_pb2.ForeignRevision(repository="fork", revision=b"topic"),
 }
 TO = "refs/merge-requests/1/merge"
+DIFF = "--- /dev/null\n+++ b/new\n@@ -0,0 +1 @@\n+text\n"
 RANGE = diff_pb2.DiffRange(base=b"main")
 
 # A row is a request, or a function of the client. `app` has the branches `main` and `topic`, each
@@ -42,6 +43,16 @@ ROWS = {
         "app", "main", "main", operation="revert"
     ),
     "text of conflicts": lambda c: c.operations.merge_check("app", "main", "topic", with_text=True),
+    "diff": lambda client: client.operations.apply_patch("app", "main", DIFF, author=ADA),
+    "mails": lambda client: client.operations.apply_patch(
+        "app", "main", "From: Ada <ada@example.org>\n\n" + DIFF, committer=ADA
+    ),
+    "parents": lambda client: client.operations.commit_files(
+        "app", "new", [FileAction("write", "new", b"")], message="add", author=ADA, parents=[]
+    ),
+    "submodule": lambda client: client.operations.commit_files(
+        "app", "main", [FileAction("write", "lib", b"1" * 40, 0o160000)], message="a", author=ADA
+    ),
     "end at creation": lambda client: client.repositories.create("new", expires_in_s=60),
     "end of a fork": lambda client: client.repositories.fork("app", "new", expires_in_s=60),
     "end": lambda client: client.repositories.expire("app", 60),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -70,6 +71,7 @@ class Operations:
         apply_attributes: bool = False,
         timeout_s: float | None = None,
         to_ref: str | bytes | None = None,
+        parents: Sequence[str | bytes] | None = None,
         request_id: str | None = None,
     ) -> CommitResult:
         """Commits files to a branch, which is made when it does not exist (from `start`).
@@ -77,6 +79,8 @@ class Operations:
         Args:
             apply_attributes: store the contents as `git add` does by `.gitattributes`; otherwise
                 their exact bytes are stored.
+            parents: revisions in place of the branch's commit. The actions change the tree of the
+                first, or an empty tree. To drop the branch's commit, name it in `expected_oid`.
 
         Raises:
             ReferenceMismatch: the branch is not at `expected_oid`.
@@ -96,19 +100,63 @@ class Operations:
             allow_empty=allow_empty,
             **_place(branch, to_ref),
         )
-        answer = await self._calls.upload(
-            pb.CommitFilesRequest(header=header),
-            lambda: _messages(header, actions, apply_attributes),
-            whole=None if apply_attributes else _whole(header, actions, content_bytes),
-            timeout_s=timeout_s,
+        opening = _opening(header, parents, apply_attributes)
+        with _unknown("submodules", ": mode 160000 is none of"):
+            answer = await self._calls.upload(
+                opening[0],
+                lambda: _messages(opening, actions),
+                whole=None if opening[1:] else _whole(header, actions, content_bytes),
+                timeout_s=timeout_s,
+            )
+        return _committed(answer)
+
+    async def apply_patch(
+        self,
+        repository: str,
+        branch: str | bytes,
+        patch: str | bytes,
+        *,
+        message: str | bytes = b"",
+        author: Signature | None = None,
+        committer: Signature | None = None,
+        expected_oid: str | None = None,
+        start: str | bytes = b"",
+        allow_empty: bool = False,
+        timeout_s: float | None = None,
+        to_ref: str | bytes | None = None,
+        parents: Sequence[str | bytes] | None = None,
+        request_id: str | None = None,
+    ) -> CommitResult:
+        """Commits all of a patch, or nothing. The other arguments are those of `commit_files`.
+
+        Args:
+            patch: with `message` and `author`, the output of `git diff`. With `committer` alone,
+                the output of `git format-patch`: each mail gives a commit, and the result is the
+                last.
+
+        Raises:
+            InvalidArgument: the patch is corrupt.
+            ApiError: FAILED_PRECONDITION, with the file and the hunk that do not apply.
+        """
+        if author is None and (message or committer is None):
+            raise InvalidArgument.unsent("a diff needs an author; mails need only a committer")
+        header = pb.CommitFilesRequest.Header(
+            request_id=codecs.request_uuid(request_id),
+            repository=repository,
+            expected=codecs.expectation(expected_oid),
+            start=codecs.to_bytes(start),
+            message=codecs.to_bytes(message),
+            author=codecs.signature_message(author),
+            committer=codecs.signature_message(committer),
+            allow_empty=allow_empty,
+            **_place(branch, to_ref),
         )
-        return CommitResult(
-            answer.commit_oid,
-            answer.tree_oid,
-            codecs.revision(answer.revision),
-            answer.branch_created,
-            tuple(answer.warnings),
-        )
+        opening, text = _opening(header, parents), codecs.to_bytes(patch)
+        with _unknown("patches", "author needs a name" if author is None else ""):
+            answer = await self._calls.upload(
+                opening[0], lambda: _patch_messages(opening, text), timeout_s=timeout_s
+            )
+        return _committed(answer)
 
     async def create_branch(
         self,
@@ -477,14 +525,57 @@ def _action(action: FileAction) -> pb.CommitFilesRequest.Action:
     )
 
 
+@contextlib.contextmanager
+def _unknown(option: str, refusal: str) -> Iterator[None]:
+    """Turns `refusal`, which only a node of an older release gives, into NODE_TOO_OLD."""
+    try:
+        yield
+    except InvalidArgument as error:
+        if refusal and refusal in str(error):
+            what = f"the node does not know {option}"
+            raise node_too_old(what, error.conclusion, error.request_id) from error
+        raise
+
+
+def _committed(answer: pb.CommitFilesResponse) -> CommitResult:
+    revision, warnings = codecs.revision(answer.revision), tuple(answer.warnings)
+    return CommitResult(
+        answer.commit_oid, answer.tree_oid, revision, answer.branch_created, warnings
+    )
+
+
+def _opening(
+    header: pb.CommitFilesRequest.Header,
+    parents: Sequence[str | bytes] | None,
+    apply_attributes: bool = False,
+) -> list[pb.CommitFilesRequest]:
+    """The messages before the content."""
+    request = pb.CommitFilesRequest
+    opening = [request(header=header)]
+    if apply_attributes:
+        opening.append(request(options=request.Options(apply_attributes=True)))
+    if parents is not None:
+        names = [parents] if isinstance(parents, str | bytes) else parents
+        opening.append(request(parents=request.Parents(revisions=map(codecs.to_bytes, names))))
+    return opening
+
+
+def _patch_messages(
+    opening: Sequence[pb.CommitFilesRequest], patch: bytes
+) -> Iterator[pb.CommitFilesRequest]:
+    yield from opening
+    yield pb.CommitFilesRequest(patch=patch[:_CHUNK_BYTES])
+    for offset in range(_CHUNK_BYTES, len(patch), _CHUNK_BYTES):
+        yield pb.CommitFilesRequest(chunk=patch[offset : offset + _CHUNK_BYTES])
+    yield pb.CommitFilesRequest(sha256=hashlib.sha256(patch).digest())
+
+
 def _messages(
-    header: pb.CommitFilesRequest.Header, actions: Sequence[FileAction], apply_attributes: bool
+    opening: Sequence[pb.CommitFilesRequest], actions: Sequence[FileAction]
 ) -> Iterator[pb.CommitFilesRequest]:
     """The stream of one attempt."""
     digest = hashlib.sha256()
-    yield pb.CommitFilesRequest(header=header)
-    if apply_attributes:
-        yield pb.CommitFilesRequest(options=pb.CommitFilesRequest.Options(apply_attributes=True))
+    yield from opening
     for action in actions:
         content = action.content or b""
         digest.update(content)

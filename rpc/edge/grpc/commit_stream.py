@@ -1,6 +1,6 @@
 """The stream of CommitFiles: its actions as a list, their content as bytes on their way to a file.
 
-Owns the order of the messages and the limits of a stream. Must not know what becomes of it.
+Owns the order of the messages and the limits of a stream. Must not know the repository.
 """
 
 from __future__ import annotations
@@ -12,11 +12,13 @@ from typing import Any
 
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.grpc.byte_streams import CHUNK_BYTES_MAX
+from quorepo.rpc.edge.request.uploads import Upload
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.operations.files import PATH_BYTES_MAX, check_path
-from quorepo.storage.operations.operation_jobs import FileAction
+from quorepo.storage.operations.operation_jobs import CommitFiles, FileAction
+from quorepo.storage.operations.patching import ApplyPatch
 from quorepo.v1 import operation_pb2
 
 _MODES = (0, 0o100644, 0o100755, 0o120000, 0o160000)
@@ -41,10 +43,11 @@ class CommitStream:
         self._limits = limits
         self._size = 0
         self._in_header: Sequence[Any] = ()
+        self._allow_empty = False
         self.actions: list[FileAction] = []
         self.apply_attributes = False
         self.parents: Sequence[bytes] | None = None  # revisions; None: the stream gives none
-        self.is_patch = False  # then all content is the patch, and there are no actions
+        self._is_patch = False  # then all content is the patch, and there are no actions
 
     async def header(self) -> operation_pb2.CommitFilesRequest.Header:
         """The first message. Raises InvalidArgument: it is something else."""
@@ -52,7 +55,7 @@ class CommitStream:
         if first is None or first.WhichOneof("part") != "header":
             raise InvalidArgument("the first message of CommitFiles must be a header")
         header: operation_pb2.CommitFilesRequest.Header = first.header
-        self._in_header = header.actions
+        self._in_header, self._allow_empty = header.actions, header.allow_empty
         return header
 
     async def content(self, object_format: ObjectFormat) -> AsyncIterator[bytes]:
@@ -79,8 +82,8 @@ class CommitStream:
         digest = hashlib.sha256()
         async for message in self._messages:
             part = message.WhichOneof("part")
-            is_early = not (self.actions or self.is_patch)
-            if part == "action" and not self.is_patch:
+            is_early = not (self.actions or self._is_patch)
+            if part == "action" and not self._is_patch:
                 self._begin(message.action, object_format)
                 piece = message.action.content
             elif part == "chunk":
@@ -92,7 +95,7 @@ class CommitStream:
                 if len(message.parents.revisions) > _PARENTS_MAX:
                     raise InvalidArgument(f"a commit takes at most {_PARENTS_MAX} parents")
             elif part == "patch" and is_early and not self.apply_attributes:
-                self.is_patch, piece = True, message.patch
+                self._is_patch, piece = True, message.patch
             elif part == "sha256":
                 if message.sha256 != digest.digest():
                     raise InvalidArgument("sha256 is not that of the content that arrived")
@@ -107,6 +110,20 @@ class CommitStream:
                 yield piece
         raise InvalidArgument("the stream was cut: its last message must be sha256")
 
+    def operation(
+        self, parents: list[bytes], spool: Upload, author: bytes, committer: bytes, message: bytes
+    ) -> CommitFiles | ApplyPatch:
+        """What the whole stream asks for. Raises InvalidArgument: only mails need no author."""
+        file, limits = spool.path if spool.size_bytes else None, self._limits
+        shared = file, spool.held, author, committer, message, self._allow_empty
+        if self._is_patch:
+            sizes = limits.rebase_commits_max, limits.commit_files_max, limits.commit_bytes_max
+            return ApplyPatch(parents, *shared, *sizes)
+        if not author:
+            raise InvalidArgument("author needs a name and an email")
+        base = parents[0] if parents else None
+        return CommitFiles(base, self.actions, *shared, self.apply_attributes, parents[1:])
+
     def _add(self, piece: bytes) -> None:
         """More content of the last action, or of the patch."""
         self._size += len(piece)
@@ -115,7 +132,7 @@ class CommitStream:
                 f"the content exceeds api.commit_bytes_max ({self._limits.commit_bytes_max})",
                 limit="api.commit_bytes_max",
             )
-        if not self.is_patch:
+        if not self._is_patch:
             last = self.actions[-1]
             assert last.content is not None
             last.content = last.content[0], self._size
@@ -155,7 +172,7 @@ class CommitStream:
         )
 
     def _continue(self, chunk: bytes) -> bytes:
-        if not self.is_patch and (not self.actions or self.actions[-1].content is None):
+        if not self._is_patch and (not self.actions or self.actions[-1].content is None):
             raise InvalidArgument("a chunk must follow an action that takes content")
         if len(chunk) > CHUNK_BYTES_MAX:
             raise InvalidArgument(f"a chunk has {len(chunk)} bytes, at most {CHUNK_BYTES_MAX}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any
 
 from quorepo.rpc.config.sections import ApiSection
@@ -46,7 +46,7 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.names import normalize_path
-from quorepo.storage.operations.operation_jobs import CommitFiles, Fetch, MakeTag
+from quorepo.storage.operations.operation_jobs import Fetch, MakeTag
 from quorepo.v1 import common_pb2, operation_pb2, operation_pb2_grpc
 
 PB = operation_pb2
@@ -123,7 +123,10 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         branch = self._steps.destination(header)
         with telling_request_id(request_id := request_uuid(header.request_id)):
             await self._guard.authorize("write", header.repository)
-            author, committer = self._steps.people(header.author, header.committer)
+            if header.committer.ByteSize() and not (header.author.ByteSize() or header.message):
+                author, committer = b"", self._steps.person(header.committer, "committer")  # mails
+            else:
+                author, committer = self._steps.people(header.author, header.committer)
             message = _message(header.message)
             left_s = time_left_s(context, PROPOSE_TIMEOUT_S)
             async with self._operations.confirming(left_s) as confirmed:
@@ -138,18 +141,8 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
 
                     async def build(view: RepositoryView) -> Built:
                         tip = view.refs.get(branch)
-                        base = await self._base(view, tip, header)
-                        files = CommitFiles(
-                            base,
-                            stream.actions,
-                            spool.path if spool.size_bytes else None,
-                            spool.held,
-                            author,
-                            committer,
-                            message,
-                            header.allow_empty,
-                            stream.apply_attributes,
-                        )
+                        parents = await self._parents(view, tip, header, stream.parents)
+                        files = stream.operation(parents, spool, author, committer, message)
                         new, answer, packs = await self._steps.make(view, branch, files)
                         answer["created"] = tip is None
                         return Built(
@@ -289,6 +282,29 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
     @_counted
     async def Rebase(self, request: PB.RebaseRequest, context: Context) -> PB.RebaseResponse:
         return await self._merges.rebase(request, context)
+
+    async def _parents(
+        self,
+        view: RepositoryView,
+        tip: bytes | None,
+        header: PB.CommitFilesRequest.Header,
+        given: Sequence[bytes] | None,
+    ) -> list[bytes]:
+        if given is None:
+            base = await self._base(view, tip, header)
+            return [base] if base else []
+        if header.start or header.destination.HasField("start"):
+            raise InvalidArgument("parents take the place of start: set only one of them")
+        parents = [await self._steps.branch_or_commit(view, name) for name in given]
+        if len(set(parents)) < len(parents):
+            raise InvalidArgument("parents name one commit twice")
+        # Otherwise a retry after a lost race would drop the winner's commit.
+        if tip and tip not in parents and header.expected.WhichOneof("kind") != "oid":
+            raise Rejected(
+                f"the ref is at {tip.hex()}, which is not one of the parents",
+                next_step="build on that commit, or name it as the expected value to replace it",
+            )
+        return parents
 
     async def _base(
         self, view: RepositoryView, tip: bytes | None, header: PB.CommitFilesRequest.Header
