@@ -17,6 +17,7 @@ from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Clock, Origin
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.edge.request.uploads import Upload
 from quorepo.rpc.edge.writes.fork_refs import ForkRefs
@@ -94,7 +95,7 @@ class SeparateForks:
         async with Upload(self.reads.layout(source.group), self.disk) as upload:
             async with self.push_slots.take():
                 job = PackReached(list(dict.fromkeys(refs.values())), upload.path)
-                with admitted():
+                with admitted(), Phase("pack"):
                     await self.workers.run(job, source.describe(), self.limits.worker_timeout_s)
             return await new.make(path, content, upload.path, origin, lambda _text: None, rest)
 

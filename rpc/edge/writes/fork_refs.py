@@ -38,7 +38,7 @@ class ForkRefs:
         for given, pattern in meant.items():
             if not refs or (is_literal(pattern) and refs.keys().isdisjoint(starts_of(pattern))):
                 raise NotFound(
-                    f"no ref of {view.path!r} matches {given!r}; no fork was made",
+                    f"no ref of {view.path!r} matches {given!r}",
                     next_step="name a branch, a tag or a pattern such as 'release/*'; "
                     "`quorepo ref list` shows the refs",
                 )

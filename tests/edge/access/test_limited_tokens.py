@@ -76,6 +76,8 @@ def test_every_writing_call_keeps_to_the_patterns(api, admin, app):
             lambda: do.cherry_pick(app, "main", "topic", committer=ANN),
             lambda: do.revert(app, "main", "main", author=ANN),
             lambda: do.rebase(app, "topic", "main", committer=ANN),
+            lambda: do.merge(app, "agent/one", "topic", author=ANN, to_ref="refs/merges/1"),
+            lambda: do.fetch_ref(app, "refs/heads/other", "topic", source_repository=app),
             lambda: refs.update(app, [RefUpdate("refs/notes/x", tip, "")]),
             lambda: refs.delete(app, ["refs/heads/topic"]),
             lambda: refs.restore(app, ["refs/heads/main"], before=before.revision),

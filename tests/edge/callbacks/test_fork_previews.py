@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 from support.callbacks import YES
+from support.levels import raise_level
 
 from quorepo.rpc.edge.callbacks.previews import PreviewReader
 from quorepo.storage.errors import Unauthenticated
@@ -31,6 +32,25 @@ def test_a_preview_of_a_fork_shows_only_what_the_forks_refs_reached(
     admin.repositories.fork(app, f"{team}fork")
     admin.refs.update(f"{team}fork", [RefUpdate(MAIN, first, expected_oid=second)])
     assert seen == [[first, second, ""]] * 2
+
+
+@pytest.mark.parametrize("separate", [False, True])
+def test_a_callback_is_asked_about_the_chosen_refs_only(
+    api, hook, admin, client_of, push, team, app, separate
+):
+    raise_level(api.under_test)
+    push("main", "main:topic")
+    seen = []
+
+    def answer(asked):
+        with client_of(asked["token"]) as client:
+            seen.extend(ref.name.decode() for ref in client.refs.list(f"{team}fork"))
+        seen.extend(ref["name"] for ref in asked["refs"])
+        return YES
+
+    hook.answer = answer
+    admin.repositories.fork(app, f"{team}fork", only="topic", separate=separate)
+    assert seen == ["refs/heads/topic"] * 2
 
 
 def test_a_previews_token_is_not_renewed_after_the_answer():

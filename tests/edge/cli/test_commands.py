@@ -18,8 +18,9 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 from support import cli
 from support.access import create, reading, unique
 from support.edge import TOKEN
-from support.git import git, through_the_api
+from support.git import git, refs_of, through_the_api
 from support.grpc_api import serving_api
+from support.levels import raise_level
 from support.ssh import make_key
 
 from quorepo.rpc.cli.common.unit_options import Duration
@@ -130,6 +131,29 @@ def test_a_new_repository_comes_with_url_and_token(run, app, git_may, verb, role
     assert made.keys() - run.json(f"{line}3").keys() == {"url", "token", "expires"}
     git("ls-remote", made["url"].replace("//", f"//git:{made['token']}@"))
     assert (git_may(f"{app}2", made["token"]), git_may(app, made["token"])) == (role, "none")
+
+
+def test_all_options_of_a_fork_work_together(run, api, app, work):
+    raise_level(api.under_test)
+    work.commit("first")
+    work.git("push", "--quiet", api.under_test.url(app), "main:one", "main:two", "main:three")
+    assert "needs --mint" in run(f"repo fork {app} {app}2 --ref one", 2).stderr
+    options = "--only one --only 'tw*' --separate --expires-in 2h --mint write --ref two"
+    made = run.json(f"repo fork {app} {app}2 {options}")
+    assert made["expire_time"] == run.json(f"repo info {app}2")["expire_time"]
+    assert list(refs_of(api.under_test.url(f"{app}2"))) == [
+        "HEAD",
+        "refs/heads/one",
+        "refs/heads/two",
+    ]
+    for path, token in (
+        (f"{app}2", made["token"]),
+        (f"{app}3", run.json(f"repo create {app}3 --mint write --ref two")["token"]),
+        (app, run.json(f"access token {app} --write --ref two")["token"]),
+    ):
+        url = api.under_test.url(path, token)
+        work.git("push", url, "main:two")
+        assert "limit to 'two'" in work.git("push", url, "main:four", check=False).stderr
 
 
 def test_tokens_and_keys_are_listed_and_ended(run, api, name, app):

@@ -192,6 +192,18 @@ def test_a_private_source_does_not_become_public(api, client, source, team, sepa
         own.repositories.fork(SOURCE, f"{team}/fork", only="main", separate=separate)
 
 
+def test_a_separate_fork_keeps_the_object_format_and_gets_a_branch_as_head(
+    api, client, team, tmp_path
+):
+    work = WorkTree(tmp_path / "work", object_format="sha256")
+    tip = work.commit("first")
+    client.repositories.create(f"{team}/app", object_format="sha256")
+    work.git("push", "--quiet", api.under_test.url(f"{team}/app"), "main")
+    client.refs.set_head(f"{team}/app", oid=tip)
+    client.repositories.fork(f"{team}/app", f"{team}/fork", separate=True)
+    assert refs_of(api.under_test.url(f"{team}/fork")) == {"HEAD": tip, "refs/heads/main": tip}
+
+
 def test_a_separate_fork_that_fails_late_leaves_nothing(api, client, source, team, tmp_path):
     before = client.repositories.fork(SOURCE, f"{team}/fits", only="main", separate=True)
     size = client.repositories.size(before.path).pack_bytes

@@ -162,6 +162,17 @@ def test_fork_begins_as_its_source_and_goes_its_own_way(machine: Machine) -> Non
     assert machine.repository("fork")["forked_from"] == REPOSITORY
 
 
+def test_fork_of_some_refs_takes_those_that_match_at_its_index(machine: Machine) -> None:
+    body = log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY)
+    body.only.CopyFrom(log_pb2.SomeRefs(globs=["refs/heads/a*", "*/ä?"], hidden=[b"refs/heads/a"]))
+    assert machine.rejection(body) == log_pb2.REJECTION_REASON_REVERIFY
+    machine.push(*(update(f"refs/heads/{name}", 1) for name in ("a/hidden", "ab", "b", "ä1")))
+    machine.apply(head_to(detached=1))
+    machine.apply(body)
+    assert machine.refs("fork") == {"ab": 1, "ä1": 1}
+    assert machine.repository("fork")["detached_head"] is None
+
+
 def test_fork_of_nothing_and_fork_over_something_are_refused(machine: Machine) -> None:
     refused = {
         ("fork", "nothing"): log_pb2.REJECTION_REASON_REPOSITORY_NOT_FOUND,
