@@ -13,7 +13,7 @@ from google.rpc import status_pb2
 
 from quorepo.rpc.client import types
 from quorepo.rpc.client.by_name import taken
-from quorepo.rpc.client.errors import InvalidArgument, LimitExceeded
+from quorepo.rpc.client.errors import InvalidArgument, LimitExceeded, conflict_of
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.v1 import (
     blob_pb2,
@@ -197,7 +197,8 @@ def merge_result(message: operation_pb2.MergeResponse) -> types.MergeResult:
 
 def merge_check(message: operation_pb2.MergeCheckResponse) -> types.MergeCheck:
     paths = tuple(conflict.path for conflict in message.conflicts)
-    return taken(types.MergeCheck, message, conflict_paths=paths)
+    conflicts = tuple(map(conflict_of, message.conflicts))
+    return taken(types.MergeCheck, message, conflict_paths=paths, conflicts=conflicts)
 
 
 def event(cursor: bytes, message: event_pb2.Event) -> types.Event:

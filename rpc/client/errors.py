@@ -205,6 +205,12 @@ class NameConflict(ApiError):
             self.name, self.conflicting_name = detail.name, detail.conflicting_name
 
 
+def conflict_of(message: errors_pb2.MergeConflict.Conflict) -> Conflict:
+    """An enumeration that is not set becomes empty."""
+    unset = {name: "" for name in ("kind", "no_text") if not getattr(message, name)}
+    return taken(Conflict, message, **unset)
+
+
 class MergeConflict(ApiError):
     """A merge, cherry-pick, revert or rebase needs a person; nothing was changed.
 
@@ -223,7 +229,7 @@ class MergeConflict(ApiError):
     def _take_details(self, status: status_pb2.Status) -> None:
         detail = _detail(status, errors_pb2.MergeConflict)
         if detail is not None:
-            self.conflicts = tuple(taken(Conflict, one) for one in detail.conflicts)
+            self.conflicts = tuple(map(conflict_of, detail.conflicts))
             self.conflict_count, self.commit_oid = detail.conflict_count, detail.commit_oid
             self.our_commit_oid = detail.our_commit_oid
 

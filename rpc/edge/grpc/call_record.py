@@ -86,6 +86,8 @@ def _add_refs(change: Change, message: Any, has: Any) -> None:
     names = message.names if "names" in has else ()
     if isinstance(message, operation_pb2.FetchRefRequest):
         names = [_name(message.name, "branch")]
+    if "destination" in has and message.HasField("destination"):
+        names = [message.destination.ref]
     change.names = names or [_name(getattr(message, key), key) for key in _PREFIXES if key in has]
     change.refs_count = len(change.names)
 
@@ -103,7 +105,10 @@ def _name(name: bytes, kind: str) -> bytes:
 def answered(change: Change, response: Any) -> None:
     """Adds what only the answer tells: that nothing had to be done, or could not be."""
     if isinstance(response, operation_pb2.MergeResponse):
-        if response.outcome == operation_pb2.MergeResponse.OUTCOME_UP_TO_DATE:
+        if (
+            response.outcome == operation_pb2.MergeResponse.OUTCOME_UP_TO_DATE
+            and change.outcome != "applied"
+        ):
             change.settle("unchanged")
     elif isinstance(response, ref_pb2.RestoreRefsResponse):
         if not response.changes:

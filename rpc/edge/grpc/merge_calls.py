@@ -242,7 +242,7 @@ class MergeCalls:
         """The commit that an operation builds on."""
         if destination.HasField("start"):
             return await self._steps.branch_or_commit(view, destination.start)
-        if (tip := view.refs.get(ref)) is None:
+        if (tip := await self._steps.tip(view, ref)) is None:
             what = "branch" if ref.startswith(b"refs/heads/") else "ref"
             raise NotFound(f"{what} {shown(ref)} does not exist", missing="ref")
         return tip

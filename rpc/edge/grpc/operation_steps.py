@@ -40,6 +40,7 @@ from quorepo.storage.errors import (
     InvalidArgument,
     Rejected,
 )
+from quorepo.storage.history.revisions import shown
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.names import normalize_path
 from quorepo.storage.operations import merging
@@ -89,6 +90,16 @@ class OperationSteps:
         return await self.commit(
             view, _as_branch(self._visible_refs.shown_to(caller(), view), name)
         )
+
+    async def tip(self, view: RepositoryView, ref: bytes) -> bytes | None:
+        """The commit of a ref that an operation builds on. A branch can hold nothing else."""
+        tip = view.refs.get(ref)
+        if tip and not ref.startswith(b"refs/heads/") and await self.commit(view, ref) != tip:
+            raise InvalidArgument(
+                f"{shown(ref)} is no commit but an annotated tag",
+                next_step="set destination.start to replace the tag",
+            )
+        return tip
 
     async def change(
         self, request: Any, ref: bytes, build: _Build, context: Context,

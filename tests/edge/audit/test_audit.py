@@ -227,3 +227,18 @@ def test_the_command_prints_one_line_for_each_record(api, team, tmp_path):
     assert document["records"][1]["refs"][0]["name"] == name
     assert "kind: refusal" in run("audit", "--path", team, "-o", "yaml").stdout
     assert "is no time" in run("audit", "--since", "soon").stderr
+
+
+def test_a_merge_to_a_ref_is_recorded_with_that_ref(api, team, work):
+    path, ref = f"{team}/app", "refs/merge-requests/1/merge"
+    push_history(api, work, path)
+    with connect(api) as client:
+        assert client.operations.merge(path, "main", "main", to_ref=ref).outcome == "up_to_date"
+    with (
+        connect(api, add_user(api, "read").token) as client,
+        pytest.raises(errors.PermissionDenied),
+    ):
+        client.operations.merge(path, "main", "main", to_ref=ref)
+    api.under_test.settle()
+    records = [r for r in audit(api, path) if [one.name for one in r.refs] == [ref]]
+    assert sorted(record.kind for record in records) == ["change", "refusal"]

@@ -160,6 +160,14 @@ def test_a_fork_and_a_commit_of_the_api_can_be_read_too(hook, admin, client_of, 
     assert hook.asked[-1]["request_id"] == request_id
 
 
+def test_a_callback_judges_the_ref_that_a_merge_goes_to(hook, admin, push, app):
+    push("main")
+    hook.answer, ref = lambda _: NO, "refs/merge-requests/1/merge"
+    with pytest.raises(errors.PermissionDenied):
+        admin.operations.merge(app, "main", "main", to_ref=ref)
+    assert [update["name"] for update in hook.asked[-1]["refs"]] == [ref]
+
+
 def test_a_callback_below_does_not_overrule_a_callback_above(hook, admin, push, app):
     push("main")
     with serving_hook() as own:

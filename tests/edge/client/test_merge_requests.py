@@ -5,7 +5,7 @@ from __future__ import annotations
 import uuid
 
 import pytest
-from support.git import refs_of
+from support.git import clone, git, refs_of
 
 from quorepo import errors
 from quorepo.types import FileAction, Resolution, Resolved, Signature
@@ -84,6 +84,41 @@ def test_a_destination_is_judged_like_any_change_of_that_ref(client, path, write
     with pytest.raises(errors.InvalidArgument, match="only one"):
         client.call(both)
     assert refs() == before
+
+
+def test_a_ref_that_names_no_commit_is_replaced_but_not_built_on(client, path, write, refs):
+    client.operations.create_tag(path, "v1", "main", message="one", tagger=ADA)
+    on_tag = operation_pb2.MergeRequest(
+        repository=path, source=b"topic", destination={"ref": b"refs/tags/v1"}
+    )
+    with pytest.raises(errors.InvalidArgument, match="is no commit"):
+        client.call(on_tag)
+    made = client.operations.merge(path, "v1", "topic", author=ADA, to_ref="refs/tags/v1")
+    assert refs()["refs/tags/v1"] == made.commit_oid
+
+
+def test_the_conflict_of_a_fork_is_resolved_into_a_ref(api, client, path, write, refs, tmp_path):
+    fork, calls = f"{path}-fork", client.operations
+    client.repositories.fork(path, fork)
+    actions = [FileAction("write", name, b"fork\n") for name in ("file", "ours", "new")]
+    theirs = calls.commit_files(fork, "topic", actions, message="edit", author=ADA).commit_oid
+    ours = write("main", file=b"ours\n")
+    before = refs()
+    check = calls.merge_check(path, "main", "topic", source_repository=fork, with_text=["ours"])
+    assert [(one.path, one.kind, one.no_text) for one in check.conflicts] == [
+        (b"file", "content", "left_out"),
+        (b"ours", "add_add", ""),
+    ]
+    assert b"\no\n=======\nfork\n" in check.conflicts[1].text
+    resolutions = [Resolution("file", "theirs"), Resolution("ours", "content", b"both\n")]
+    given = Resolved(ours, theirs, resolutions)
+    made = calls.merge(
+        path, "main", "topic", author=ADA, source_repository=fork, to_ref=REF, resolved=given
+    )
+    assert refs() == {**before, REF: made.commit_oid}
+    mirror = clone(api.under_test.url(path), tmp_path / "mirror", "--mirror")
+    files = (f"{REF}:{name}" for name in ("file", "ours", "new"))
+    assert git("show", *files, cwd=mirror).stdout == "fork\nboth\nfork\n"
 
 
 @pytest.mark.parametrize("operation", ["merge", "cherry-pick", "revert"])
