@@ -358,6 +358,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} ended SSH connections because too many others do not log in"
           action: "its log names the clients (ssh login refused): keep them out, or raise ssh.logins_max"
+      - alert: QuorepoEndOverdue
+        expr: min by (job) (quorepo_end_overdue_seconds) > 600
+        for: 5m
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.job }} has a repository that was not deleted at its end"
+          action: "the leader's log names it (a rule holds an end back), or says why (an end is put off). Delete it, or keep it: quorepo repo expire PATH --in never"
       - alert: QuorepoWatcherBehind
         expr: quorepo_watch_lag_entries > 10000
         for: 10m

@@ -35,6 +35,8 @@ class Rule(_message.Message):
     MAX_FILE_BYTES_FIELD_NUMBER: _builtins.int
     MAX_PUSH_BYTES_FIELD_NUMBER: _builtins.int
     MAX_REPOSITORY_BYTES_FIELD_NUMBER: _builtins.int
+    MAX_TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    MAX_REPOSITORIES_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     ref_pattern: _builtins.str
     """`main`, `release/*`, `refs/tags/*`, `*`"""
@@ -47,6 +49,12 @@ class Rule(_message.Message):
     """of the pack that a change brings; 0: no limit"""
     max_repository_bytes: _builtins.int
     """of each repository's packs and LFS files, without those shared with a fork's source; 0: no limit"""
+    max_total_bytes: _builtins.int
+    """The quota of a path that ends in a slash, whatever the pattern; 0: no limit.
+    of all packs and LFS files below the path, each counted once
+    """
+    max_repositories: _builtins.int
+    """below the path"""
     @_builtins.property
     def pushers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """only these may change the refs: a user, `@group`, `ISSUER:SUB`, a callback's `PATH/:NAME`, `*` for SUB or NAME; empty: all writers"""
@@ -62,10 +70,12 @@ class Rule(_message.Message):
         max_file_bytes: _builtins.int = ...,
         max_push_bytes: _builtins.int = ...,
         max_repository_bytes: _builtins.int = ...,
+        max_total_bytes: _builtins.int = ...,
+        max_repositories: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_file_bytes", b"max_file_bytes", "max_push_bytes", b"max_push_bytes", "max_repository_bytes", b"max_repository_bytes", "no_delete", b"no_delete", "no_force", b"no_force", "path", b"path", "pushers", b"pushers", "ref_pattern", b"ref_pattern"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_file_bytes", b"max_file_bytes", "max_push_bytes", b"max_push_bytes", "max_repositories", b"max_repositories", "max_repository_bytes", b"max_repository_bytes", "max_total_bytes", b"max_total_bytes", "no_delete", b"no_delete", "no_force", b"no_force", "path", b"path", "pushers", b"pushers", "ref_pattern", b"ref_pattern"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -77,19 +87,27 @@ class SetRuleRequest(_message.Message):
 
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     RULE_FIELD_NUMBER: _builtins.int
+    RULE_WITH_QUOTA_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     @_builtins.property
-    def rule(self) -> Global___Rule: ...
+    def rule(self) -> Global___Rule:
+        """without a quota"""
+
+    @_builtins.property
+    def rule_with_quota(self) -> Global___Rule:
+        """in the place of `rule`, so that an older node refuses the request"""
+
     def __init__(
         self,
         *,
         request_id: _builtins.str = ...,
         rule: Global___Rule | None = ...,
+        rule_with_quota: Global___Rule | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["rule", b"rule"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["rule", b"rule", "rule_with_quota", b"rule_with_quota"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "rule", b"rule"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "rule", b"rule", "rule_with_quota", b"rule_with_quota"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -171,3 +189,63 @@ class ListRulesResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListRulesResponse: _TypeAlias = ListRulesResponse  # noqa: Y015
+
+@_typing.final
+class GetPathUsageRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    """empty: `/`; `team` means `team/` unless it names a repository"""
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetPathUsageRequest: _TypeAlias = GetPathUsageRequest  # noqa: Y015
+
+@_typing.final
+class GetPathUsageResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    REPOSITORIES_FIELD_NUMBER: _builtins.int
+    TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    PACK_BYTES_FIELD_NUMBER: _builtins.int
+    LFS_BYTES_FIELD_NUMBER: _builtins.int
+    MAX_TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    MAX_REPOSITORIES_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    """as it was understood"""
+    repositories: _builtins.int
+    """without deleted ones"""
+    total_bytes: _builtins.int
+    pack_bytes: _builtins.int
+    lfs_bytes: _builtins.int
+    max_total_bytes: _builtins.int
+    """The quota on exactly this path; 0: none, or the caller may not create repositories there."""
+    max_repositories: _builtins.int
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        repositories: _builtins.int = ...,
+        total_bytes: _builtins.int = ...,
+        pack_bytes: _builtins.int = ...,
+        lfs_bytes: _builtins.int = ...,
+        max_total_bytes: _builtins.int = ...,
+        max_repositories: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lfs_bytes", b"lfs_bytes", "max_repositories", b"max_repositories", "max_total_bytes", b"max_total_bytes", "pack_bytes", b"pack_bytes", "path", b"path", "repositories", b"repositories", "total_bytes", b"total_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetPathUsageResponse: _TypeAlias = GetPathUsageResponse  # noqa: Y015

@@ -50,6 +50,11 @@ class RuleServiceStub:
                 request_serializer=quorepo_dot_v1_dot_rule__pb2.ListRulesRequest.SerializeToString,
                 response_deserializer=quorepo_dot_v1_dot_rule__pb2.ListRulesResponse.FromString,
                 _registered_method=True)
+        self.GetPathUsage = channel.unary_unary(
+                '/quorepo.v1.RuleService/GetPathUsage',
+                request_serializer=quorepo_dot_v1_dot_rule__pb2.GetPathUsageRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_rule__pb2.GetPathUsageResponse.FromString,
+                _registered_method=True)
 
 
 class RuleServiceServicer:
@@ -76,6 +81,13 @@ class RuleServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetPathUsage(self, request, context):
+        """Adds up the repositories at or below a path that the caller may read. Shared packs and LFS files count once.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RuleServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -93,6 +105,11 @@ def add_RuleServiceServicer_to_server(servicer, server):
                     servicer.ListRules,
                     request_deserializer=quorepo_dot_v1_dot_rule__pb2.ListRulesRequest.FromString,
                     response_serializer=quorepo_dot_v1_dot_rule__pb2.ListRulesResponse.SerializeToString,
+            ),
+            'GetPathUsage': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetPathUsage,
+                    request_deserializer=quorepo_dot_v1_dot_rule__pb2.GetPathUsageRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_rule__pb2.GetPathUsageResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -176,6 +193,33 @@ class RuleService:
             '/quorepo.v1.RuleService/ListRules',
             quorepo_dot_v1_dot_rule__pb2.ListRulesRequest.SerializeToString,
             quorepo_dot_v1_dot_rule__pb2.ListRulesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetPathUsage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.RuleService/GetPathUsage',
+            quorepo_dot_v1_dot_rule__pb2.GetPathUsageRequest.SerializeToString,
+            quorepo_dot_v1_dot_rule__pb2.GetPathUsageResponse.FromString,
             options,
             channel_credentials,
             insecure,

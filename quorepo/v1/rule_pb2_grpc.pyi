@@ -41,6 +41,8 @@ class RuleServiceStub:
     """Removes the rule with exactly this path and pattern. Needs an admin of the path or above."""
     ListRules: _grpc.UnaryUnaryMultiCallable[_rule_pb2.ListRulesRequest, _rule_pb2.ListRulesResponse]
     """The rules on a path, above it and below it. Needs an admin of the path or above; for one repository, a writer."""
+    GetPathUsage: _grpc.UnaryUnaryMultiCallable[_rule_pb2.GetPathUsageRequest, _rule_pb2.GetPathUsageResponse]
+    """Adds up the repositories at or below a path that the caller may read. Shared packs and LFS files count once."""
 
 @_typing.type_check_only
 class RuleServiceAsyncStub(RuleServiceStub):
@@ -51,6 +53,8 @@ class RuleServiceAsyncStub(RuleServiceStub):
     """Removes the rule with exactly this path and pattern. Needs an admin of the path or above."""
     ListRules: _aio.UnaryUnaryMultiCallable[_rule_pb2.ListRulesRequest, _rule_pb2.ListRulesResponse]  # type: ignore[assignment]
     """The rules on a path, above it and below it. Needs an admin of the path or above; for one repository, a writer."""
+    GetPathUsage: _aio.UnaryUnaryMultiCallable[_rule_pb2.GetPathUsageRequest, _rule_pb2.GetPathUsageResponse]  # type: ignore[assignment]
+    """Adds up the repositories at or below a path that the caller may read. Shared packs and LFS files count once."""
 
 class RuleServiceServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -76,5 +80,13 @@ class RuleServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_rule_pb2.ListRulesResponse, _abc.Awaitable[_rule_pb2.ListRulesResponse]]:
         """The rules on a path, above it and below it. Needs an admin of the path or above; for one repository, a writer."""
+
+    @_abc_1.abstractmethod
+    def GetPathUsage(
+        self,
+        request: _rule_pb2.GetPathUsageRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_rule_pb2.GetPathUsageResponse, _abc.Awaitable[_rule_pb2.GetPathUsageResponse]]:
+        """Adds up the repositories at or below a path that the caller may read. Shared packs and LFS files count once."""
 
 def add_RuleServiceServicer_to_server(servicer: RuleServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -22,6 +22,7 @@ __all__ = [
     "Issuer",
     "MintedToken",
     "NewCredential",
+    "PathUsage",
     "Rule",
     "User",
     "UserGroup",
@@ -82,6 +83,20 @@ class NewCredential:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class PathUsage:
+    """The repositories at or below a path that the caller may read; shared files count once."""
+
+    path: str
+    repositories: int
+    total_bytes: int
+    pack_bytes: int
+    lfs_bytes: int
+    max_total_bytes: int  # the quota on exactly this path; 0: none that the caller may know
+    max_repositories: int
+
+
+@with_added_fields
+@dataclasses.dataclass(frozen=True, slots=True)
 class Rule:
     """A rule for refs; see docs/rules.md. A size of 0 is no limit."""
 
@@ -93,6 +108,8 @@ class Rule:
     max_file_bytes: int
     max_push_bytes: int
     max_repository_bytes: int
+    max_total_bytes: int = added(0)
+    max_repositories: int = added(0)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

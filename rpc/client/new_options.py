@@ -16,6 +16,7 @@ from quorepo.rpc.client.errors import ApiError, node_too_old
 # By the name of a request's field: the option in words, and a part of the older node's refusal.
 # A node that knows the field must not use that part for a request that sets the field.
 _OPTIONS = {
+    "rule_with_quota": ("quotas", "'' is no path"),
     "destination": ("a destination ref or resolutions", "'': ref name has an empty component"),
     "pick": ("the check of a cherry-pick or revert", "a revision must have 1 to"),
     "create_target": ("the end of a repository", "repository path '' is empty"),

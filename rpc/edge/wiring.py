@@ -31,11 +31,12 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                                      reads, users_file, workers
                fetches               bundles, disk, fetch_cache, fetch_slots, fork_walks, reads,
                                      small_replies, stale_reads, workers
-    writes     repositories          core, reads
+    writes     quotas                directory, reads
+               repositories          core, quotas, reads
                verifier              fork_walks, fsck, reads, workers
                rule_checker          reads, workers
                lfs_checker           reads, workers
-               gate                  callbacks, directory, lfs_checker, previews, reads,
+               gate                  callbacks, directory, lfs_checker, previews, quotas, reads,
                                      rule_checker
                entry_sharing         core, directory, room
                transactions          core, entry_sharing, gate, reads, reservations, room
@@ -53,7 +54,7 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                                      room, staged, transactions, verifier
     lfs        lfs_tokens            access_changes, directory, logins
                lfs_files             access_changes, directory, disk, guard, lfs_uploads,
-                                     push_slots, pushes, reads, repositories, rule_checker,
+                                     push_slots, pushes, quotas, reads, repositories, rule_checker,
                                      stale_reads
                lfs_locks             core, guard, lfs_files, reads
     imports    imports               disk, guard, lfs_files, new_repositories, reads, repeats,
@@ -139,6 +140,7 @@ from quorepo.rpc.edge.grpc.merge_calls import MergeCalls
 from quorepo.rpc.edge.grpc.observation_service import ObservationService
 from quorepo.rpc.edge.grpc.operation_service import OperationService
 from quorepo.rpc.edge.grpc.operation_steps import OperationSteps
+from quorepo.rpc.edge.grpc.path_usage import PathUsage
 from quorepo.rpc.edge.grpc.ref_log import RefLog
 from quorepo.rpc.edge.grpc.ref_restore import RefRestores
 from quorepo.rpc.edge.grpc.ref_service import RefService
@@ -222,6 +224,7 @@ from quorepo.rpc.edge.writes.lfs_checks import LfsChecker
 from quorepo.rpc.edge.writes.lfs_uploads import LfsUploads
 from quorepo.rpc.edge.writes.new_repositories import NewRepositories
 from quorepo.rpc.edge.writes.push import Pushes
+from quorepo.rpc.edge.writes.quotas import Quotas
 from quorepo.rpc.edge.writes.ref_parts import Room
 from quorepo.rpc.edge.writes.repository_ends import RepositoryEnds
 from quorepo.rpc.edge.writes.repository_paths import Repositories
@@ -358,7 +361,10 @@ class Edge:
         )
 
     def _wire_writes(self, config: NodeConfig) -> None:
-        self.repositories = Repositories(self.core, self.reads, config.storage.undelete_retention_s)
+        self.quotas = Quotas(self.directory, self.reads, self.tasks, self.metrics)
+        self.repositories = Repositories(
+            self.core, self.quotas, self.reads, config.storage.undelete_retention_s
+        )
         self.reservations = self.repositories.reservations
         self.verifier = Verifier(
             self.fork_walks, self.fsck, self.reads, self.workers, config.limits
@@ -370,8 +376,8 @@ class Edge:
             self.guard, self.reads, self.workers, self.metrics, config.advertise, config.limits
         )
         self.gate = Gate(
-            self.callbacks, self.directory, self.lfs_checker, self.previews, self.reads,
-            self.rule_checker,
+            self.callbacks, self.directory, self.lfs_checker, self.previews, self.quotas,
+            self.reads, self.rule_checker,
         )
         self.entry_sharing = EntrySharing(self.core, self.directory, self.room)
         self.transactions = Transactions(
@@ -412,8 +418,8 @@ class Edge:
         slots = TransferSlots(config.workers.queue_max, self.metrics)
         self.lfs_files = LfsFiles(
             self.access_changes, self.directory, self.disk, self.guard, self.lfs_uploads,
-            self.push_slots, self.pushes, self.reads, self.repositories, self.rule_checker,
-            self.stale_reads, slots, self.origins, config.limits,
+            self.push_slots, self.pushes, self.quotas, self.reads, self.repositories,
+            self.rule_checker, self.stale_reads, slots, self.origins, config.limits,
         )
         self.lfs_locks = LfsLocks(self.core, self.lfs_files, self.guard, self.reads, self.origins)
 
@@ -582,7 +588,11 @@ class Edge:
                 access_calls, self.directory, self.guard, self.node_reports, self.reads,
                 self.users_file, config.auth,
             ),
-            RuleService(access_calls, self.directory, self.guard, self.reads, self.visible_refs),
+            RuleService(
+                access_calls, self.directory, self.guard,
+                PathUsage(self.guard, self.quotas, self.reads, self.visible_repositories),
+                self.reads, self.visible_refs,
+            ),
             CallbackService(access_calls, self.directory, self.guard, config.callbacks),
             AuditService(
                 self.guard, self.peers, self.reads, self.trail, self.visible_refs, config.node

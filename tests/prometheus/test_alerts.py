@@ -159,3 +159,9 @@ def test_problems_with_users_are_told_and_an_election_is_not(tmp_path):
         "QuorepoAccessOutdated": (0, None),
     }
     check_alerts(tmp_path, series | problem("n1", "users_files_differ"), fires)
+
+
+def test_an_overdue_end_is_told_and_one_wrong_clock_is_not(tmp_path):
+    late = node("n1", quorepo_end_overdue_seconds=700)
+    check_alerts(tmp_path, late, {"QuorepoEndOverdue": (5 * MINUTE, None)})
+    check_alerts(tmp_path, late | node("n2", quorepo_end_overdue_seconds=0), {})

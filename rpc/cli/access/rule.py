@@ -26,7 +26,10 @@ _SIZES = {
     "max_file_bytes": "The largest file that may be added, such as 10MB or 1GiB.",
     "max_push_bytes": "The largest pack that one push may bring.",
     "max_repository_bytes": "The most bytes of its own that each repository may have.",
+    "max_total_bytes": "The most bytes that all repositories below the path may have together.",
 }
+_NUMBERS = (*_SIZES, "max_repositories")
+_QUOTA = ("max_total_bytes", "max_repositories")
 _PUSHER = (
     "Only this user, @group, ISSUER:SUB or callback's user PATH/:NAME may change the refs. "
     "May be repeated."
@@ -47,6 +50,13 @@ def _restrictions(*, hidden: bool) -> Callable[[_Function], _Function]:
             "--pusher", "pushers", multiple=True, metavar="NAME", help=_PUSHER, hidden=hidden
         ),
         *(click.option(_option(k), type=Size(), help=h, hidden=hidden) for k, h in _SIZES.items()),
+        click.option(
+            "--max-repositories",
+            type=click.IntRange(1, 2**63 - 1),
+            metavar="COUNT",
+            help="The most repositories that may exist below the path.",
+            hidden=hidden,
+        ),
     ]
 
     def decorate(function: _Function) -> _Function:
@@ -88,8 +98,9 @@ def set_(
       quorepo access rule set team/app main --no-force --pusher @maintainers
       quorepo access rule set team/ 'refs/tags/*' --no-force
       quorepo access rule set / '*' --max-file-bytes 10000000
+      quorepo access rule set agents/ '*' --max-total-bytes 50GB --max-repositories 1000
     """
-    given |= {key: given[key] or 0 for key in _SIZES}
+    given |= {key: given[key] or 0 for key in _NUMBERS}
     with api_client(settings) as client:
         change = client.rules.set(path, ref_pattern, request_id=request_id, **given)
     document = {"path": path, "ref_pattern": ref_pattern, **given}
@@ -101,7 +112,9 @@ def set_(
     elif count := change.matched_refs:
         about = "at least " if change.may_match_more else ""
         note(f"the rule matches {about}{count} {'ref' if count == 1 else 'refs'}")
-    if change.warnings or not change.matched_refs:
+    if any(given[key] for key in _QUOTA):
+        note(f"see what the path uses: quorepo repo usage {shlex.quote(path)}")
+    elif change.warnings or not change.matched_refs:
         options = shlex.join(_options(given))
         for meant in meant_by(ref_pattern):
             note(f"next: quorepo access rule set {shlex.join((path, meant))} {options}")
@@ -154,5 +167,5 @@ def _as_options(given: Mapping[str, Any]) -> str:
 
 def _options(given: Mapping[str, Any]) -> list[str]:
     pairs = [("--pusher", name) for name in given["pushers"]]
-    pairs += [(_option(key), str(given[key])) for key in _SIZES if given[key]]
+    pairs += [(_option(key), str(given[key])) for key in _NUMBERS if given[key]]
     return [*(_option(key) for key in _FLAGS if given[key]), *(w for pair in pairs for w in pair)]

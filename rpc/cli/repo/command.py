@@ -40,7 +40,7 @@ from quorepo.rpc.cli.repo.import_export import (
     imports,
     unbundle,
 )
-from quorepo.rpc.cli.repo.upkeep import optimize, prune
+from quorepo.rpc.cli.repo.upkeep import optimize, prune, usage
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -421,7 +421,7 @@ def default_branch(path: str, branch: str, settings: Settings) -> None:
 
 
 for _part in (
-    *(deleted, undelete, purge, optimize, prune),
+    *(deleted, undelete, purge, usage, optimize, prune),
     *(archive, bundle, unbundle, import_, imports, cancel_import),
 ):
     command.add_command(_part)

@@ -1,4 +1,4 @@
-"""`quorepo repo optimize` and `quorepo repo prune`: upkeep of a repository's packs."""
+"""`quorepo repo usage`, `optimize` and `prune`: the space that repositories take."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from quorepo.rpc.cli.common.options import (
     common_options,
     request_id_option,
 )
-from quorepo.rpc.cli.common.output import emit_done, note
+from quorepo.rpc.cli.common.output import emit_done, emit_one, note
 from quorepo.rpc.cli.common.unit_options import Retention
 
 if TYPE_CHECKING:
@@ -22,6 +22,24 @@ if TYPE_CHECKING:
 
 # Every replica reads and checks the whole new pack; a shorter --timeout would only stop waiting.
 _TIMEOUT_S_MIN = 7200.0
+
+
+@click.command("usage")
+@click.argument("path", default="/", shell_complete=complete_repository)
+@common_options
+def usage(path: str, settings: Settings) -> None:
+    """Shows what the repositories at or below a path use together, and the path's quota.
+
+    Packs and LFS files that forks share count once. Deleted repositories do not count, nor do those
+    that you may not read.
+
+    \b
+    Example:
+      quorepo repo usage agents/
+    """
+    with api_client(settings) as client:
+        document = dataclasses.asdict(client.rules.usage(path))
+    emit_one({k: v for k, v in document.items() if v or not k.startswith("max_")}, settings.output)
 
 
 @click.command("optimize")

@@ -10,6 +10,7 @@ import dataclasses
 import hashlib
 import tempfile
 from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 
 from quorepo import Client, errors
@@ -65,6 +66,8 @@ class Restorer:
         now = self.client.repositories.get(plan.path)
         if now.repository_id != plan.former.row.repository_id:
             raise Rejected(f"another repository took the path {plan.path!r} meanwhile")
+        if now.expire_time is not None and now.expire_time <= datetime.now(UTC):
+            self.client.repositories.expire(plan.path, None)
         self._send_lfs_files(
             plan, folder
         )  # first, because a push must find the files that it names

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from quorepo.rpc.client import codecs
-from quorepo.rpc.client.access_types import AccessChange, Rule
+from quorepo.rpc.client.access_types import AccessChange, PathUsage, Rule
 from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.by_name import taken
@@ -35,14 +35,19 @@ class Rules:
         max_file_bytes: int = 0,
         max_push_bytes: int = 0,
         max_repository_bytes: int = 0,
+        max_total_bytes: int = 0,
+        max_repositories: int = 0,
         request_id: str | None = None,
     ) -> AccessChange:
         """Sets a rule; it replaces the rule with the same path and pattern.
 
         Without `pushers` all writers may push. A size of 0 is no limit. The answer has
         `matched_refs`, and `warnings` if the rule may protect less than it seems to.
+        `max_total_bytes` and `max_repositories` are a quota for all below a path together.
         """
-        if not all(0 <= n < 2**64 for n in (max_file_bytes, max_push_bytes, max_repository_bytes)):
+        quota = max_total_bytes, max_repositories
+        sizes = max_file_bytes, max_push_bytes, max_repository_bytes
+        if not all(0 <= n < 2**64 for n in (*sizes, *quota)):
             raise InvalidArgument("a size must be 0 or more, and below 2**64")
         check_pushers(pushers)
         rule = pb.Rule(
@@ -54,8 +59,11 @@ class Rules:
             max_file_bytes=max_file_bytes,
             max_push_bytes=max_push_bytes,
             max_repository_bytes=max_repository_bytes,
+            max_total_bytes=max_total_bytes,
+            max_repositories=max_repositories,
         )
-        request = pb.SetRuleRequest(request_id=codecs.request_uuid(request_id), rule=rule)
+        request = pb.SetRuleRequest(request_id=codecs.request_uuid(request_id))
+        (request.rule_with_quota if any(quota) else request.rule).CopyFrom(rule)
         answer: access_pb2.AccessChange = await self._calls.unary(request)
         return taken(AccessChange, answer)
 
@@ -82,3 +90,8 @@ class Rules:
             lambda answer: (taken(Rule, rule) for rule in answer.rules),
         )
         return Listing(call)
+
+    async def usage(self, path: str = "/") -> PathUsage:
+        """What the repositories at or below a path use together, and the path's quota."""
+        answer: pb.GetPathUsageResponse = await self._calls.unary(pb.GetPathUsageRequest(path=path))
+        return taken(PathUsage, answer)

@@ -14,6 +14,7 @@ import os
 import time
 
 from quorepo.cluster.state import access_lookups, caller_lookups
+from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1.access_pb2 import (
     AccessResult,
     ChangeAccess,
@@ -24,6 +25,7 @@ from quorepo.internal.v1.access_pb2 import (
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
+from quorepo.rpc.edge.access.ref_rules import RULE, has_quota
 from quorepo.rpc.edge.callbacks.records import KIND
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result, foreign_request
@@ -34,6 +36,7 @@ from quorepo.rpc.edge.request.rights import Place
 from quorepo.storage.errors import NotFound, OutcomeUnknown, QuorepoError, Rejected, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.v1.callback_pb2 import SetCallbackRequest
+from quorepo.v1.rule_pb2 import Rule
 
 log = logging.getLogger(__name__)
 
@@ -184,7 +187,9 @@ def new_key(*, replace: bool) -> ChangeAccess:
 
 
 def _level_of(change: ChangeAccess) -> int:
-    """7 for what an older node cannot apply, or would not act on."""
+    """The level of what an older node cannot apply, or would not act on."""
     policy = change.set_policy
+    if policy.kind == RULE and has_quota(Rule.FromString(policy.record)):
+        return WORK_LEVEL
     renames = policy.kind == KIND and SetCallbackRequest.FromString(policy.record).callback.renames
     return 7 if renames or change.HasField("revoke_below") else 0

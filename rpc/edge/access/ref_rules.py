@@ -61,6 +61,11 @@ class RefRule:
         )
 
 
+def has_quota(rule: rule_pb2.Rule) -> bool:
+    """Whether `rpc/edge/writes/quotas.py` must enforce a part of the rule."""
+    return bool(rule.max_total_bytes or rule.max_repositories)
+
+
 def rules_for(directory: Directory, identity: Identity, place: Place) -> tuple[RefRule, ...]:
     """The rules by what this node knows now."""
     if not directory.is_in_use:

@@ -698,8 +698,9 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
 
         try:
             async with self._fork_room.taken(view, new_path):
+                timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
                 result = await self._repositories.reservations.make(
-                    new_path, origin, command_for, time_left_s(context, PROPOSE_TIMEOUT_S)
+                    new_path, origin, command_for, timeout_s, view.repository_id
                 )
         except Reverify:
             raise Unavailable(

@@ -8,7 +8,7 @@ from quorepo.cluster.state import access_lookups
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.ref_patterns import advice_on, checked_pattern
-from quorepo.rpc.edge.access.ref_rules import RULE
+from quorepo.rpc.edge.access.ref_rules import RULE, has_quota
 from quorepo.rpc.edge.access.rule_reach import count_matches
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.callbacks.records import authenticating
@@ -16,6 +16,7 @@ from quorepo.rpc.edge.grpc.access_service import AccessCalls, checked_subject
 from quorepo.rpc.edge.grpc.conversions import PageKey, page_size
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.grpc.path_usage import PathUsage
 from quorepo.rpc.edge.grpc.read_messages import fitting
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
@@ -37,12 +38,14 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         access_calls: AccessCalls,
         directory: Directory,
         guard: Guard,
+        path_usage: PathUsage,
         reads: Reads,
         visible_refs: VisibleRefs,
     ) -> None:
         self._access_calls = access_calls
         self._directory = directory
         self._guard = guard
+        self._path_usage = path_usage
         self._reads = reads
         self._visible_refs = visible_refs
 
@@ -50,8 +53,14 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         self, request: rule_pb2.SetRuleRequest, context: Context
     ) -> access_pb2.AccessChange:
         """Stores the rule without its path, which a rename changes."""
-        place = await self._guard.administered(caller(), request.rule.path)
-        pattern, rule = checked_pattern(request.rule.ref_pattern), _restrictions(request.rule)
+        given = _given_rule(request)
+        place = await self._guard.administered(caller(), given.path)
+        pattern, rule = checked_pattern(given.ref_pattern), _restrictions(given)
+        if has_quota(rule) and place.repository_id:
+            raise InvalidArgument(
+                f"a quota is for all repositories below a path, and {place.path!r} is one of them",
+                next_step="end the path with a slash, or set max_repository_bytes",
+            )
         stored = self._directory.rows(access_lookups.policies_on, RULE, place.scopes[:1])
         if sum(row.name != pattern for row in stored) >= _RULES_PER_PATH_MAX:
             raise Rejected(
@@ -66,6 +75,11 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
             summary=text_format.MessageToString(rule, as_one_line=True),
         )
         told = await self._reach(place, pattern)  # first: no error may follow the change
+        if has_quota(rule):
+            if pattern == "*":
+                told.ClearField("warnings")  # that no ref matches: the folder may well be empty
+            else:
+                told.warnings.append(f"the quota holds for all refs, not only for {pattern!r}")
         told.warnings.extend(filter(None, map(self._unknown_pusher, rule.pushers)))
         answer, _ = await self._access_calls.commit(
             request, context, ChangeAccess(set_policy=policy)
@@ -138,6 +152,26 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
             answer.next_page_token = key.token(f"{last.path}\0{last.ref_pattern}".encode())
         return answer
 
+    async def GetPathUsage(
+        self, request: rule_pb2.GetPathUsageRequest, context: Context
+    ) -> rule_pb2.GetPathUsageResponse:
+        """Needs no right, like a listing: it counts only what the caller may read."""
+        return await self._path_usage.of(caller(), request.path or "/")
+
+
+def _given_rule(request: rule_pb2.SetRuleRequest) -> rule_pb2.Rule:
+    if has_quota(request.rule):
+        raise InvalidArgument(
+            "an older node would drop a quota in the field rule", next_step="use rule_with_quota"
+        )
+    if not request.HasField("rule_with_quota"):
+        return request.rule
+    if request.HasField("rule"):
+        raise InvalidArgument("rule_with_quota takes the place of rule; set only one of them")
+    if not request.rule_with_quota.path:  # in other words than an older node
+        raise InvalidArgument("the rule's path is missing")
+    return request.rule_with_quota
+
 
 def _restrictions(given: rule_pb2.Rule) -> rule_pb2.Rule:
     if len(given.pushers) > _PUSHERS_MAX:
@@ -149,6 +183,8 @@ def _restrictions(given: rule_pb2.Rule) -> rule_pb2.Rule:
         max_file_bytes=given.max_file_bytes,
         max_push_bytes=given.max_push_bytes,
         max_repository_bytes=given.max_repository_bytes,
+        max_total_bytes=given.max_total_bytes,
+        max_repositories=given.max_repositories,
     )
     if not rule.ByteSize():
         raise InvalidArgument(

@@ -32,6 +32,7 @@ from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.request.visits import Visit, current_visit
 from quorepo.rpc.edge.writes.lfs_uploads import LfsUploads
 from quorepo.rpc.edge.writes.push import Pushes
+from quorepo.rpc.edge.writes.quotas import Quotas
 from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.rpc.edge.writes.rule_checks import RuleChecker
 from quorepo.storage.disk.disk_space import DiskReserve
@@ -61,6 +62,7 @@ class LfsFiles:
     lfs_uploads: LfsUploads
     push_slots: PushSlots
     pushes: Pushes
+    quotas: Quotas
     reads: Reads
     repositories: Repositories
     rule_checker: RuleChecker
@@ -136,11 +138,13 @@ class LfsFiles:
             # Apply decides, so only a repository that this node lacks is worth the read index.
             view = await self.reads.find(path, consistency="local") or await self.reads.open(path)
             self._check_open(path, view)
-            if self._size_rule(path, view) is not None:
+            if self._size_rule(path, view) is not None or self.quotas.on(path):
                 [verdict] = await self.verdicts(path, view, [file])
                 if isinstance(verdict, QuorepoError):
                     raise verdict
-            await self._add(view, file, self._judged_at_the_end(view, incoming), caller().user)
+            await self._add(
+                view, file, self._judged_at_the_end(view, file, incoming), caller().user
+            )
 
     async def store(
         self, view: RepositoryView, file: LfsFile, incoming: Incoming, actor: str
@@ -165,9 +169,9 @@ class LfsFiles:
             await self.lfs_uploads.add(view.group, view.repository_id, *file, pieces, origin)
 
     async def _judged_at_the_end(
-        self, view: RepositoryView, incoming: Incoming
+        self, view: RepositoryView, file: LfsFile, incoming: Incoming
     ) -> AsyncIterator[bytes]:
-        """The bytes may take hours, so the right must hold after them, on the present path."""
+        """The bytes may take hours, so right and quota must hold after them, on its path now."""
         async for piece in _pieces(incoming):
             yield piece
         if (voucher := caller().voucher) is not None:
@@ -179,6 +183,7 @@ class LfsFiles:
             _visit().require("write", Place(paths[0], view.repository_id))
         except RepositoryNotFound:  # the caller must not learn a new path
             raise RepositoryNotFound(view.path) from None
+        await self.quotas.admit(paths[0], view.repository_id, {file.oid: file.size})
         _visit().require_reads()
 
     @contextlib.asynccontextmanager
@@ -215,7 +220,7 @@ class LfsFiles:
     async def verdicts(
         self, path: str, view: RepositoryView | None, files: Sequence[LfsFile]
     ) -> list[Verdict]:
-        """Whether each file must be uploaded, by the limits and the rules of `path`."""
+        """Whether each file must be uploaded, by the limits, rules and quotas of `path`."""
         sizes = {} if view is None else await self.sizes(view, [file.oid for file in files])
         rule = self._size_rule(path, view)
         total = 0 if rule is None else await self.rule_checker.own_bytes(view, [rule])
@@ -233,6 +238,10 @@ class LfsFiles:
             else:
                 verdicts[file] = self._too_large(file) or self._no_room(file) or True
                 total += file.size if verdicts[file] is True else 0
+        wanted = [file for file, verdict in verdicts.items() if verdict is True]
+        key, portions = view.repository_id if view else "", [{f.oid: f.size} for f in wanted]
+        refusals = await self.quotas.refusals(path, key, portions)
+        verdicts |= {file: error for file, error in zip(wanted, refusals, strict=True) if error}
         return [verdicts[file] for file in files]
 
     def _size_rule(self, path: str, view: RepositoryView | None) -> RefRule | None:

@@ -17,6 +17,7 @@ from quorepo.rpc.edge.reads.reads import (
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.writes.push_checks import require_usable_name
+from quorepo.rpc.edge.writes.quotas import Quotas
 from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
 from quorepo.storage.errors import (
     AppliedBefore,
@@ -34,9 +35,9 @@ from quorepo.storage.objectformat import ObjectFormat
 class Repositories:
     """Creates, finds, lists and deletes repositories by path."""
 
-    def __init__(self, core: Core, reads: Reads, retention_s: float = 0.0) -> None:
+    def __init__(self, core: Core, quotas: Quotas, reads: Reads, retention_s: float = 0.0) -> None:
         """`retention_s`: how long deleted repositories can be taken back, seconds."""
-        self.reservations = Reservations(core, self.resolve, reads.applied)
+        self.reservations = Reservations(core, self.resolve, reads.applied, quotas.admit_arrival)
         self._reads = reads
         self._retention_ms = int(retention_s * 1000)
 

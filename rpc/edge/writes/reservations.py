@@ -68,12 +68,15 @@ class Reservations:
         core: Core,
         holder: Callable[[str], Awaitable[Reservation | None]],
         applied: Callable[[], Awaitable[Mapping[int, int]]],
+        admit: Callable[[str, str, str], Awaitable[None]],
     ) -> None:
         """`holder(path)` returns the path's reservation from a linearizable read. `applied()`
-        returns this node's last log index by group."""
+        returns this node's last log index by group. `admit` is `Quotas.admit_arrival`: each method
+        that brings a repository to a path raises its refusal."""
         self._core = core
         self._holder = holder
         self._applied = applied
+        self._admit = admit
 
     async def reserve(
         self, path: str, origin: Origin, timeout_s: float = PROPOSE_TIMEOUT_S
@@ -93,15 +96,17 @@ class Reservations:
         origin: Origin,
         command_for: Callable[[str, int], log_pb2.Command],
         timeout_s: float = PROPOSE_TIMEOUT_S,
+        source_id: str = "",
     ) -> log_pb2.Result:
         """Reserves the path and proposes `command_for(id, attempt)`, which creates the repository.
-        Each attempt must be a separate request.
+        Each attempt must be a separate request. A fork names its source.
 
         Raises:
             AlreadyExists: the path names a repository, made by another request.
             Unavailable: certainly not made.
             OutcomeUnknown: repeat it with the same request id.
         """
+        await self._admit(path, "", source_id)
         async for attempt, left_s in _attempts(timeout_s):
             place = await self.reserve(path, origin.step(f"reserve {attempt}"), left_s)
             command = command_for(place.repository_id, attempt)
@@ -179,6 +184,7 @@ class Reservations:
             Unavailable: certainly not renamed.
             OutcomeUnknown: repeat it with the same request id.
         """
+        await self._admit(new_path, place.repository_id, place.repository_id)
         async for attempt, left_s in _attempts(timeout_s):
             after_index = (await self._applied())[place.group]
             command = (origin.step(f"rename {attempt}") if attempt else origin).command()
@@ -210,6 +216,7 @@ class Reservations:
             Unavailable: certainly not taken back.
             OutcomeUnknown: repeat it with the same request id.
         """
+        await self._admit(place.path, place.repository_id, place.repository_id)
         async for _, left_s in _attempts(timeout_s):
             try:
                 tombstone = await self._bury(place, origin, left_s)

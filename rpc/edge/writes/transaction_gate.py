@@ -1,9 +1,9 @@
 """The gate that every transaction passes between its verification and its proposal.
 
-It asks for the *terms*: the caller's credential and right, the rules, the callbacks, and whether
-the repository uses LFS. If there is anything to examine, it pins old values, examines the changes,
-and asks for the terms again, until they are the terms that it examined by. So nothing slow lies
-between the last question and the proposal.
+It asks for the *terms*: the caller's credential and right, the rules, the callbacks, the quotas,
+and whether the repository uses LFS. If there is anything to examine, it pins old values, examines
+the changes, and asks for the terms again, until they are the terms that it examined by. So nothing
+slow lies between the last question and the proposal.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.rights import Place
 from quorepo.rpc.edge.request.visits import Visit
 from quorepo.rpc.edge.writes.lfs_checks import LfsChecker
+from quorepo.rpc.edge.writes.quotas import Quota, QuotaExceeded, Quotas
 from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.rpc.edge.writes.rule_checks import (
     RefsRefused,
@@ -71,6 +72,7 @@ class Terms:
     rules: tuple[RefRule, ...]
     callbacks: Sequence[Callback]
     uses_lfs: bool
+    quotas: Sequence[Quota]
 
     def concern(self, name: bytes) -> bool:
         """Whether a verdict on this ref depends on its values."""
@@ -78,7 +80,7 @@ class Terms:
 
     def may_refuse(self, changes: Sequence[RefChange]) -> bool:
         """Whether the changes must be examined."""
-        if self.uses_lfs and any(change.new for change in changes):
+        if (self.uses_lfs or self.quotas) and any(change.new for change in changes):
             return True
         if any(rule.protects for rule in self.rules) and any(map(is_judged_by_name, changes)):
             return True
@@ -103,6 +105,7 @@ class Gate:
         directory: Directory,
         lfs_checker: LfsChecker,
         previews: Previews,
+        quotas: Quotas,
         reads: Reads,
         rule_checker: RuleChecker,
     ) -> None:
@@ -110,6 +113,7 @@ class Gate:
         self._directory = directory
         self._lfs_checker = lfs_checker
         self._previews = previews
+        self._quotas = quotas
         self._reads = reads
         self._rule_checker = rule_checker
 
@@ -138,6 +142,8 @@ class Gate:
             left = [change for change in examined if change.name not in refused]
             if terms.callbacks and left and (len(left) == len(changes) or not proposal.atomic):
                 refused |= await self._ask_callbacks(proposal, terms, view, left)
+            if terms.quotas and not (refused and proposal.atomic):
+                refused |= await self._over_quota(proposal, terms, view, refused)
             before, terms = terms, await self._terms(visit, proposal)
             if terms == before:
                 if refused and proposal.atomic:
@@ -176,7 +182,8 @@ class Gate:
                 raise RepositoryNotFound(reservation.path) from None
             visit.require_reads()  # the objects may come from another repository
         callbacks = callbacks_on(directory, place.scopes)
-        return Terms(place, rules_for(directory, visit.identity, place), callbacks, uses_lfs)
+        rules = rules_for(directory, visit.identity, place)
+        return Terms(place, rules, callbacks, uses_lfs, self._quotas.on(place.path))
 
     async def _view(self, proposal: Proposal, terms: Terms) -> RepositoryView | None:
         """The repository as it is now, with all refs; None if the proposal creates it."""
@@ -228,6 +235,25 @@ class Gate:
                     left = [change for change in walked if change.name not in refused]
                     refused |= await self._lfs_checker.refusals(view, visit.identity, left, new)
                 return refused
+
+    async def _over_quota(
+        self,
+        proposal: Proposal,
+        terms: Terms,
+        view: RepositoryView | None,
+        refused: Mapping[bytes, str],
+    ) -> dict[bytes, str]:
+        """Any ref that is set stores all packs, so a quota refuses all refs but the deletions."""
+        names = [c.name for c in proposal.changes if c.new and c.name not in refused]
+        packs = {pack.digest: pack.pack_bytes for pack in proposal.verified.packs}
+        if names and not proposal.is_begun and (packs or view is None):
+            try:
+                await self._quotas.admit(
+                    terms.place.path, proposal.reservation.repository_id, packs
+                )
+            except QuotaExceeded as error:
+                return dict.fromkeys(names, error.why)
+        return {}
 
     async def _ask_callbacks(
         self,

@@ -15,6 +15,7 @@ FILTERED = {
     "ListDeletedRepositories",
     "ListOperations",
     "CheckRepositoryExists",
+    "GetPathUsage",
 }
 READING = {method.name for method in reads()} - {"FsckRepository", "ListRefLog"} - FILTERED
 READING |= {"MergeCheck", "UploadPack", "Watch", "MintToken"}

@@ -16,6 +16,7 @@ import uuid
 from collections.abc import Mapping
 from typing import Any
 from unittest import mock
+from unittest.mock import AsyncMock
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.rejections import NotDeleted, check_result
@@ -47,7 +48,7 @@ class _World:
         self._clock = itertools.count()
         self._known: list[str] = []
         self._late: set[asyncio.Task[log_pb2.Result]] = set()
-        self._reservations = Reservations(self, self._holder, self._applied)  # type: ignore[arg-type]
+        self._reservations = Reservations(self, self._holder, self._applied, AsyncMock())  # type: ignore[arg-type]
 
     async def all(self, clients: int, calls: int) -> None:
         await asyncio.gather(*(self._client(calls) for _ in range(clients)))

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 from support.access import add_user
 from support.git import WorkTree, clone
+from support.levels import raise_level
 from support.lfs_http import Lfs, named
 
 from quorepo import errors
@@ -361,6 +362,17 @@ def test_rights_and_rules_hold_and_those_left_behind_are_named(site, path, app, 
         f"not restored: grant read for {reader.user} on {app}",
         f"not restored: rule main on {app}",
     ]
+
+
+def test_a_restored_repository_has_no_end_that_has_passed(site, path, app, oids):
+    raise_level(site.api.under_test)
+    repositories, at = site.client.repositories, site.moment()
+    site.set(app, MAIN, oids[0])
+    repositories.expire(app, 0.001)  # this edge deletes nothing by itself
+    [note] = site.restore(app, site.moment(), "--as", f"{app}2")["notes"]
+    assert note.startswith("not restored: the end at ")
+    site.restore(app, at)
+    assert [one.expire_time for one in repositories.list(path)] == [None, None]
 
 
 @pytest.mark.thorough

@@ -63,6 +63,7 @@ WITHOUT_REQUEST_ID = {
 READS = {
     *(f"UserService/{name}" for name in ("GetUser", "ListUsers", "ListGroups")),
     "RuleService/ListRules",
+    "RuleService/GetPathUsage",
     "ObservationService/GetActivity",
     "ObservationService/Profile",
     "BackupService/GetBackupStatus",

@@ -58,6 +58,7 @@ MESSAGES = {
     "Mismatch": "ReferenceMismatch.Mismatch",
     "NewJoinToken": "CreateJoinTokenResponse",
     "NodeInfo": "GetNodeResponse",
+    "PathUsage": "GetPathUsageResponse",
     "Purge": "PurgeRepositoryResponse",
     "RefChange": "Event.RefChange RestoreRefsResponse.Change",
     "RefRestore": "RestoreRefsResponse",

@@ -1,0 +1,59 @@
+"""GetPathUsage: adds up the repositories at or below a path that the caller may read."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection
+from functools import partial
+from sqlite3 import Connection
+
+from quorepo.cluster.state.usage_lookups import lfs_files_of, living_among, packs_of
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
+from quorepo.rpc.edge.reads.folder_tallies import Tally
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
+from quorepo.rpc.edge.request.rights import Identity, Place
+from quorepo.rpc.edge.writes.quotas import Quotas
+from quorepo.v1.rule_pb2 import GetPathUsageResponse
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class PathUsage:
+    """Reads every repository that it counts, because callers see different ones."""
+
+    guard: Guard
+    quotas: Quotas
+    reads: Reads
+    visible_repositories: VisibleRepositories
+
+    async def of(self, identity: Identity, path: str) -> GetPathUsageResponse:
+        """`team` stands for `team/` unless the caller may read a repository of that name."""
+        place = self.guard.as_seen(identity, await self.guard.named(path))
+        packs, lfs_files = Tally(place.path), Tally(place.path)
+
+        def count(keys: Collection[str], storage: Connection) -> None:
+            living = living_among(storage, keys)
+            packs.repositories += len(living)
+            packs.add(packs_of(storage, living))
+            lfs_files.add(lfs_files_of(storage, living))
+
+        if place.repository_id:
+            await self.reads.in_group(GROUP_STORAGE, partial(count, [place.repository_id]))
+        else:
+            place = Place(place.path.removesuffix("/") + "/")
+            prefix = place.path.removeprefix("/")
+            async for rows in self.visible_repositories.readable_paths(identity, "", prefix):
+                keys = [row.repository_id for row in rows]
+                await self.reads.in_group(GROUP_STORAGE, partial(count, keys))
+        # A refusal would name the limits to whoever may create there.
+        may_know = self.guard.may(identity, "create", place)
+        own = [q for q in self.quotas.on(place.path) if may_know and q.folder == place.path]
+        return GetPathUsageResponse(
+            path=place.path,
+            repositories=packs.repositories,
+            total_bytes=packs.total_bytes + lfs_files.total_bytes,
+            pack_bytes=packs.total_bytes,
+            lfs_bytes=lfs_files.total_bytes,
+            max_total_bytes=min(filter(None, (q.max_total_bytes for q in own)), default=0),
+            max_repositories=min(filter(None, (q.max_repositories for q in own)), default=0),
+        )

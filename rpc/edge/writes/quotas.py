@@ -1,0 +1,229 @@
+"""Refuses a write that would take a folder over its quota of bytes or repositories.
+
+An admitted write holds its room until it is counted or its task ends. So the writes through one
+node cannot overshoot together; see docs/rules.md for those through several nodes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import dataclasses
+import logging
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, NamedTuple, TypeVar
+
+from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.access_lookups import PolicyRow
+from quorepo.cluster.state.usage_lookups import files_of
+from quorepo.rpc.edge.access.ref_rules import RULE
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.folder_tallies import FolderTallies, Tally
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
+from quorepo.rpc.edge.request.rights import Place
+from quorepo.rpc.edge.request.tasks import Tasks
+from quorepo.storage.errors import PermissionDenied, Unavailable
+from quorepo.storage.logs import fields
+from quorepo.v1 import rule_pb2
+
+log = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
+
+_FOLLOW_INTERVAL_S = 30.0
+
+
+class Quota(NamedTuple):
+    """The limits of one rule on a folder; 0 is no limit."""
+
+    folder: str
+    name: str  # for refusals
+    max_total_bytes: int
+    max_repositories: int
+
+
+class QuotaExceeded(PermissionDenied):
+    """`why` is the refusal as a push shows it beside a ref."""
+
+    def __init__(self, why: str, folder: str) -> None:
+        super().__init__(
+            f"{why}; nothing was changed",
+            next_step=f"delete or prune repositories in {folder!r}, or ask an admin for more room",
+        )
+        self.why = why
+
+
+@dataclasses.dataclass(slots=True)
+class _Held:
+    """The room in one folder that running writes hold, each with the task of its write."""
+
+    files: dict[bytes, tuple[asyncio.Task[Any], int]] = dataclasses.field(default_factory=dict)
+    paths: dict[str, tuple[asyncio.Task[Any], str]] = dataclasses.field(default_factory=dict)
+
+
+class Quotas:
+    """Lives in the edge's event loop. Files are sizes by SHA-256, and paths are normalized.
+
+    The checks raise Unavailable without a majority. A write must follow its check in the same task.
+    """
+
+    def __init__(
+        self, directory: Directory, reads: Reads, tasks: Tasks, metrics: EdgeMetrics
+    ) -> None:
+        self._directory = directory
+        self._reads = reads
+        self._tasks = tasks
+        self._metrics = metrics
+        self._tallies = FolderTallies()
+        self._held: dict[str, _Held] = collections.defaultdict(_Held)
+        self._lock = asyncio.Lock()
+
+    def on(self, path: str) -> list[Quota]:
+        """The quotas on and above a path."""
+        if not self._directory.is_in_use:
+            return []
+        return self._directory.remembered(self._stored, path)
+
+    async def admit(self, path: str, repository_id: str, files: Mapping[bytes, int]) -> None:
+        """Lets a repository at `path` have these files too. The repository may be new there, and
+        its id may be empty. Raises QuotaExceeded."""
+        for refusal in await self.refusals(path, repository_id, [files]):
+            if refusal is not None:
+                raise refusal
+
+    async def admit_arrival(self, path: str, repository_id: str, source_id: str) -> None:
+        """`admit` for a repository that comes to a free path with the files that `source_id` has.
+        Apply answers a request for a taken path, which may be a repeat."""
+        if self.on(path) and await self._reads.find(path) is None:
+            files = await self._reads.in_group(GROUP_STORAGE, lambda c: files_of(c, [source_id]))
+            await self.admit(path, repository_id, files)
+
+    async def refusals(
+        self, path: str, repository_id: str, portions: Collection[Mapping[bytes, int]]
+    ) -> list[QuotaExceeded | None]:
+        """`admit` for each of these portions of files in turn."""
+        if not (portions and (quotas := self.on(path))):
+            return [None] * len(portions)
+        folders, task = {quota.folder for quota in quotas}, asyncio.current_task()
+        assert task is not None
+        # Before the read index: what these tasks wrote is in the states afterwards.
+        ended = {t for folder in folders for t in _tasks_of(self._held[folder]) if t.done()}
+        await self._reads.confirm()
+
+        def judge() -> list[QuotaExceeded | None]:
+            held_bytes = {folder: self._release(folder, ended) for folder in folders}
+            found = []
+            for files in portions:
+                refusal = self._refusal(quotas, held_bytes, path, repository_id, files)
+                found.append(refusal)
+                for folder in folders if refusal is None else ():
+                    held_bytes[folder] += self._hold(folder, task, path, repository_id, files)
+            return found
+
+        return await self._with_tallies(folders, judge)
+
+    async def follow(self) -> None:
+        """Runs for ever. Counts the folders with quotas, so that a write finds little to count."""
+        while True:
+            try:
+                await self._follow_once()
+            except Unavailable as error:  # the node has no state yet; a write counts for itself
+                log.debug("the quotas are not counted yet", extra=fields(error=str(error)))
+            await asyncio.sleep(_FOLLOW_INTERVAL_S)
+
+    async def _follow_once(self) -> None:
+        quotas = _quotas(await self._directory.many_rows(access_lookups.policies_on_folders, RULE))
+        folders = {quota.folder for quota in quotas}
+
+        def forget() -> None:
+            for folder in self._tallies.by_folder.keys() - folders:
+                del self._tallies.by_folder[folder]
+                self._held.pop(folder, None)
+
+        await self._with_tallies((), forget)
+        for folder in folders:  # one by one, so that writes are judged in between
+            await self._with_tallies([folder], lambda: None)
+
+    async def _with_tallies(self, folders: Collection[str], then: Callable[[], _T]) -> _T:
+        """Calls `then` while the tallies are up to date, and no thread changes them."""
+        directory, storage = map(self._reads.reader, (GROUP_DIRECTORY, GROUP_STORAGE))
+
+        def update() -> None:
+            directory.read(lambda d: storage.read(lambda s: self._tallies.update(d, s, folders)))
+
+        async def locked() -> _T:
+            async with self._lock:
+                await self._reads.in_thread(update)
+                return then()
+
+        # A cancelled caller must not free the lock while the thread runs.
+        return await asyncio.shield(self._tasks.spawn(locked(), "count for quotas"))
+
+    def _stored(self, path: str) -> list[Quota]:
+        return _quotas(self._directory.rows(access_lookups.policies_on, RULE, Place(path).scopes))
+
+    def _release(self, folder: str, ended: Collection[asyncio.Task[Any]]) -> int:
+        """Frees the room of the writes that are counted or over. Returns the bytes still held."""
+        held, counted = self._held[folder], self._tallies.by_folder[folder].sizes
+        held.files = {k: v for k, v in held.files.items() if k not in counted and v[0] not in ended}
+        held.paths = {
+            path: (task, key)
+            for path, (task, key) in held.paths.items()
+            if task not in ended
+            and not self._tallies.has(folder, key or self._directory.place(path).repository_id)
+        }
+        return sum(size for _task, size in held.files.values())
+
+    def _hold(
+        self, folder: str, task: asyncio.Task[Any], path: str, key: str, files: Mapping[bytes, int]
+    ) -> int:
+        """Returns the bytes that were not held before."""
+        held, new = self._held[folder], _new_to(self._tallies.by_folder[folder], files)
+        more_bytes = sum(size for digest, size in new.items() if digest not in held.files)
+        held.files.update((digest, (task, size)) for digest, size in new.items())
+        if not self._tallies.has(folder, key):
+            held.paths[path] = task, key
+        return more_bytes
+
+    def _refusal(
+        self,
+        quotas: Iterable[Quota],
+        held_bytes: Mapping[str, int],
+        path: str,
+        repository_id: str,
+        files: Mapping[bytes, int],
+    ) -> QuotaExceeded | None:
+        for folder, name, bytes_max, count_max in quotas:
+            tally, held = self._tallies.by_folder[folder], self._held[folder]
+            count = tally.repositories + len(held.paths) - (path in held.paths)
+            new = _new_to(tally, files)
+            more = sum(new.values())
+            used = tally.total_bytes + held_bytes[folder]
+            used -= sum(held.files[digest][1] for digest in new if digest in held.files)
+            if 0 < count_max <= count and not self._tallies.has(folder, repository_id):
+                check, what = "repositories", f"another repository ({count} of {count_max} exist)"
+            elif more and 0 < bytes_max < used + more:
+                check, what = "total_bytes", f"{more} more bytes ({used} of {bytes_max} are used)"
+            else:
+                continue
+            self._metrics.rule_refusals.labels(check).inc()
+            return QuotaExceeded(f"{what} prohibited by {name}", folder)
+        return None
+
+
+def _quotas(rows: Iterable[PolicyRow]) -> list[Quota]:
+    rules = ((row, rule_pb2.Rule.FromString(row.record)) for row in rows)
+    return [
+        Quota(row.scope, f"rule {row.name!r} on {row.scope!r}", *limits)
+        for row, rule in rules
+        if any(limits := (rule.max_total_bytes, rule.max_repositories))
+    ]
+
+
+def _new_to(tally: Tally, files: Mapping[bytes, int]) -> dict[bytes, int]:
+    return {digest: size for digest, size in files.items() if digest not in tally.sizes}
+
+
+def _tasks_of(held: _Held) -> set[asyncio.Task[Any]]:
+    return {task for task, _ in (*held.files.values(), *held.paths.values())}

@@ -1,0 +1,216 @@
+"""Nothing takes a folder over its quota, and `usage` tells what the caller's repositories use."""
+
+import json
+import random
+import re
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from support.access import add_user, grant
+from support.cli import runner
+from support.edge import TOKEN
+from support.git import refs_of
+from support.levels import raise_level
+from support.lfs_http import Lfs
+
+from quorepo import errors
+from quorepo.cluster.state import usage_lookups
+from quorepo.cluster.state.levels import level_of
+from quorepo.types import FileAction, Signature
+from quorepo.v1 import rule_pb2
+
+ANN = Signature("Ann", "ann@example.org")
+FULL = r"more bytes \(\d+ of \d+ are used\) prohibited by rule '\*' on 'team-"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _level(api):
+    raise_level(api.under_test)
+
+
+def commit(client, path, size=10_000):
+    action = FileAction("write", "file", random.randbytes(size))
+    return client.operations.commit_files(path, "main", [action], message="add", author=ANN)
+
+
+def filled(client, path, size=10_000):
+    made = client.repositories.create(path)
+    commit(client, path, size)
+    return made
+
+
+def arrivals(client, source, deleted, path):
+    """Each way in which a repository with content comes to a path."""
+    return (
+        lambda: client.repositories.fork(source, path),
+        lambda: client.repositories.fork(source, path, separate=True),
+        lambda: client.repositories.rename(source, path),
+        lambda: client.repositories.undelete(deleted.repository_id, path),
+        lambda: client.imports.from_bundle(path, b"".join(client.repositories.bundle(source))),
+    )
+
+
+def counted(api, folder):
+    """What the node's running count says."""
+    quotas = api.under_test.edge.quotas
+    tally = api.under_test.do(
+        quotas._with_tallies([folder], lambda: quotas._tallies.by_folder[folder])
+    )
+    return tally.repositories, tally.total_bytes
+
+
+def test_no_way_of_adding_bytes_exceeds_the_quota(api, client, team):
+    app, outside = filled(client, f"{team}/app").path, filled(client, f"{team}-outside").path
+    deleted = filled(client, f"{team}/deleted")
+    client.repositories.delete(deleted.path)
+    client.rules.set(f"{team}/", "*", max_total_bytes=15_000)
+    assert level_of(api.under_test.core.commands[-1]) == 9
+    before = client.rules.usage(team)
+    for call in (lambda: commit(client, app), *arrivals(client, outside, deleted, f"{team}/a/b")):
+        with pytest.raises(errors.PermissionDenied, match=FULL) as refused:
+            call()
+        assert f"({before.total_bytes} of 15000 are used)" in str(refused.value)
+    assert client.rules.usage(team) == before
+    client.repositories.fork(app, f"{team}/fork")  # these add no byte
+    client.repositories.rename(app, f"{team}/renamed")
+    client.repositories.delete(f"{team}/renamed")
+    with pytest.raises(errors.PermissionDenied, match=FULL):
+        commit(client, f"{team}/fork")
+    client.repositories.delete(f"{team}/fork")
+    client.repositories.rename(outside, app)
+
+
+def test_no_way_of_adding_a_repository_exceeds_the_quota(api, client, team, work):
+    client.rules.set(f"{team}/", "*", max_repositories=1)
+    deleted, outside = filled(client, f"{team}/deleted"), filled(client, f"{team}-outside").path
+    client.repositories.delete(deleted.path)
+    request_id, new = str(uuid.uuid4()), f"{team}/new"
+    app = client.repositories.create(f"{team}/app", request_id=request_id)
+    words = "another repository (1 of 1 exist) prohibited by rule '*'"
+    for call in (lambda: client.repositories.create(new), *arrivals(client, outside, deleted, new)):
+        with pytest.raises(errors.PermissionDenied, match=re.escape(words)):
+            call()
+    work.commit("first")
+    assert words in work.git("push", api.under_test.url(new), "main", check=False).stderr
+    assert Lfs(api.under_test.address, new).codes("upload", b"large") == [403]
+    assert client.repositories.create(app.path, request_id=request_id) == app  # a repeat
+    work.git("push", api.under_test.url(app.path), "main")
+    client.repositories.rename(app.path, new)
+    assert client.rules.usage(team).repositories == 1
+
+
+def test_over_the_quota_a_push_may_still_do_what_adds_nothing(api, client, team, work):
+    url, first = api.under_test.url(f"{team}/app"), work.commit("first")
+    work.git("push", url, "main", "main:old")
+    told = client.rules.set(f"{team}/", "other", max_total_bytes=1)
+    assert told.warnings[-1] == "the quota holds for all refs, not only for 'other'"
+    work.git("push", url, "main:new")
+    used = client.rules.usage(team).total_bytes
+    work.commit("second")
+    pushed = work.git("push", url, "main", ":old", check=False)
+    assert f"({used} of 1 are used) prohibited by rule 'other' on '{team}/')" in pushed.stderr
+    refs = refs_of(url)
+    assert (refs["refs/heads/main"], refs["refs/heads/new"]) == (first, first)
+    assert "refs/heads/old" not in refs
+    assert client.rules.usage(team).total_bytes == used
+
+
+def test_lfs_files_count_once(api, client, team):
+    client.rules.set(f"{team}/", "*", max_total_bytes=2500)
+    one, two = (Lfs(api.under_test.address, f"{team}/{name}") for name in ("one", "two"))
+    a, b, c = (random.randbytes(1000) for _ in range(3))
+    assert one.codes("upload", a, b, c) == ["link", "link", 403]
+    late = one.link("upload", c)
+    for lfs, content in ((one, a), (two, a), (two, b)):
+        lfs.upload(content)
+    assert one.follow(late, c).status == 403
+    usage = client.rules.usage(team)
+    assert (usage.repositories, usage.lfs_bytes, usage.total_bytes) == (2, 2000, 2000)
+
+
+def test_simultaneous_writes_through_one_node_stay_within_the_quota(client, team):
+    client.rules.set(f"{team}/", "*", max_repositories=5, max_total_bytes=25_000)
+
+    def succeeding(call, paths):
+        with ThreadPoolExecutor(len(paths)) as threads:
+            calls = {path: threads.submit(call, path) for path in paths}
+        failures = [call.exception() for call in calls.values() if call.exception()]
+        assert all(isinstance(failure, errors.PermissionDenied) for failure in failures)
+        return [path for path, call in calls.items() if not call.exception()]
+
+    made = succeeding(client.repositories.create, [f"{team}/{number}" for number in range(16)])
+    assert len(made) == 5
+    assert len(succeeding(lambda path: commit(client, path), made)) == 2
+
+
+def test_the_running_count_follows_every_change_and_reads_the_folder_once(
+    api, client, team, monkeypatch
+):
+    client.rules.set(f"{team}/", "*", max_total_bytes=10**9)
+    repositories, app, away = client.repositories, f"{team}/app", f"{team}-away"
+    first = filled(client, app)
+    scans, paths_below = [], usage_lookups.paths_below
+    monkeypatch.setattr(usage_lookups, "paths_below", lambda *a: scans.append(a) or paths_below(*a))
+
+    def pass_s(seconds):
+        api.under_test.core.ahead_ms += seconds * 1000
+
+    for step in (
+        lambda: commit(client, app),
+        lambda: Lfs(api.under_test.address, app).upload(b"one"),
+        lambda: repositories.fork(app, f"{team}/fork"),
+        lambda: Lfs(api.under_test.address, app).upload(b"another"),
+        lambda: repositories.optimize(app),
+        lambda: repositories.rename(f"{team}/fork", away),
+        lambda: commit(client, away),
+        lambda: repositories.rename(away, f"{team}/back"),
+        lambda: repositories.delete(app),
+        lambda: repositories.undelete(first.repository_id, f"{team}/deep/app"),
+        lambda: (pass_s(2), repositories.create(f"{team}/empty")),
+        lambda: repositories.prune(f"{team}/deep/app", grace_s=0, unnamed_lfs_files=True),
+        lambda: repositories.purge(repositories.delete(f"{team}/back").repository_id),
+    ):
+        assert not scans
+        step()
+        usage = client.rules.usage(team)
+        assert counted(api, f"{team}/") == (usage.repositories, usage.total_bytes)
+    assert (usage.repositories, usage.lfs_bytes) == (2, 0)
+
+
+def test_usage_tells_nothing_of_what_the_caller_may_not_read(api, client, endpoint, team, tmp_path):
+    app, secret = filled(client, f"{team}/app").path, filled(client, f"{team}/secret").path
+    client.repositories.fork(app, f"{team}/fork")
+    reader = add_user(api, "read", f"{team}/")
+    grant(api, reader.user, "none", secret)
+
+    def run(*arguments, token=TOKEN):
+        told = runner(tmp_path, endpoint)(*arguments, "-o", "json", QUOREPO_TOKEN=token)
+        assert told.exit_code == 0, told.stderr
+        return json.loads(told.stdout)
+
+    quota = ("--max-total-bytes", "1MB", "--max-repositories", "9")
+    run("access", "rule", "set", f"{team}/", "*", *quota)
+    app_bytes, secret_bytes = (client.repositories.size(p).pack_bytes for p in (app, secret))
+    whole = run("repo", "usage", f"{team}/")
+    assert (whole["repositories"], whole["total_bytes"]) == (3, app_bytes + secret_bytes)
+    assert (whole["max_total_bytes"], whole["max_repositories"]) == (10**6, 9)
+    assert run("repo", "usage", team, token=reader.token) == {
+        "path": f"{team}/", "repositories": 2, "total_bytes": app_bytes, "pack_bytes": app_bytes,
+        "lfs_bytes": 0,
+    }  # fmt: skip
+    assert run("repo", "usage", app, token=reader.token)["repositories"] == 1
+    hidden, absent = (run("repo", "usage", p, token=reader.token) for p in (secret, f"{team}/no"))
+    assert hidden == absent | {"path": f"{secret}/"}
+
+
+def test_a_quota_that_could_be_misread_is_refused(client, team):
+    with pytest.raises(errors.InvalidArgument, match="all repositories below a path"):
+        client.rules.set(client.repositories.create(team).path, "*", max_repositories=1)
+    rule = rule_pb2.Rule(path=f"{team}/", ref_pattern="*", max_repositories=1)
+    for fields, words in (
+        ({"rule": rule}, "older node would drop"),
+        ({"rule": {}, "rule_with_quota": rule}, "only one"),
+    ):
+        with pytest.raises(errors.InvalidArgument, match=words):
+            client.call(rule_pb2.SetRuleRequest(**fields))
