@@ -139,7 +139,7 @@ def fetch(
     """Points a ref to a revision of another repository, and copies the objects that it needs.
 
     Without --expect and --create it replaces any value, as a forced push does. A short NAME is a
-    branch. A large revision may need a longer --timeout.
+    branch. It waits up to ten minutes.
 
     \b
     Example:
