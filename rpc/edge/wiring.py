@@ -31,7 +31,7 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                                      reads, users_file, workers
                fetches               bundles, disk, fetch_cache, fetch_slots, fork_walks, reads,
                                      small_replies, stale_reads, workers
-    writes     quotas                directory, reads
+    writes     quotas                directory, guard, reads
                repositories          core, quotas, reads
                verifier              fork_walks, fsck, reads, workers
                rule_checker          reads, workers
@@ -361,7 +361,7 @@ class Edge:
         )
 
     def _wire_writes(self, config: NodeConfig) -> None:
-        self.quotas = Quotas(self.directory, self.reads, self.tasks, self.metrics)
+        self.quotas = Quotas(self.directory, self.guard, self.reads, self.tasks, self.metrics)
         self.repositories = Repositories(
             self.core, self.quotas, self.reads, config.storage.undelete_retention_s
         )

@@ -1,7 +1,7 @@
 """Refuses a write that would take a folder over its quota of bytes or repositories.
 
-An admitted write holds its room until it is counted or its task ends. So the writes through one
-node cannot overshoot together; see docs/rules.md for those through several nodes.
+An admitted write holds its room until it is counted or its request ends. So the writes through
+one node cannot overshoot together; see docs/rules.md for those through several nodes.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, TypeVar
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_lookups import PolicyRow
 from quorepo.cluster.state.usage_lookups import files_of
+from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.ref_rules import RULE
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
@@ -23,6 +24,7 @@ from quorepo.rpc.edge.reads.folder_tallies import FolderTallies, Tally
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
 from quorepo.rpc.edge.request.rights import Place
 from quorepo.rpc.edge.request.tasks import Tasks
+from quorepo.rpc.edge.request.visits import Visit, current_visit
 from quorepo.storage.errors import PermissionDenied, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.v1 import rule_pb2
@@ -54,24 +56,32 @@ class QuotaExceeded(PermissionDenied):
         self.why = why
 
 
+class _Writer(NamedTuple):
+    """A write is over when both have ended: an import outlives its visit, a landing its task."""
+
+    task: asyncio.Task[Any]
+    visit: Visit | None
+
+
 @dataclasses.dataclass(slots=True)
 class _Held:
-    """The room in one folder that running writes hold, each with the task of its write."""
+    """The room in one folder that running writes hold, each with its writer."""
 
-    files: dict[bytes, tuple[asyncio.Task[Any], int]] = dataclasses.field(default_factory=dict)
-    paths: dict[str, tuple[asyncio.Task[Any], str]] = dataclasses.field(default_factory=dict)
+    files: dict[bytes, tuple[_Writer, int]] = dataclasses.field(default_factory=dict)
+    paths: dict[str, tuple[_Writer, str]] = dataclasses.field(default_factory=dict)
 
 
 class Quotas:
     """Lives in the edge's event loop. Files are sizes by SHA-256, and paths are normalized.
 
-    The checks raise Unavailable without a majority. A write must follow its check in the same task.
+    The checks raise Unavailable without a majority.
     """
 
     def __init__(
-        self, directory: Directory, reads: Reads, tasks: Tasks, metrics: EdgeMetrics
+        self, directory: Directory, guard: Guard, reads: Reads, tasks: Tasks, metrics: EdgeMetrics
     ) -> None:
         self._directory = directory
+        self._guard = guard
         self._reads = reads
         self._tasks = tasks
         self._metrics = metrics
@@ -107,8 +117,10 @@ class Quotas:
             return [None] * len(portions)
         folders, task = {quota.folder for quota in quotas}, asyncio.current_task()
         assert task is not None
-        # Before the read index: what these tasks wrote is in the states afterwards.
-        ended = {t for folder in folders for t in _tasks_of(self._held[folder]) if t.done()}
+        writer = _Writer(task, current_visit())
+        # Before the read index: what these writers wrote is in the states afterwards.
+        writers = {each for folder in folders for each in _writers_of(self._held[folder])}
+        ended = {w for w in writers if w.task.done() and w.visit not in self._guard.visits}
         await self._reads.confirm()
 
         def judge() -> list[QuotaExceeded | None]:
@@ -118,7 +130,7 @@ class Quotas:
                 refusal = self._refusal(quotas, held_bytes, path, repository_id, files)
                 found.append(refusal)
                 for folder in folders if refusal is None else ():
-                    held_bytes[folder] += self._hold(folder, task, path, repository_id, files)
+                    held_bytes[folder] += self._hold(folder, writer, path, repository_id, files)
             return found
 
         return await self._with_tallies(folders, judge)
@@ -163,27 +175,27 @@ class Quotas:
     def _stored(self, path: str) -> list[Quota]:
         return _quotas(self._directory.rows(access_lookups.policies_on, RULE, Place(path).scopes))
 
-    def _release(self, folder: str, ended: Collection[asyncio.Task[Any]]) -> int:
+    def _release(self, folder: str, ended: Collection[_Writer]) -> int:
         """Frees the room of the writes that are counted or over. Returns the bytes still held."""
         held, counted = self._held[folder], self._tallies.by_folder[folder].sizes
         held.files = {k: v for k, v in held.files.items() if k not in counted and v[0] not in ended}
         held.paths = {
-            path: (task, key)
-            for path, (task, key) in held.paths.items()
-            if task not in ended
+            path: (writer, key)
+            for path, (writer, key) in held.paths.items()
+            if writer not in ended
             and not self._tallies.has(folder, key or self._directory.place(path).repository_id)
         }
-        return sum(size for _task, size in held.files.values())
+        return sum(size for _writer, size in held.files.values())
 
     def _hold(
-        self, folder: str, task: asyncio.Task[Any], path: str, key: str, files: Mapping[bytes, int]
+        self, folder: str, writer: _Writer, path: str, key: str, files: Mapping[bytes, int]
     ) -> int:
         """Returns the bytes that were not held before."""
         held, new = self._held[folder], _new_to(self._tallies.by_folder[folder], files)
         more_bytes = sum(size for digest, size in new.items() if digest not in held.files)
-        held.files.update((digest, (task, size)) for digest, size in new.items())
+        held.files.update((digest, (writer, size)) for digest, size in new.items())
         if not self._tallies.has(folder, key):
-            held.paths[path] = task, key
+            held.paths[path] = writer, key
         return more_bytes
 
     def _refusal(
@@ -225,5 +237,5 @@ def _new_to(tally: Tally, files: Mapping[bytes, int]) -> dict[bytes, int]:
     return {digest: size for digest, size in files.items() if digest not in tally.sizes}
 
 
-def _tasks_of(held: _Held) -> set[asyncio.Task[Any]]:
-    return {task for task, _ in (*held.files.values(), *held.paths.values())}
+def _writers_of(held: _Held) -> set[_Writer]:
+    return {writer for writer, _ in (*held.files.values(), *held.paths.values())}

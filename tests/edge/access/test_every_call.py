@@ -8,7 +8,7 @@ from support.api.api_writes import call_any, good_writes
 from support.git import WorkTree
 from support.grpc_api import Refused
 
-from quorepo.v1 import ref_pb2, repository_pb2
+from quorepo.v1 import ref_pb2, repository_pb2, rule_pb2
 
 FILTERED = {
     "ListRepositories",
@@ -75,6 +75,8 @@ def answer(api, method, path, token):
         data = b"".join(call_any(api, method, request, token))
     except Refused as refused:
         return refused
+    if method.name == "GetPathUsage":  # it repeats the path
+        data = data.replace(rule_pb2.GetPathUsageResponse(path=f"{path}/").SerializeToString(), b"")
     if method.name == "BatchUpdateRefs":
         return Refused.of_status(ref_pb2.BatchUpdateRefsResponse.FromString(data).items[0].error)
     return data

@@ -11,9 +11,11 @@ from support.access import add_user, grant
 from support.cli import runner
 from support.edge import TOKEN
 from support.git import refs_of
+from support.grpc_api import serving_api
 from support.levels import raise_level
 from support.lfs_http import Lfs
 
+import quorepo
 from quorepo import errors
 from quorepo.cluster.state import usage_lookups
 from quorepo.cluster.state.levels import level_of
@@ -114,6 +116,18 @@ def test_over_the_quota_a_push_may_still_do_what_adds_nothing(api, client, team,
     assert (refs["refs/heads/main"], refs["refs/heads/new"]) == (first, first)
     assert "refs/heads/old" not in refs
     assert client.rules.usage(team).total_bytes == used
+
+
+def test_a_push_that_lands_is_judged_too(tmp_path, work):
+    with serving_api(tmp_path / "data", push={"land_prefix": "refs/land/"}) as api:
+        raise_level(api.under_test)
+        with quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client:
+            url = api.under_test.url(client.repositories.create("team-1/app").path)
+            work.commit("first")
+            work.git("push", url, "main")
+            client.rules.set("team-1/", "*", max_total_bytes=1)
+        work.commit("second")
+        assert re.search(FULL, work.git("push", url, "main:refs/land/main", check=False).stderr)
 
 
 def test_lfs_files_count_once(api, client, team):
