@@ -13,6 +13,7 @@ from html.parser import HTMLParser
 
 import nh3
 from markdown_it import MarkdownIt
+from markdown_it.rules_block import StateBlock, reference
 from markdown_it.token import Token
 
 from quorepo.storage.markup.escaping import HTML_LENGTH_MAX
@@ -40,7 +41,15 @@ _FRONT_MATTER = re.compile(r"\A---\n(\w+:.*?\n)---\n", re.DOTALL)
 _BOXES = {"[ ] ": "☐ ", "[x] ": "☑ ", "[X] ": "☑ "}
 _WEB_URL = re.compile(r"""(https?://[^\s<>"]*[^\s<>"'.,:;!?)\]])""")
 
+
+def _reference_but_no_footnote(state: StateBlock, line: int, end: int, silent: bool) -> bool:
+    """To CommonMark `[^1]: note` defines a link to "note". A footnote stays text."""
+    is_footnote = state.src.startswith("[^", state.bMarks[line] + state.tShift[line])
+    return not is_footnote and reference(state, line, end, silent)
+
+
 _parser = MarkdownIt("commonmark").enable(["table", "strikethrough"])
+_parser.block.ruler.at("reference", _reference_but_no_footnote)
 
 
 def render_markdown(text: str, links: Links, cpu_s: float) -> str | None:

@@ -97,6 +97,7 @@ class AuditedVisit(Visit):
             outcome = "ok" if change.is_read and change.outcome == "applied" else change.outcome
             what = (change.path, request_text(change.request_id), outcome, change.reason)
         path, *rest = what
+        path = path.strip("/").removesuffix(".git")  # a change may have it as the client spelled it
         ended = Ended(self.action, self.identity.user, self.via, self.client, _text(path), *rest)
         self._auditor.timings.tell(ended, self.phases, change)
 

@@ -4,6 +4,7 @@ passes the call on to the other nodes, which answer from their files alone."""
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 
 from quorepo.cluster.state.recovery_schema import group_cut
@@ -21,6 +22,7 @@ from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.members.peer_channels import PeerChannels, was_passed_on
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.visits import user_served
 from quorepo.storage.workers.shares import Places
 from quorepo.v1 import audit_pb2_grpc
@@ -69,7 +71,9 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE)
         query = Query(page.after, size, place.path, place.repository_id, request.user, hidden)
         is_first, wants_files = not was_passed_on(context), page.kinds != {"change"}
-        async with self._scans.place(user_served()):
+        async with contextlib.AsyncExitStack() as stack:
+            with Phase("wait"):
+                await stack.enter_async_context(self._scans.place(user_served()))
             if is_first and "change" in page.kinds:
                 scans = await asyncio.to_thread(scan_changes, self._directory, self._groups, query)
                 for scan in scans:

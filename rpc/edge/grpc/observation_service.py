@@ -71,6 +71,7 @@ class ObservationService(observation_pb2_grpc.ObservationServiceServicer):
             for node in await self._activity.other_nodes():
                 if node.name == name:
                     return await self._cancel_at(name, node.grpc_address, request, context)
+            raise NotFound(f"there is no node {name!r}", next_step="quorepo node list")
         return self._activity.cancel(request.id, caller().user)
 
     async def Profile(self, request: pb.ProfileRequest, context: Context) -> pb.ProfileResponse:

@@ -44,14 +44,15 @@ _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class _ClientMistakes(logging.Filter):
-    """Logs malformed HTTP as information, without a traceback: it is the sender's mistake.
+    """Logs malformed HTTP, and a client that hangs up, as information without a traceback.
 
-    Anybody can send it, so it must neither fill the log nor set off an alarm.
+    Anybody can cause it, so it must neither fill the log nor set off an alarm.
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
         error = record.exc_info[1] if record.exc_info else None
-        if isinstance(error, HttpProcessingError | web.RequestPayloadError):
+        is_gone = isinstance(error, ConnectionError) and type(error) is not ConnectionRefusedError
+        if is_gone or isinstance(error, HttpProcessingError | web.RequestPayloadError):
             why = str(error).partition("\n\n")[0].replace("\n", " ")[:200]
             record.msg, record.args = "%s (%s)", (record.getMessage(), why)
             record.exc_info, record.exc_text = None, None

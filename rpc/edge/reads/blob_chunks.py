@@ -9,7 +9,7 @@ from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.visits import user_served
+from quorepo.rpc.edge.request.download_places import DownloadPlaces
 from quorepo.storage.workers.shares import Places
 
 _CHUNK_BYTES = 256 * 1024  # larger ones delay every other call
@@ -22,14 +22,15 @@ class BlobChunks:
 
     def __init__(self, reads: Reads, api: ApiSection) -> None:
         self._reads = reads
-        self._large = Places(
+        users = Places(
             _LARGE_STREAMS_MAX, 2 * api.calls_max, "large blobs wait", extra=2, patience_s=5
         )
+        self._large = DownloadPlaces(users, _LARGE_STREAMS_MAX // 2, "large files")
 
     async def of(self, view: RepositoryView, oid: bytes, size: int) -> AsyncGenerator[bytes, None]:
         """The first `size` bytes. Raises Unavailable if too many large blobs wait."""
         is_large = size > _LARGE_BYTES
-        async with self._large.place(user_served()) if is_large else contextlib.nullcontext():
+        async with self._large.take() if is_large else contextlib.nullcontext():
             content = await self._reads.in_thread(lambda: objects.read_blob(view, oid))
             for start in range(0, size, _CHUNK_BYTES):
                 yield content[start : start + _CHUNK_BYTES]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from aiohttp import web
 
 from quorepo.rpc.edge.http.smart_http import error_response
+from quorepo.rpc.edge.web.cluster_picture import prose_and_commands
 from quorepo.rpc.edge.web.page import Page, is_browser
 from quorepo.rpc.edge.web.rendering import static_files
 from quorepo.storage.errors import NotFound, QuorepoError, Unauthenticated, Unavailable
@@ -53,7 +54,8 @@ async def error_answer(page: Page, error: QuorepoError) -> web.Response:
         return page.redirect(page.urls.site("sign-in", next=page.target))
     title = _TITLES.get(error.http_status, "Something went wrong")
     code = error.http_status
-    response = await page.render("error.html", code, code=code, title=title, error=error)
+    step = prose_and_commands(error.next_step)
+    response = await page.render("error.html", code, code=code, title=title, error=error, step=step)
     if isinstance(error, Unavailable):
         response.headers["Retry-After"] = "5"
     return response

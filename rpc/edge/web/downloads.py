@@ -12,6 +12,7 @@ import hashlib
 import re
 import socket
 import struct
+import unicodedata
 from collections.abc import AsyncIterator
 from urllib.parse import quote_from_bytes
 
@@ -25,8 +26,9 @@ from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.visible_commits import VisibleCommits
+from quorepo.rpc.edge.request.download_places import DownloadPlaces
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.visits import count_sent, user_served
+from quorepo.rpc.edge.request.visits import count_sent
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.spots import Spot, Spots, is_binary
@@ -45,6 +47,8 @@ _ARCHIVE_TYPES = {
     "tar": "application/x-tar",
 }
 _ARCHIVES_MAX = 8  # at a time: each lies on the disk until its client has read it
+_STRANGERS_ARCHIVES = 4
+_STRANGERS_LFS_FILES = 8
 _LOOKED_AT_TREES_MAX = 5000
 _KEPT_BYTES = 1024 * 1024
 
@@ -63,9 +67,9 @@ class Downloads:
 
     def __post_init__(self) -> None:
         self._substituting: KeptAnswers[bool] = KeptAnswers(_KEPT_BYTES)
-        self._archives = Places(
-            _ARCHIVES_MAX, self.api.calls_max, "archives wait", extra=4, patience_s=5
-        )
+        users = Places(_ARCHIVES_MAX, self.api.calls_max, "archives wait", extra=4, patience_s=5)
+        self._archives = DownloadPlaces(users, _STRANGERS_ARCHIVES, "archives")
+        self._lfs = DownloadPlaces(None, _STRANGERS_LFS_FILES, "LFS files")
 
     def routes(self) -> list[Route]:
         return [Route("raw", self.raw, is_file=True), Route("archive", self.archive, is_file=True)]
@@ -80,6 +84,7 @@ class Downloads:
             return web.Response(status=304, headers={"ETag": f'"{tag}"'})
         async with contextlib.AsyncExitStack() as stack:
             if pointer and pointer.size:
+                await stack.enter_async_context(self._lfs.take())
                 await stack.enter_async_context(self.lfs_files.transfer_slots.take("download"))
                 file = await stack.enter_async_context(self.lfs_files.open_in(view, pointer.oid))
                 size, chunks = file.size, self._checked(page, file.pieces(), pointer.oid)
@@ -114,7 +119,7 @@ class Downloads:
         commit = (await self.commits.named(view, asked[1], may_write=page.may_write)).commit
         kind, words = asked[2].decode(), f"{page.path.rpartition('/')[2]}-".encode()
         words += re.sub(rb"^refs/(heads|tags)/", b"", asked[1])
-        name = re.sub(rb"[^\w.+-]", b"-", words)[:200]
+        name = _file_name(words)
         # A mirror may have pointers and none of their files.
         totals = await self.reads.in_group(
             view.group, lambda db: lfs_totals(db, view.repository_id)
@@ -131,7 +136,7 @@ class Downloads:
         if page.request.method == "HEAD":
             return response
         wanted = Archive(commit.hex().encode(), b"", kind, name + b"/")
-        async with self._archives.place(user_served()):
+        async with self._archives.take():
             return await self._send_archive(page, response, wanted, with_lfs)
 
     async def _send_archive(
@@ -163,6 +168,15 @@ class Downloads:
                 found = True
             self._substituting.keep(commit, found, 0)
         return found
+
+
+def _file_name(words: bytes) -> bytes:
+    """Keeps the letters of all scripts, with their accents."""
+    kept = "".join(
+        each if each in "_.+" or unicodedata.category(each)[0] in "LMN" else "-"
+        for each in words.decode(errors="replace")
+    )
+    return kept.encode()[:200].decode(errors="ignore").encode()
 
 
 def _wants_lfs(page: RepositoryPage) -> bool:

@@ -7,6 +7,7 @@ import codecs
 import dataclasses
 import itertools
 import posixpath
+import time
 
 from markupsafe import Markup
 
@@ -26,6 +27,7 @@ _SHOWN_BYTES_MAX = 512 * 1024
 _SHOWN_LINES_MAX = 20_000
 _LINE_LENGTH_MAX = 5000
 _CPU_S = 1.5
+_PAUSE_S = 60.0  # after a document got no answer; the workers may only have been busy
 _KEPT_BYTES = 16 * 1024 * 1024
 
 
@@ -74,6 +76,7 @@ class FileTexts:
         self._reads = reads
         self._code: KeptAnswers[Code] = KeptAnswers(_KEPT_BYTES)
         self._documents: KeptAnswers[str] = KeptAnswers(_KEPT_BYTES // 2)
+        self._paused_until: KeptAnswers[float] = KeptAnswers(_KEPT_BYTES // 16)
 
     async def read(self, spot: Spot) -> Text:
         """For a pointer, the text of its LFS file. Raises DamagedPack."""
@@ -118,8 +121,11 @@ class FileTexts:
         links = Links(spot.url("blob", b""), spot.url("raw", b""), folder)
         key = spot.entry.oid, links
         if (rendered := self._documents.get(key)) is None:
+            if time.monotonic() < (self._paused_until.get(key) or 0):
+                return None
             question = RenderMarkdown(text.content, links, _CPU_S)
             if (answer := await optional_answer(self._history, spot.page.view, question)) is None:
+                self._paused_until.keep(key, time.monotonic() + _PAUSE_S, 0)
                 return None
             rendered = answer[0] or ""
             self._documents.keep(key, rendered, len(rendered))

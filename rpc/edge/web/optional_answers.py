@@ -32,5 +32,7 @@ async def optional_answer(
     except (TimeoutError, QuorepoError) as error:
         cause = str(error) or f"no answer within {_WAIT_S:g} s"
         about = fields(part=question.label, repository=view.path, error=cause)
-        log.info("a page lacks a part", extra=about)
+        # The pool reports a worker's exception as Unavailable, like a full queue.
+        is_ours = cause.startswith("internal error") or getattr(error, "http_status", 0) == 500
+        log.log(logging.ERROR if is_ours else logging.INFO, "a page lacks a part", extra=about)
         return None

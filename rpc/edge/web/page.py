@@ -36,12 +36,14 @@ class Page:
     request: web.Request
     identity: Identity
     urls: Urls
+    # For an error page: the repository, once the visitor is known to read it.
+    way_back: str = dataclasses.field(default="", kw_only=True)
 
     @property
     def target(self) -> str:
         """The path and query that were asked for, without the sub-path."""
-        raw = self.request.rel_url.raw_path_qs.encode("utf-8", "surrogateescape")
-        return quote(raw, safe="/%?&=+")
+        raw = self.request.rel_url.raw_path_qs.removeprefix(self.urls.kept)
+        return quote(raw.encode("utf-8", "surrogateescape"), safe="/%?&=+")
 
     @functools.cached_property
     def _query(self) -> dict[bytes, bytes]:

@@ -45,7 +45,8 @@ class SignIn:
                 return await self._signed_in(page, await self._demo_link.holder(code))
         except Unauthenticated as error:
             self._refused_logins.tell("http", page.request.remote or "")
-            return await _form(page, 403, error.message)  # a 401 would open the browser's dialog
+            problem = f"the sign-in was refused: {error.message}"
+            return await _form(page, 403, problem)  # a 401 would open the browser's dialog
         except Rejected as error:
             return await _form(page, error.http_status, str(error))
         return await _form(page)

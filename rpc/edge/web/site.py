@@ -13,7 +13,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 from aiohttp import web
 
@@ -31,6 +31,7 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.question_workers import places_of_strangers
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
+from quorepo.rpc.edge.request.download_places import TooManyStrangers
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Place
@@ -38,7 +39,7 @@ from quorepo.rpc.edge.web.answers import add_headers, error_answer, robots, stat
 from quorepo.rpc.edge.web.page import Page, RepositoryPage, Route, SiteRoute, is_browser, unquoted
 from quorepo.rpc.edge.web.repository_list import RepositoryList
 from quorepo.rpc.edge.web.sign_in import SignIn
-from quorepo.rpc.edge.web.urls import Urls
+from quorepo.rpc.edge.web.urls import Urls, kept_prefix
 from quorepo.storage.errors import (
     InvalidArgument,
     NotFound,
@@ -109,12 +110,14 @@ class Site:
 
     async def serve(self, request: web.Request) -> web.StreamResponse | None:
         """Answers a request that is not git's; None if it names no page either."""
-        url = request.path
+        raw = request.rel_url.raw_path
+        raw = raw.removeprefix(kept_prefix(request, self._advertise.public_url))
+        url = unquote(raw)
         if url in self._forms and request.method in ("GET", "HEAD", "POST"):
             return await self._answer(request, url.removeprefix("/-/"), self._forms[url])
         if request.method not in ("GET", "HEAD"):
             return None
-        before, separator, below = unquoted(request.rel_url.raw_path).partition(b".git/")
+        before, separator, below = unquoted(raw).partition(b".git/")
         asked = before.decode("utf-8", "surrogateescape").strip("/")
         first, _, rest = below.partition(b"/")
         route = self._routes.get(first.decode("ascii", "replace")) if separator else None
@@ -144,7 +147,8 @@ class Site:
         self, request: web.Request, name: str, serve: _Serve, *, is_file: bool = False
     ) -> web.StreamResponse:
         public_url, started = self._advertise.public_url, time.monotonic()
-        page = Page(request, ANONYMOUS, Urls(base_url(request, public_url), public_url))
+        urls = Urls(base_url(request, public_url), public_url, kept_prefix(request, public_url))
+        page = Page(request, ANONYMOUS, urls)
         request[_HEADERS] = lambda response: add_headers(
             response, is_private=bool(page.identity.user), is_file=is_file
         )
@@ -157,6 +161,8 @@ class Site:
                 error = QuorepoError(self._failures.report(log, "page failed", request.path, error))
             else:
                 self._metrics.errors.labels(error.reason).inc()
+            if isinstance(error, TooManyStrangers):
+                self._metrics.busy_refusals.labels("pages").inc()
             if request.writer.output_size and request.transport is not None:
                 request.transport.abort()  # the error would pass for a part of the file
             is_file = False
@@ -193,8 +199,7 @@ class Site:
                         with Phase("wait"):
                             await stack.enter_async_context(place)
                 except (Unavailable, TimeoutError):
-                    self._metrics.busy_refusals.labels("pages").inc()
-                    raise Unavailable(
+                    raise TooManyStrangers(
                         "busy: too many visitors without a sign-in ask for pages",
                         next_step="sign in, or try again in a few seconds",
                     ) from None
@@ -210,7 +215,9 @@ class Site:
                 if route.right != "read":
                     await self._guard.authorize(route.right, path)
                 async with contextlib.nullcontext() if route.is_file else self._share(page):
-                    return await route.handler(await self._opened(page, path, route.name, rest))
+                    opened = await self._opened(page, path, route.name, rest)
+                    page.way_back = page.urls.repository(path)
+                    return await route.handler(opened)
         except RepositoryNotFound as error:
             if error.path != path or "renamed_to" not in error.metadata:
                 raise

@@ -4,13 +4,27 @@ from __future__ import annotations
 
 from urllib.parse import quote, urlencode, urlsplit
 
+from aiohttp import web
+
 Value = str | bytes | int | None
+
+
+def kept_prefix(request: web.Request, public_url: str) -> str:
+    """The sub-path, if the request still has it because its visitor follows our links at the node's
+    own address. After a balancer, the same start is a folder of repositories."""
+    public, path = urlsplit(public_url), request.rel_url.raw_path
+    is_direct = request.host.lower() != public.netloc.lower() and not any(
+        name.lower().startswith(("forwarded", "x-forwarded-")) for name in request.headers
+    )
+    is_own_page = path.startswith(f"{public.path}/-/") and ".git/" not in path
+    return public.path if is_own_page or (is_direct and path.startswith(f"{public.path}/")) else ""
 
 
 class Urls:
     """Makes links. They name no host, so a visitor stays with the node or balancer that it has."""
 
-    def __init__(self, base: str, public_url: str) -> None:
+    def __init__(self, base: str, public_url: str, kept: str) -> None:
+        self.kept = kept  # see `kept_prefix`
         self.base = base  # with scheme, host and sub-path, for text that a visitor copies
         self.prefix = urlsplit(public_url).path
 

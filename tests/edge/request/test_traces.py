@@ -51,7 +51,8 @@ def test_a_push_continues_the_trace_of_its_caller(api, receiver, work, path, cap
     caplog.set_level(logging.INFO)
     work.commit("first")
     header = f"http.extraHeader=traceparent: {TRACEPARENT}"
-    work.git("-c", header, "push", "-o", "key=a-secret", api.under_test.url(path), "main")
+    url = api.under_test.url(path).removesuffix(".git") + ".git"
+    work.git("-c", header, "push", "-o", "key=a-secret", url, "main")
     push = receiver.request("push", path=path, outcome="applied")
     receiver.request("push", path=path, outcome="ok")  # git's request for the refs applies nothing
     assert (push.trace_id.hex(), push.parent_span_id.hex()) == (TRACE_ID, CALLER_ID)

@@ -1,16 +1,20 @@
 """The pages of folders and files, raw files and archives."""
 
+import asyncio
+import contextlib
 import http.client
 import io
 import os
 import re
 import socket
 import tarfile
+import threading
 import zipfile
+from concurrent.futures import Future
 from urllib.parse import quote
 
 import pytest
-from support.access import add_user
+from support.access import add_user, grant
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.levels import raise_level
@@ -19,7 +23,9 @@ from support.lfs_pointers import oid, pointer
 from support.pages import Browser
 from support.waiting import PATIENCE_S
 
-from quorepo.rpc.edge.web import last_commits, optional_answers
+from quorepo.rpc.edge.request import download_places
+from quorepo.rpc.edge.web import downloads, last_commits, optional_answers
+from quorepo.storage.errors import Unavailable
 
 HOSTILE = ['<b onclick="x">&\'.txt', "50% #1?.txt", "two\nlines", "caf\udce9", "..a", "a\\b", "+ +"]
 PICTURE = b"\x89PNG\r\n\x1a\n\0" + bytes(range(256)) * 2000
@@ -178,6 +184,58 @@ def test_a_page_comes_without_the_parts_that_take_too_long(get, commits, monkeyp
         assert '<pre class="plain-document"># Shop' in get(f"tree/{commits[0]}").text
     assert "first" in row_of(get("tree/old/one/docs/info"), "refs")
     assert "t-tag" in get("blob/main/page.html").text
+    assert '<pre class="plain-document"># Shop' in get(f"tree/{commits[0]}").text  # not tried again
+
+
+def test_a_fault_of_a_worker_is_logged_as_an_error(api, get, monkeypatch, caplog):
+    async def fail(*_given):
+        raise Unavailable("internal error in a worker: KeyError")
+
+    monkeypatch.setattr(api.under_test.edge.history, "ask", fail)
+    get("blob/main/.gitmodules")
+    assert ("ERROR", "a page lacks a part") in [(r.levelname, r.msg) for r in caplog.records]
+
+
+def test_a_missing_file_leads_back_to_its_repository(get):
+    shown = get("blob/main/none")
+    assert (shown.status, "/team/shop.git/" in shown.links()) == (404, True)
+
+
+def test_slow_strangers_shut_out_neither_users_nor_other_addresses(api, work, path, monkeypatch):
+    server, held, go_on = api.under_test, threading.Semaphore(0), Future()
+    go_on.set_running_or_notify_cancel()
+    work.commit("first", {"a": "a"})
+    work.git("push", server.url(path), "main:refs/heads/日本")
+    grant(api, "@anyone", "read", path)
+    url, send = f"/{path}.git/archive/{quote('日本')}.zip", downloads._sent
+
+    async def slowly(page, *more):
+        if page.param("slow"):
+            held.release()
+            await asyncio.wrap_future(go_on)
+        return await send(page, *more)
+
+    def ask(address, target):
+        connection = http.client.HTTPConnection(
+            server.address, timeout=PATIENCE_S, source_address=(address, 0)
+        )
+        stack.callback(connection.close)
+        connection.request("GET", target)
+        return connection
+
+    monkeypatch.setattr(downloads, "_sent", slowly)
+    with contextlib.ExitStack() as stack:
+        stack.callback(go_on.set_result, None)
+        for _ in range(5):
+            ask("127.0.0.1", f"{url}?slow=1")
+            assert held.acquire(timeout=PATIENCE_S)
+        assert ask("127.0.0.2", url).getresponse().status == 200
+        monkeypatch.setattr(download_places, "_WAIT_S", 0)
+        refused = ask("127.0.0.1", url).getresponse()
+        assert (refused.status, refused.headers["Retry-After"]) == (503, "1")
+        assert b'busy_refusals_total{limit="pages"} 1' in server.edge.metrics.text()
+        shown = Browser(server.address).get(url, {"Authorization": f"Bearer {TOKEN}"})
+    assert zipfile.ZipFile(io.BytesIO(shown.body)).namelist()[-1].endswith("-日本/a")
 
 
 def test_blame_names_the_commit_of_each_line(get, commits):

@@ -127,6 +127,11 @@ def test_links_and_cookie_follow_the_public_url_and_clusters_keep_apart(browser,
         for target in ("/", "/team/app.git/", "/no/such"):
             assert all(url.startswith(("/git/", "#")) for url in browser.get(target).links())
         assert is_signed_in(browser)
+        for target in ("/git/", "/git/team/app.git/", "/git/-/sign-in", "/git/-/static/x.css"):
+            assert browser.get(target).status == 200  # at the node's own address
+        sent_on = Browser(browser.address).get("/git/-/cluster").headers["Location"]
+        assert sent_on == "/git/-/sign-in?next=/-/cluster"
+        assert browser.get("/git/team/app.git/", {"Host": "example.com"}).status == 404
     browser.address = first
     assert is_signed_in(browser)
 

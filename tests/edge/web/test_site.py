@@ -41,6 +41,11 @@ async def held(page):
     return web.Response()
 
 
+async def left(page):
+    page.request.transport.abort()
+    return await stream(page)
+
+
 async def broken(page):
     raise ValueError("a secret")
 
@@ -49,7 +54,7 @@ async def broken(page):
 def api(tmp_path_factory):
     """An edge with the real pages, and with some that show what the door does."""
     real = Edge._pages
-    more = [Route(each.__name__, each) for each in (echo, held, broken)]
+    more = [Route(each.__name__, each) for each in (echo, held, left, broken)]
     more += [Route("stream", stream, is_file=True), Route("writers", echo, right="write")]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Edge, "_pages", lambda *given: [*real(*given), *more])
@@ -216,6 +221,14 @@ def test_a_flood_of_strangers_is_refused_and_others_are_served(api, stranger, ad
         finally:
             go_on.set()
     assert stranger.get(f"/{public}.git/echo").status == 200
+
+
+def test_a_client_that_is_gone_is_no_error(admin, public, caplog):
+    caplog.set_level("INFO")
+    with pytest.raises(ConnectionError):
+        admin.get(f"/{public}.git/left")
+    assert admin.get(f"/{public}.git/echo").status == 200
+    assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
 def test_pages_can_be_turned_off(tmp_path):

@@ -39,6 +39,8 @@ def test_any_node_shows_and_cancels_for_all_and_names_the_dead(own_cluster):
         assert b"cancelled this request" in connections["n2"].getresponse().read()
         with pytest.raises(quorepo.errors.NotFound, match="does not run"):
             client.observation.cancel(ids["n2"])
+        with pytest.raises(quorepo.errors.NotFound, match="there is no node 'n9'"):
+            client.observation.cancel("n9/zz")
 
         demo.kill("n2")
         demo.kill("n3")

@@ -123,3 +123,8 @@ def test_only_a_job_imports_the_libraries():
     code = "import sys, quorepo.rpc.edge.wiring, quorepo.storage.worker; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert not {"pygments", "markdown_it", "nh3"}.intersection(modules)
+
+
+def test_a_footnote_stays_text():
+    shown = rendered("foot[^1] [a]\n\n[^1]: note\n\n[a]: b\n")
+    assert ("[^1]: note" in shown, shown.count("<a ")) == (True, 1)

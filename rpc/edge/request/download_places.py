@@ -1,0 +1,54 @@
+"""Places that a download holds for as long as its client reads."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+from quorepo.rpc.edge.request.phases import Phase
+from quorepo.rpc.edge.request.rights import ANYONE
+from quorepo.rpc.edge.request.visits import current_visit, user_served
+from quorepo.storage.errors import Unavailable
+from quorepo.storage.workers.shares import Places
+
+_WAITING_MAX = 64
+_WAIT_S = 10.0  # pip gives up after 15 s of silence
+_PATIENCE_S = 0.5
+
+
+class TooManyStrangers(Unavailable):
+    """A caller without a credential got no place."""
+
+
+class DownloadPlaces:
+    """Strangers have their own places, so they never make a user wait. Their addresses take turns,
+    and as many places again are kept for further addresses, one for each."""
+
+    def __init__(self, users: Places | None, of_strangers: int, what: str) -> None:
+        """`users` is None if another limit bounds them. `what` names the downloads in errors."""
+        self._users = users
+        self._strangers = Places(of_strangers, _WAITING_MAX, what, of_strangers, _PATIENCE_S)
+        self._what = what
+
+    @contextlib.asynccontextmanager
+    async def take(self) -> AsyncIterator[None]:
+        """Waits for a place and holds it. Raises Unavailable."""
+        async with contextlib.AsyncExitStack() as stack:
+            user, visit = user_served(), current_visit()
+            with Phase("wait"):
+                if visit is not None and user == ANYONE:
+                    await self._wait_as_stranger(stack, visit.client)
+                elif self._users is not None:
+                    await stack.enter_async_context(self._users.place(user))
+            yield
+
+    async def _wait_as_stranger(self, stack: contextlib.AsyncExitStack, address: str) -> None:
+        try:
+            async with asyncio.timeout(_WAIT_S):
+                await stack.enter_async_context(self._strangers.place(address))
+        except (Unavailable, TimeoutError):
+            raise TooManyStrangers(
+                f"busy: too many visitors without a sign-in download {self._what}",
+                next_step="sign in, or try again in a few seconds",
+            ) from None
