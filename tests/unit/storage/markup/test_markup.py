@@ -59,7 +59,7 @@ def test_a_document_can_run_nothing_and_load_nothing_from_elsewhere(text):
     ("written", "target"),
     [
         ("other.md#set-up", "/a.git/blob/main/docs/other.md#user-content-set-up"),
-        ("../src/a%20b.py#L3", "/a.git/blob/main/src/a%20b.py#L3"),
+        ("../src/a%20b.c#L3", "/a.git/blob/main/src/a%20b.c#L3"),
         ("/LICENSE", "/a.git/blob/main/LICENSE"),
         ("../../../%2e%2e/-/sign-in", "/a.git/blob/main/-/sign-in"),
         ("x.bin?raw=true", "/a.git/raw/main/docs/x.bin"),
