@@ -110,12 +110,14 @@ class _Waiting:
         else:
             self.answer.set_exception(outcome)
 
-    def take(self, result: log_pb2.TransactionResult) -> None:
-        """Apply's verdict on this attempt, through whichever node."""
-        if result.refs[0].status == log_pb2.REF_STATUS_OK:
-            self.settle(Receipt(**json.loads(result.answer), revision=result.revision))
-        else:
-            self.attempt += 1
+    def take(self, result: log_pb2.Result) -> None:
+        """Apply's verdict on this attempt."""
+        try:
+            if receipt := _receipt(result):
+                self.settle(receipt)
+        except QuorepoError as error:
+            self.settle(error)
+        self.attempt += 1
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -166,7 +168,7 @@ class Landings:
         loop = asyncio.get_running_loop()
         left_s = _WAIT_S_MAX if origin.visit is None else origin.visit.deadline - loop.time()
         one = _Waiting(
-            origin.step(f"land {change.name.hex()}"),
+            _step(origin, change),
             verified,
             Pushed(change.new, packs, "land=merge" in push_options),
             push_options,
@@ -186,14 +188,28 @@ class Landings:
             self._lines[key].append(one)
         return await one.answer
 
-    async def _recall(self, one: _Waiting, view: RepositoryView) -> None:
-        """Takes the verdicts on the attempts that a repeated request has made."""
-        while not one.answer.done():
-            request_id = one.origin.attempt(one.attempt).request_id
+    async def kept(self, view: RepositoryView, change: RefChange, origin: Origin) -> Receipt | None:
+        """The first answer to a request that has landed, through whichever node."""
+        return (await self._first_open(view, _step(origin, change), 0))[1]
+
+    async def _first_open(
+        self, view: RepositoryView, origin: Origin, attempt: int
+    ) -> tuple[int, Receipt | None]:
+        """The first attempt without a verdict, or the attempt that landed, with its receipt."""
+        while True:
+            request_id = origin.attempt(attempt).request_id
             kept = await self.reads.kept(view.group, request_id, view.repository_id)
             if kept is None:
-                return
-            one.take(check_result(kept).transaction)
+                return attempt, None
+            if receipt := _receipt(kept):
+                return attempt, receipt
+            attempt += 1
+
+    async def _recall(self, one: _Waiting, view: RepositoryView) -> None:
+        """Takes the verdicts on the attempts that a repeated request has made."""
+        one.attempt, receipt = await self._first_open(view, one.origin, one.attempt)
+        if receipt is not None:
+            one.settle(receipt)
 
     async def _serve(self, place: Reservation, branch: bytes) -> None:
         key = place.path, place.repository_id, branch
@@ -363,15 +379,24 @@ class Landings:
             if isinstance(step, _Judged):
                 if (verdict := next(verdicts, None)) is None:
                     break
-                try:
-                    one.take(check_result(verdict).transaction)
-                except QuorepoError as error:
-                    one.settle(error)
+                one.take(verdict)
                 is_unbroken &= verdict.transaction.answer == step.command.transaction.answer
             elif step is not None and is_unbroken:
                 one.settle(step)
         if commands:
             self.metrics.landing_rounds.labels("won" if is_unbroken else "lost").inc()
+
+
+def _step(origin: Origin, change: RefChange) -> Origin:
+    return origin.step(f"land {change.name.hex()}")
+
+
+def _receipt(result: log_pb2.Result) -> Receipt | None:
+    """None: the branch had moved. Raises the rejection of the whole transaction."""
+    applied = check_result(result).transaction
+    if applied.refs[0].status != log_pb2.REF_STATUS_OK:
+        return None
+    return Receipt(**json.loads(applied.answer), revision=applied.revision)
 
 
 def _answer(made: Landed) -> dict[str, Any]:

@@ -401,8 +401,8 @@ class _Push:
             if self._may_be_repeated:
                 await self._check_repeat(target)
                 target = await self._parts.tell_again(target, self._origin)
-                self.revision = self._parts.revision or self.revision
-                self._landings.reopen()
+                await self._landings.tell_again(target, self._origin)
+                self.revision = self._parts.revision or self._landings.revision or self.revision
                 if not self._outcome.open():
                     return
             with self._phase("check"):

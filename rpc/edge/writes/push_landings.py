@@ -28,7 +28,6 @@ _TOO_OLD = (
 )
 _NOT_ATOMIC = "a push that lands can't be atomic with other refs; push it alone"
 _NO_SUCH_WAY = "the push option land takes one value: -o land=merge"
-_WORDS = {"fast_forward": "fast-forward", "rebased": "rebased", "merged": "merged"}
 
 
 class PushLandings:
@@ -60,10 +59,13 @@ class PushLandings:
         """The positions of the landings that have no status yet."""
         return [i for i in self._positions if i not in self._outcome.statuses]
 
-    def reopen(self) -> None:
-        """A landing finds its own first answer, so those of the other refs say nothing of it."""
+    async def tell_again(self, target: Target, origin: Origin) -> None:
+        """Repeats the first answers. Those to the other refs say nothing of a landing."""
         for position in self._positions:
             self._outcome.statuses.pop(position, None)
+            change, view = self._changes[position], target.view
+            if view is not None and (receipt := await self._landings.kept(view, change, origin)):
+                self._take(position, receipt)
 
     def refusals(self, directory: Directory, *, atomic: bool) -> dict[bytes, str]:
         """Reasons by branch that need no pack."""
@@ -101,16 +103,19 @@ class PushLandings:
                 self._outcome.statuses[position] = Ng(str(error))
                 continue
             self._landings.metrics.landings.labels(receipt.outcome).inc()
-            self.revision = receipt.revision
-            new, old = bytes.fromhex(receipt.new), bytes.fromhex(receipt.old)
-            self._changes[position] = RefChange(change.name, new, old)
-            self._outcome.statuses[position] = Ok()
-            self._outcome.explanation += _told(change.name, receipt)
+            self._take(position, receipt)
+
+    def _take(self, position: int, receipt: Receipt) -> None:
+        branch, self.revision = self._changes[position].name, receipt.revision
+        new, old = bytes.fromhex(receipt.new), bytes.fromhex(receipt.old)
+        self._changes[position] = RefChange(branch, new, old)
+        self._outcome.statuses[position] = Ok()
+        self._outcome.explanation += _told(branch, receipt)
 
 
 def _told(branch: bytes, receipt: Receipt) -> str:
     name = branch.decode("utf-8", "replace")
-    how = _WORDS.get(receipt.outcome, "nothing new")
+    how = receipt.outcome.replace("fast_", "fast-").replace("_", " ")
     if receipt.skipped:
         how += f"; skipped {receipt.skipped} that landed before"
     return f"landed on {name} as {receipt.holder} ({how})\n"

@@ -8,7 +8,7 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from support.access import add_user
+from support.access import add_user, mint
 from support.callbacks import NO, SECRET, YES, serving_hook
 from support.edge import TOKEN, edge_config, running_edge
 from support.git import ENVIRONMENT, WorkTree, clone, git, refs_of
@@ -16,6 +16,7 @@ from support.grpc_api import serving_api
 from support.levels import raise_level
 from support.other_clients import installed
 from support.raw_http import ZERO, commands
+from support.waiting import eventually
 
 from quorepo import errors, types
 from quorepo.internal.v1 import log_pb2
@@ -302,6 +303,34 @@ def test_equal_and_large_pushes_in_one_round_land_once_each(project, monkeypatch
     ahead = project.work.commit("ahead", {"ahead": random.Random(3).randbytes(400_000)})
     assert project.landed() == (ahead, "fast-forward")
     clone(project.url, tmp_path / "clone")
+
+
+def test_a_token_for_one_branch_lands_there_and_the_record_names_the_branch(project, api, caplog):
+    old = project.moved()
+    project.fork("mine")
+    assert "prohibited" in project.refused(
+        token=mint(api, project.path, role="write", refs=["refs/land/*"])
+    )
+    with caplog.at_level("INFO", "quorepo.rpc.record"):
+        new, _ = project.landed(token=mint(api, project.path, role="write", refs=["main"]))
+        eventually(lambda: any(new in str(vars(r)) for r in caplog.records), what="the line")
+    (line,) = (r.fields for r in caplog.records if new in str(vars(r)))
+    assert line["refs"] == [{"name": "refs/heads/main", "old": old, "new": new}]
+
+
+def test_a_push_that_lost_the_race_is_made_again_on_the_new_tip(project, server, monkeypatch):
+    other, propose = project.fork("other"), server.edge.core.propose
+    project.fork("mine")
+
+    async def late(group, command, *arguments):
+        if command.transaction.HasField("landing"):
+            monkeypatch.undo()
+            await asyncio.to_thread(project.work.git, "push", project.url, f"{other}:main")
+        return await propose(group, command, *arguments)
+
+    monkeypatch.setattr(server.edge.core, "propose", late)
+    assert project.landed()[1] == "rebased"
+    assert project.log() == ["mine", "other", "first"]
 
 
 def test_a_repeated_call_gets_its_first_answer(project, client):
