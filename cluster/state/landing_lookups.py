@@ -39,7 +39,8 @@ def landed_among(
     oids: Iterable[bytes],
 ) -> dict[bytes, bytes] | None:
     """By pushed id, the commit that it landed as. None: the branch is no longer at `tip`."""
-    key, found = (repository_id, branch), {}
+    key = repository_id, branch
+    found: dict[bytes, bytes] = {}
     query = (
         "SELECT pushed_oid, landed_oid FROM landed_commits"
         " WHERE repository_id = ? AND branch = ? AND pushed_oid = ?"

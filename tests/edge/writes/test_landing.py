@@ -8,7 +8,7 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from support.access import add_user, mint
+from support.access import add_user
 from support.callbacks import NO, SECRET, YES, serving_hook
 from support.edge import TOKEN, edge_config, running_edge
 from support.git import ENVIRONMENT, WorkTree, clone, git, refs_of
@@ -305,14 +305,17 @@ def test_equal_and_large_pushes_in_one_round_land_once_each(project, monkeypatch
     clone(project.url, tmp_path / "clone")
 
 
-def test_a_token_for_one_branch_lands_there_and_the_record_names_the_branch(project, api, caplog):
+def test_a_token_for_one_branch_lands_there_and_the_record_names_the_branch(
+    project, client, caplog
+):
+    def token(refs):
+        return client.access.mint_token(project.path, role="write", refs=refs).token
+
     old = project.moved()
     project.fork("mine")
-    assert "prohibited" in project.refused(
-        token=mint(api, project.path, role="write", refs=["refs/land/*"])
-    )
+    assert "prohibited" in project.refused(token=token("refs/land/*"))
     with caplog.at_level("INFO", "quorepo.rpc.record"):
-        new, _ = project.landed(token=mint(api, project.path, role="write", refs=["main"]))
+        new, _ = project.landed(token=token("main"))
         eventually(lambda: any(new in str(vars(r)) for r in caplog.records), what="the line")
     (line,) = (r.fields for r in caplog.records if new in str(vars(r)))
     assert line["refs"] == [{"name": "refs/heads/main", "old": old, "new": new}]
