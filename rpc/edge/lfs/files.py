@@ -157,7 +157,8 @@ class LfsFiles:
         self._check_open(view.path, view)
         async with self.open_in(source, file.oid) as opened:
             incoming = Incoming(opened.pieces(), self.limits.request_idle_s)
-            await self._add(view, file, self._judged_at_the_end(view, incoming), caller().user)
+            pieces = self._judged_at_the_end(view, file, incoming)
+            await self._add(view, file, pieces, caller().user)
 
     async def _add(
         self, view: RepositoryView, file: LfsFile, pieces: AsyncIterator[bytes], actor: str
