@@ -93,9 +93,10 @@ class _Marks:
         from pygit2.enums import DiffOption
 
         sides = first, 1 - first
-        texts = (b"".join(self._lines[n][span[2 * n] : span[2 * n + 1]]) for n in sides)
+        one, other = (b"".join(self._lines[n][span[2 * n] : span[2 * n + 1]]) for n in sides)
         self._keep(span)
-        for hunk in Patch.create_from(*texts, flag=DiffOption.FORCE_TEXT, context_lines=0).hunks:
+        patch = Patch.create_from(one, other, flag=DiffOption.FORCE_TEXT, context_lines=0)
+        for hunk in patch.hunks:
             ranges = (hunk.old_start, hunk.old_lines), (hunk.new_start, hunk.new_lines)
             for side, (line, count) in zip(sides, ranges, strict=True):
                 start = span[2 * side] + line - 1

@@ -3,10 +3,10 @@
     PYTHONPATH=tests .venv/bin/python -m bench.merges [--merges N] [--conflicting] [--git GIT] PATH
 
 `PATH` is a git directory whose objects are all in packs; nothing is added to it. The newest merges
-of HEAD with two parents run through `storage/operations`, without a node, and through `git merge-
-tree`. A clean merge must give git's tree. A conflicting merge must give git's paths and texts, and
-with the recorded files as resolutions the recorded tree, wherever git's merge leads there too. Each
-difference is printed, and makes the exit code 1.
+of HEAD with two parents run through `storage/operations`, without a node, and through git's
+merge-tree. A clean merge must give git's tree. A conflicting merge must give git's paths and texts,
+and with the recorded files as resolutions the recorded tree, wherever git's merge leads there too.
+Each difference is printed, and makes the exit code 1.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import PackFile
 
-SAME = "same: "  # begins a verdict that is no difference
+SAME, SKIPPED = "same: ", "not compared: "  # these begin a verdict that is no difference
 
 
 class Replay:
@@ -111,7 +111,7 @@ class Replay:
         assert isinstance(made, CleanMerge)
         changed = self.git("diff-tree", "-r", "-z", "--name-only", tree, commit).split(b"\0")
         if set(filter(None, changed)) - set(paths):
-            return SAME + "resolved, not compared: the recorded merge changes other files too"
+            return SKIPPED + "the recorded merge changes other files too"
         recorded = self.git("rev-parse", f"{commit}^{{tree}}").decode().strip()
         return SAME + "resolved, tree" if made.tree.hex() == recorded else "resolved, another tree"
 
@@ -142,13 +142,13 @@ def main() -> int:
                 verdicts = [f"refused: {error}"]
             counts.update(verdicts)
             for verdict in verdicts:
-                if not verdict.startswith(SAME):
+                if not verdict.startswith((SAME, SKIPPED)):
                     print(commit, verdict, flush=True)
             if not (left := left - 1):
                 break
     for verdict, count in sorted(counts.items()):
         print(f"{count:6} {verdict}")
-    return any(not verdict.startswith(SAME) for verdict in counts)
+    return any(not verdict.startswith((SAME, SKIPPED)) for verdict in counts)
 
 
 if __name__ == "__main__":
