@@ -16,7 +16,7 @@ import quorepo
 from quorepo import errors
 from quorepo.rpc.cli import ref as ref_undo
 from quorepo.rpc.cli.repo import deleted as repo_undelete_below
-from quorepo.rpc.edge.grpc import ref_log
+from quorepo.rpc.edge.reads import ref_changes
 from quorepo.rpc.edge.writes.transaction_gate import Gate
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.types import RefUpdate, Revision
@@ -279,7 +279,7 @@ def test_pages_may_end_inside_a_transaction_or_be_empty(repo, oids, monkeypatch)
     whole = repo.log()
     assert [entry.revision.counter for entry in whole] == [4, 3, 2, 1, 1]
     assert repo.log(page_size=1) == whole
-    monkeypatch.setattr(ref_log, "_SCANNED_MAX", 2)
+    monkeypatch.setattr(ref_changes, "_SCANNED_MAX", 2)
     pages = list(repo.client.refs.log(repo.path, "refs/tags/v1").pages())
     assert sorted(len(page.items) for page in pages) == [0, 0, 1]
 
