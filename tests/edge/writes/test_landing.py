@@ -18,6 +18,7 @@ from support.other_clients import installed
 from support.raw_http import ZERO, commands
 from support.waiting import eventually
 
+import quorepo
 from quorepo import errors, types
 from quorepo.internal.v1 import log_pb2
 
@@ -248,15 +249,23 @@ def test_other_refs_of_the_push_have_their_own_outcome(project):
 
 
 def test_waiting_pushes_share_an_entry_and_each_is_judged_as_its_own(
-    project, api, client, monkeypatch, tmp_path
+    project, api, client, endpoint, monkeypatch, tmp_path
 ):
     users = [add_user(api, "write", project.path) for _ in range(6)]
     client.rules.set(project.path, "refs/heads/main", no_force=True, max_file_bytes=100)
     files = [{"a": "a"}, {"a": "conflict"}, {"b": "b"}, {"c": "c" * 200}, {"d": "d"}, {"c": "c"}]
     oids = [project.fork(f"push-{number}", one) for number, one in enumerate(files)]
     large = project.work.git("rev-parse", f"{oids[3]}:c").stdout.strip()
+    brought = set()
+
+    def answer(asked):
+        with quorepo.Client(endpoint, token=asked["token"]) as preview:
+            (commit,) = preview.commits.pushed(project.path)
+        brought.add(commit.oid)
+        return NO if users[4].user in str(asked) else YES
+
     with serving_hook() as hook:
-        hook.answer = lambda asked: NO if users[4].user in str(asked) else YES
+        hook.answer = answer
         client.callbacks.set(project.path, hook.url, secret=SECRET)
         done = project.together(monkeypatch, *zip(oids, (u.token for u in users), strict=True))
     assert [one.returncode for one in done] == [0, 1, 0, 1, 1, 0], [one.stderr for one in done]
@@ -266,8 +275,7 @@ def test_waiting_pushes_share_an_entry_and_each_is_judged_as_its_own(
     assert not project.has(large)
     shared = project.server.core.commands[0].shared_entry.members
     assert [member.command.actor for member in shared] == [users[0].user, users[2].user]
-    history = project.log("%H")
-    assert all(any(oid in str(asked) for asked in hook.asked) for oid in history[:3])
+    assert brought.issuperset(project.log("%H")[:3])
     clone(project.url, tmp_path / "clone")
 
 
@@ -309,7 +317,7 @@ def test_a_token_for_one_branch_lands_there_and_the_record_names_the_branch(
     project, client, caplog
 ):
     def token(refs):
-        return client.access.mint_token(project.path, role="write", refs=refs).token
+        return client.access.mint_token(project.path, write=True, refs=refs).token
 
     old = project.moved()
     project.fork("mine")
