@@ -313,16 +313,13 @@ class Landings:
             pending.append(one.run(self._judge(one, proposal, made)))
             ahead += packs
         started = time.monotonic()
+        # Also those behind a refusal: a callback may be reading its preview.
+        await asyncio.gather(*(step for step in pending if isinstance(step, asyncio.Task)))
         steps: list[_Step] = []
-        try:
-            for step in pending:
-                steps.append(await step if isinstance(step, asyncio.Task) else step)
-                if isinstance(step, asyncio.Task) and not isinstance(steps[-1], _Judged):
-                    break
-        finally:
-            for step in pending:
-                if isinstance(step, asyncio.Task):
-                    step.cancel()
+        for step in pending:
+            steps.append(step.result() if isinstance(step, asyncio.Task) else step)
+            if isinstance(step, asyncio.Task) and not isinstance(steps[-1], _Judged):
+                break
         if time.monotonic() - started > PATIENCE_S:  # a right or a rule may have changed meanwhile
             for position, (one, step) in enumerate(zip(batch, steps, strict=False)):
                 if isinstance(step, _Judged) and not await one.run(self._still_holds(step)):
