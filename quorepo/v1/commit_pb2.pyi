@@ -544,6 +544,10 @@ Global___GetTreeEntryResponse: _TypeAlias = GetTreeEntryResponse  # noqa: Y015
 
 @_typing.final
 class ListCommitsRequest(_message.Message):
+    """With a callback's token, the revision `@{after}` stands for all visible refs after the change, and
+    the exclusion `@{before}` for all visible refs before it.
+    """
+
     DESCRIPTOR: _descriptor.Descriptor
 
     REPOSITORY_FIELD_NUMBER: _builtins.int

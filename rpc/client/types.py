@@ -325,7 +325,8 @@ class FileAction:
         kind: "create", "update", "write", "delete", "move" or "chmod".
         content: None: none (a move keeps what is there).
         mode: 0: 0o100644 for a new file, else as it is. Content for a symbolic link needs a mode:
-            0o120000 makes it the target, and 0o100644 replaces the link.
+            0o120000 makes it the target, and 0o100644 replaces the link. With 0o160000 the content
+            is the commit id of a submodule.
         expected_oid: of the blob at the path before; empty: any.
     """
 

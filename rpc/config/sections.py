@@ -198,11 +198,15 @@ class ApiSection(Section):
     archive_bytes_max: int = Field(
         2 * GIB, ge=1, description="Most bytes of the files in one archive, before compression."
     )
-    commit_files_max: int = Field(10_000, ge=1, description="Most actions in one CommitFiles.")
+    commit_files_max: int = Field(
+        10_000, ge=1, description="Most actions in one CommitFiles, or files in its patch."
+    )
     commit_bytes_max: int = Field(
         256 * MIB, ge=1, description="Most bytes of content in one CommitFiles."
     )
-    rebase_commits_max: int = Field(1000, ge=1, description="Most commits that one Rebase replays.")
+    rebase_commits_max: int = Field(
+        1000, ge=1, description="Most commits that one Rebase replays, or one patch makes."
+    )
     branch_writers_max: int = Field(
         500,
         ge=1,

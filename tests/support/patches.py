@@ -37,9 +37,13 @@ class Patching:
         (path / ".git/info/attributes").write_text("* -text -eol -ident -filter\n")
         return cls(path, git_dir)
 
-    def run(self, *arguments: str, stdin: bytes = b"") -> bytes:
+    def run(self, *arguments: str, stdin: bytes = b"", index: str = "index") -> bytes:
         """git's exact output. Raises CalledProcessError."""
-        environment = {**ENVIRONMENT, "GIT_COMMITTER_DATE": _TIME}
+        environment = {
+            **ENVIRONMENT,
+            "GIT_COMMITTER_DATE": _TIME,
+            "GIT_INDEX_FILE": f".git/{index}",
+        }
         command = ["git", "-C", str(self.path), "-c", "gc.auto=0", *arguments]
         done = subprocess.run(
             command, env=environment, input=stdin, capture_output=True, check=True
@@ -65,10 +69,10 @@ class Patching:
         return self.oid("HEAD")
 
     def apply(self, base: str, diff: bytes) -> str | None:
-        """The tree; None if git refuses."""
-        self.run("read-tree", base)
+        """The tree; None if git refuses. Leaves the index of the work tree alone."""
+        self.run("read-tree", base, index="other")
         try:
-            self.run("apply", "--cached", stdin=diff)
+            self.run("apply", "--cached", stdin=diff, index="other")
         except subprocess.CalledProcessError:
             return None
-        return self.run("write-tree").decode().strip()
+        return self.run("write-tree", index="other").decode().strip()

@@ -153,7 +153,7 @@ def test_a_patch_that_windows_saved_gives_the_same(repository, name, mails):
 
 
 def test_line_ends_that_an_editor_lost_are_not_guessed(repository):
-    diff = repository.run("diff", repository.oid("main:empty"), "main^{tree}", "--", "dos")
+    diff = repository.run("show", "--format=", "main~2", "--", "dos")  # creates the file
     diff = re.sub(rb"\r?\n", b"\r\n", diff.replace(b"/dos", b"/other"))
     with pytest.raises(Rejected, match="'other' does not give the content"):
         repository.ours(repository.base, diff)
