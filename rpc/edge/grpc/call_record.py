@@ -26,6 +26,7 @@ from quorepo.v1 import (
 # `node` means the node that writes the line.
 _TOLD = {
     **{name: name for name in ("new_path", "repository_id", "group", "change_id", "read_only")},
+    "separate": "separate",
     **dict.fromkeys(("user", "subject", "issuer_name", "ref_pattern"), "subject"),
     "node": "member",
     "to_node": "to_member",
@@ -52,6 +53,8 @@ def describe(change: Change, message: Any) -> None:
     if "fork_target" in has and message.HasField("fork_target"):
         describe(change, message.fork_target)
         change.details["new_path"] = _text(message.fork_target.path)
+        if message.fork_target.only:
+            change.details["only"] = _text(" ".join(message.fork_target.only))
     if "expires_in_s" in has and message.HasField("expires_in_s"):
         change.details["expires_in"] = f"{message.expires_in_s:.15g}s"
     if isinstance(message, import_pb2.CancelOperationRequest):

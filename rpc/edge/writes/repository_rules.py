@@ -185,7 +185,8 @@ class RepositoryRules:
                     lambda: ForkRefs.choose(view, patterns, hidden)
                 )
             counter = await self._check_arrival(origin, view, new_path, is_fork=True, only=only)
-            judged = log_pb2.ForkRepository(judged_counter=counter, only=only and only.message())
+            chosen = only.message() if only else None
+            judged = log_pb2.ForkRepository(judged_counter=counter, only=chosen)
             return lambda command: command.MergeFrom(judged)
         except (RefsRefused, NotFound) as error:
             refusal = error

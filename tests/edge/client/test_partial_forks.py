@@ -20,6 +20,7 @@ import quorepo
 from quorepo import errors
 from quorepo.cluster.state import chosen_refs
 from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
+from quorepo.rpc.edge.writes.ref_parts import Room
 from quorepo.types import RefUpdate
 
 SOURCE = "vendor/app"
@@ -183,6 +184,17 @@ def test_rules_and_limited_tokens_judge_only_the_chosen_refs(api, client, source
             own.repositories.fork(SOURCE, path, only="main", separate=separate)
 
 
+def test_a_separate_fork_may_take_several_entries(api, client, source, path, monkeypatch):
+    monkeypatch.setattr(Room, "parts", lambda _room, changes: [[change] for change in changes])
+    options = {"only": ["release/*", "v1"], "separate": True, "request_id": str(uuid.uuid4())}
+    made = client.repositories.fork(SOURCE, path, **options)
+    assert names(client, path) == ["heads/release/1", "heads/release/2", "tags/v1"]
+    assert made.revision.counter == 3
+    assert client.repositories.fork(SOURCE, path, **options) == made
+    with pytest.raises(errors.ApiError, match="that of another request"):
+        client.repositories.fork(SOURCE, f"{path}-other", **options)
+
+
 @both
 def test_a_private_source_does_not_become_public(api, client, source, team, separate):
     user = add_user(api, "read", SOURCE)
@@ -204,11 +216,13 @@ def test_a_separate_fork_keeps_the_object_format_and_gets_a_branch_as_head(
     assert refs_of(api.under_test.url(f"{team}/fork")) == {"HEAD": tip, "refs/heads/main": tip}
 
 
-def test_a_separate_fork_that_fails_late_leaves_nothing(api, client, source, team, tmp_path):
-    before = client.repositories.fork(SOURCE, f"{team}/fits", only="main", separate=True)
+@pytest.mark.parametrize("limit", ["max_repository_bytes", "max_total_bytes"])
+def test_a_separate_fork_that_fails_late_leaves_nothing(client, source, team, limit):
+    """The pack fits, and one of the two LFS files."""
+    before = client.repositories.fork(SOURCE, f"{team}-fits", only="main", separate=True)
     size = client.repositories.size(before.path).pack_bytes
-    client.rules.set(f"{team}/", "*", max_repository_bytes=size + len(OPEN))
-    with pytest.raises(errors.LimitExceeded, match="with this LFS file"):
+    client.rules.set(f"{team}/", "*", **{limit: size + len(OPEN)})
+    with pytest.raises(errors.ApiError, match=r"LFS file.* prohibited|^. more bytes"):
         client.repositories.fork(SOURCE, f"{team}/fork", only="main", separate=True)
     assert not client.repositories.exists(f"{team}/fork")
     assert not list(client.repositories.list(".importing/"))
