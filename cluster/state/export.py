@@ -124,6 +124,7 @@ _LFS_QUERIES = (
     ("lfs_locks", "SELECT * FROM lfs_locks ORDER BY repository_id, path"),
 )
 _WORK_QUERIES = (
+    ("former_heads", "SELECT * FROM former_heads ORDER BY repository_id, counter"),
     ("landed_commits", "SELECT * FROM landed_commits ORDER BY repository_id, branch, pushed_oid"),
     ("landing_turns", "SELECT * FROM landing_turns ORDER BY repository_id, branch, node"),
     ("ends", "SELECT * FROM ends ORDER BY repository_id"),

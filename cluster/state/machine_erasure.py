@@ -15,6 +15,7 @@ from quorepo.cluster.state.recovery_schema import (
     retention_horizon_ms,
     whole_entries,
 )
+from quorepo.cluster.state.work_schema import has_work_tables
 from quorepo.internal.v1 import log_pb2
 
 # The answer to a repeated request reads the history. See the two windows in machine.py.
@@ -39,6 +40,8 @@ def purge(context: Context, command: log_pb2.PurgeRepository) -> Applied:
     connection.execute("DELETE FROM refs WHERE repository_id = ?", key)
     connection.execute("DELETE FROM ref_changes WHERE repository_id = ?", key)
     connection.execute("DELETE FROM packs WHERE repository_id = ?", key)
+    if has_work_tables(connection):
+        connection.execute("DELETE FROM former_heads WHERE repository_id = ?", key)
     while machine_lfs.drop_some(context, command.repository_id):
         pass
     machine_locks.drop_locks(context, command.repository_id)
@@ -123,6 +126,9 @@ def _cut_transactions(context: Context, before_ms: int, rows_max: int) -> int:
             "DELETE FROM transactions WHERE repository_id = ? AND counter = ?",
         ):
             rows += execute(statement, (repository_id, counter)).rowcount
+        if kind == "head" and has_work_tables(context.connection):
+            statement = "DELETE FROM former_heads WHERE repository_id = ? AND counter = ?"
+            execute(statement, (repository_id, counter))
         execute(
             "INSERT INTO cut_repositories VALUES (?1, ?2, ?3, ?4, ?5)"
             " ON CONFLICT DO UPDATE SET counter = ?2, time_ms = ?3, to_empty = ?5",

@@ -17,6 +17,7 @@ from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context, object_format_of
 from quorepo.cluster.state.end_lookups import ends_of
 from quorepo.cluster.state.repository_row import Repository
+from quorepo.cluster.state.work_schema import add_work_tables
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.git.refnames import check_ref_name
 
@@ -40,6 +41,12 @@ def set_head(context: Context, command: log_pb2.SetHead) -> Applied:
         repository, head=command.branch or repository.head, head_open=False, detached_head=new
     )
     changed = repositories.advance(context, changed, "head", [])
+    if command.keeps_former:
+        add_work_tables(context.connection)
+        context.connection.execute(
+            "INSERT INTO former_heads VALUES (?, ?, ?)",
+            (changed.repository_id, changed.counter, repository.head),
+        )
     if old != new:
         context.connection.execute(
             "INSERT INTO ref_changes (repository_id, counter, position, name, old_oid, new_oid)"

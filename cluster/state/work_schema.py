@@ -39,6 +39,12 @@ _STATEMENTS = (
         turn_ms        INTEGER NOT NULL,
         PRIMARY KEY (repository_id, branch, node)
     ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE former_heads (         -- history: HEAD's branch before each `head` transaction
+        repository_id  TEXT NOT NULL,
+        counter        INTEGER NOT NULL,
+        head           BLOB NOT NULL,
+        PRIMARY KEY (repository_id, counter)
+    ) STRICT, WITHOUT ROWID""",
     f"PRAGMA user_version={WORK_FORMAT}",
 )
 

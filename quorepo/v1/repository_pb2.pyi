@@ -60,6 +60,7 @@ class Repository(_message.Message):
     READ_ONLY_FIELD_NUMBER: _builtins.int
     DETACHED_HEAD_OID_FIELD_NUMBER: _builtins.int
     FORKED_FROM_ID_FIELD_NUMBER: _builtins.int
+    PAST_OPEN_FIELD_NUMBER: _builtins.int
     EXPIRE_TIME_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     repository_id: _builtins.str
@@ -78,6 +79,8 @@ class Repository(_message.Message):
     """HEAD points to this commit and to no branch; `head` is empty then"""
     forked_from_id: _builtins.str
     """repository_id; empty: it is no fork"""
+    past_open: _builtins.bool
+    """its readers, and not only its writers, may read `PATH.git/at/MOMENT`"""
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
     @_builtins.property
@@ -102,11 +105,12 @@ class Repository(_message.Message):
         read_only: _builtins.bool = ...,
         detached_head_oid: _builtins.str = ...,
         forked_from_id: _builtins.str = ...,
+        past_open: _builtins.bool = ...,
         expire_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "create_time", b"create_time", "description", b"description", "detached_head_oid", b"detached_head_oid", "expire_time", b"expire_time", "forked_from_id", b"forked_from_id", "head", b"head", "object_format", b"object_format", "pack_count", b"pack_count", "path", b"path", "read_only", b"read_only", "ref_count", b"ref_count", "repository_id", b"repository_id", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "create_time", b"create_time", "description", b"description", "detached_head_oid", b"detached_head_oid", "expire_time", b"expire_time", "forked_from_id", b"forked_from_id", "head", b"head", "object_format", b"object_format", "pack_count", b"pack_count", "past_open", b"past_open", "path", b"path", "read_only", b"read_only", "ref_count", b"ref_count", "repository_id", b"repository_id", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -376,12 +380,15 @@ class UpdateRepositoryRequest(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     DESCRIPTION_FIELD_NUMBER: _builtins.int
     READ_ONLY_FIELD_NUMBER: _builtins.int
+    PAST_OPEN_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     path: _builtins.str
     description: _builtins.str
     """at most 4096 bytes"""
     read_only: _builtins.bool
+    past_open: _builtins.bool
+    """Lets readers read `PATH.git/at/MOMENT`; set nothing else with it. Only an admin of `/` opens a public repository's past."""
     def __init__(
         self,
         *,
@@ -389,17 +396,22 @@ class UpdateRepositoryRequest(_message.Message):
         path: _builtins.str = ...,
         description: _builtins.str | None = ...,
         read_only: _builtins.bool | None = ...,
+        past_open: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_description", b"_description", "_read_only", b"_read_only", "description", b"description", "read_only", b"read_only"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_description", b"_description", "_past_open", b"_past_open", "_read_only", b"_read_only", "description", b"description", "past_open", b"past_open", "read_only", b"read_only"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_description", b"_description", "_read_only", b"_read_only", "description", b"description", "path", b"path", "read_only", b"read_only", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_description", b"_description", "_past_open", b"_past_open", "_read_only", b"_read_only", "description", b"description", "past_open", b"past_open", "path", b"path", "read_only", b"read_only", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__description: _TypeAlias = _typing.Literal["description"]  # noqa: Y015
     _WhichOneofArgType__description: _TypeAlias = _typing.Literal["_description", b"_description"]  # noqa: Y015
+    _WhichOneofReturnType__past_open: _TypeAlias = _typing.Literal["past_open"]  # noqa: Y015
+    _WhichOneofArgType__past_open: _TypeAlias = _typing.Literal["_past_open", b"_past_open"]  # noqa: Y015
     _WhichOneofReturnType__read_only: _TypeAlias = _typing.Literal["read_only"]  # noqa: Y015
     _WhichOneofArgType__read_only: _TypeAlias = _typing.Literal["_read_only", b"_read_only"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__description) -> _WhichOneofReturnType__description | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__past_open) -> _WhichOneofReturnType__past_open | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__read_only) -> _WhichOneofReturnType__read_only | None: ...
 

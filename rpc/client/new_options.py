@@ -7,15 +7,18 @@ requires, and the node complains about the missing one. Uses no network.
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Iterator
 
 from google.protobuf.message import Message
 
 from quorepo.rpc.client.errors import ApiError, node_too_old
 
+_MOMENT_AS_PATH = re.compile(r"repository path .*[.]git/at/.* has the component")
 # By the name of a request's field: the option in words, and a part of the older node's refusal.
 # A node that knows the field must not use that part for a request that sets the field.
 _OPTIONS = {
+    "past_open": ("a past that is open to readers", "set description or read_only"),
     "rule_with_quota": ("quotas", "'' is no path"),
     "destination": ("a destination ref or resolutions", "'': ref name has an empty component"),
     "pick": ("the check of a cherry-pick or revert", "a revision must have 1 to"),
@@ -32,6 +35,9 @@ def explaining_refusal(header: Message) -> Iterator[None]:
     try:
         yield
     except ApiError as error:
+        if _MOMENT_AS_PATH.search(str(error)):
+            what = "the node cannot read a repository as of a moment"
+            raise node_too_old(what, error.conclusion, error.request_id) from error
         for field, _ in header.ListFields():
             option, refusal = _OPTIONS.get(field.name, ("", ""))
             if option and refusal in str(error):

@@ -146,6 +146,7 @@ class Repository:
     detached_head_oid: str
     forked_from_id: str
     expire_time: datetime | None = added(None)  # noqa: RUF009  it makes a field
+    past_open: bool = added(False)  # its readers may read `PATH.git/at/MOMENT`
 
 
 @with_added_fields

@@ -24,6 +24,8 @@ RANGE = diff_pb2.DiffRange(base=b"main")
 # A row is a request, or a function of the client. `app` has the branches `main` and `topic`, each
 # with a commit that the other lacks; `fork` is its fork.
 ROWS = {
+    "moment GetRepository": lambda client: client.repositories.get("app.git/at/1.1"),
+    "past_open": lambda client: client.repositories.update("app", past_open=True),
     "quota": lambda client: client.rules.set("/", "*", no_force=True, max_repositories=1),
     "to_ref of a commit": lambda client: client.operations.commit_files(
         "app", "main", [FileAction("write", "new", b"")], message="add", author=ADA, to_ref=TO

@@ -616,6 +616,7 @@ class SetHead(_message.Message):
     ANY_OLD_FIELD_NUMBER: _builtins.int
     EXPECTED_BRANCH_FIELD_NUMBER: _builtins.int
     EXPECTED_DETACHED_OID_FIELD_NUMBER: _builtins.int
+    KEEPS_FORMER_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     branch: _builtins.bytes
     """full name; empty: detached"""
@@ -626,6 +627,8 @@ class SetHead(_message.Message):
     """else HEAD must be as the two below say"""
     expected_branch: _builtins.bytes
     expected_detached_oid: _builtins.bytes
+    keeps_former: _builtins.bool
+    """level 9: the history keeps the branch that HEAD had"""
     def __init__(
         self,
         *,
@@ -636,10 +639,11 @@ class SetHead(_message.Message):
         any_old: _builtins.bool = ...,
         expected_branch: _builtins.bytes = ...,
         expected_detached_oid: _builtins.bytes = ...,
+        keeps_former: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_old", b"any_old", "branch", b"branch", "detached_oid", b"detached_oid", "expected_branch", b"expected_branch", "expected_detached_oid", b"expected_detached_oid", "prune_epoch", b"prune_epoch", "repository_id", b"repository_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_old", b"any_old", "branch", b"branch", "detached_oid", b"detached_oid", "expected_branch", b"expected_branch", "expected_detached_oid", b"expected_detached_oid", "keeps_former", b"keeps_former", "prune_epoch", b"prune_epoch", "repository_id", b"repository_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

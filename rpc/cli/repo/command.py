@@ -230,11 +230,13 @@ def info(path: str, settings: Settings) -> None:
       quorepo repo info team/app
     """
     with api_client(settings) as client:
-        document = _document(client.repositories.get(path))
+        repository = client.repositories.get(path)
         size = client.repositories.size(path)
+    document = _document(repository)
     document.update(
         pack_bytes=size.pack_bytes, lfs_bytes=size.lfs_bytes, lfs_file_count=size.lfs_file_count
     )
+    document["past_open"] = repository.past_open
     emit_one(document, settings.output)
 
 

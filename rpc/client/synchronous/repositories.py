@@ -176,14 +176,20 @@ class Repositories:
         *,
         description: str | None = None,
         read_only: bool | None = None,
+        past_open: bool | None = None,
         request_id: str | None = None,
     ) -> Revision:
-        """Changes what is not None."""
+        """Changes what is not None.
+
+        Args:
+            past_open: whether readers may read `PATH.git/at/MOMENT`. It needs a call of its own.
+        """
         request = pb.UpdateRepositoryRequest(
             request_id=codecs.request_uuid(request_id),
             path=path,
             description=description,
             read_only=read_only,
+            past_open=past_open,
         )
         answer: pb.UpdateRepositoryResponse = self._calls.unary(request)
         return codecs.revision(answer.revision)

@@ -12,9 +12,10 @@ import logging
 import shlex
 
 from quorepo.cluster.state import access_lookups
+from quorepo.internal.v1.access_pb2 import ChangeAccess
 from quorepo.rpc.edge.access.grants import granted_role, is_public
 from quorepo.rpc.edge.access.logins import Logins, no_credential
-from quorepo.rpc.edge.access.open_past import is_past_open
+from quorepo.rpc.edge.access.open_past import is_past_open, past_change
 from quorepo.rpc.edge.callbacks.previews import PreviewReader
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
@@ -171,6 +172,25 @@ class Guard:
                 "nothing was changed",
                 next_step="ask an admin of '/'",
             )
+
+    def is_past_open(self, place: Place) -> bool:
+        """Whether all readers of a repository may read its past."""
+        return is_past_open(self._directory, place)
+
+    def past_change(self, identity: Identity, place: Place, *, is_open: bool) -> ChangeAccess:
+        """The change that opens or closes a repository's past, for an admin of the repository.
+
+        Raises: PermissionDenied.
+        """
+        to_anyone = is_open and is_public(self._directory, place)
+        if to_anyone and not self.may(identity, "admin"):
+            self._metrics.access_refusals.labels("admin").inc()
+            raise PermissionDenied(
+                f"only an admin of '/' may open the past of {place.path!r}, because the repository "
+                "is public; nothing was changed",
+                next_step="ask an admin of '/'",
+            )
+        return past_change(place, is_open=is_open, to_anyone=to_anyone)
 
     def as_seen(self, identity: Identity, place: Place) -> Place:
         """The place without its repository, if the caller may not read that."""

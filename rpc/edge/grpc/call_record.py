@@ -25,6 +25,7 @@ from quorepo.v1 import (
 # The request fields that name a call's subject, and their names in the record. In the record,
 # `node` means the node that writes the line.
 _TOLD = {
+    "past_open": "past_open",
     **{name: name for name in ("new_path", "repository_id", "group", "change_id", "read_only")},
     "separate": "separate",
     **dict.fromkeys(("user", "subject", "issuer_name", "ref_pattern"), "subject"),

@@ -6,6 +6,7 @@ with its own effect.
 
 from __future__ import annotations
 
+from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
@@ -374,6 +375,8 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
                     return ref_pb2.SetHeadResponse(revision=revision_of(first.revision))
                 command = origin.command()
                 command.set_head.CopyFrom(head)
+                if self._guard.cluster_level() >= WORK_LEVEL:
+                    command.set_head.keeps_former, command.level = True, WORK_LEVEL
                 timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
                 try:
                     result = check_result(await self._core.propose(view.group, command, timeout_s))

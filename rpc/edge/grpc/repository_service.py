@@ -78,6 +78,7 @@ from quorepo.storage.history.checkup import Findings
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.moments import normalize_address
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import common_pb2, repository_pb2, repository_pb2_grpc
 
@@ -217,8 +218,13 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         await self._guard.authorize("admin", request.path)
         request_id = request_uuid(request.request_id)
         with telling_request_id(request_id):
-            if not (request.HasField("description") or request.HasField("read_only")):
-                raise InvalidArgument("nothing to change: set description or read_only")
+            has_setting = request.HasField("description") or request.HasField("read_only")
+            if request.HasField("past_open"):
+                if has_setting:  # an older node would drop `past_open` in silence
+                    raise InvalidArgument("set past_open in a request of its own")
+                return await self._open_past(request, request_id.bytes, context)
+            if not has_setting:
+                raise InvalidArgument("nothing to change: set description, read_only or past_open")
             size = len(request.description.encode())
             if size > _DESCRIPTION_BYTES_MAX:
                 raise InvalidArgument(
@@ -237,6 +243,20 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         return repository_pb2.UpdateRepositoryResponse(
             revision=revision_of(result.repository.revision)
         )
+
+    async def _open_past(
+        self, request: repository_pb2.UpdateRepositoryRequest, request_id: bytes, context: Context
+    ) -> repository_pb2.UpdateRepositoryResponse:
+        """A change of access, which makes no revision."""
+        view = await self._views.open(context, request.path, common_pb2.Consistency())
+        place = Place(view.path, view.repository_id)
+        result = await self._access_changes.propose(
+            self._guard.past_change(caller(), place, is_open=request.past_open),
+            self._origins.new(caller().user, request_id),
+            time_left_s(context, PROPOSE_TIMEOUT_S),
+        )
+        await self._access_changes.nodes_behind(result.log_index)
+        return repository_pb2.UpdateRepositoryResponse(revision=revision_message(view))
 
     async def RenameRepository(
         self, request: repository_pb2.RenameRepositoryRequest, context: Context
@@ -479,7 +499,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.CheckRepositoryExistsRequest, context: Context
     ) -> repository_pb2.CheckRepositoryExistsResponse:
         """Whether a path has a repository that the caller may read."""
-        path = normalize_path(request.path)
+        path = normalize_address(request.path)
         await self._views.confirm(context, request.consistency)
         try:
             await self._guard.authorize("read", path)
@@ -518,8 +538,8 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     async def GetRepositoryChecksum(
         self, request: repository_pb2.GetRepositoryChecksumRequest, context: Context
     ) -> repository_pb2.GetRepositoryChecksumResponse:
-        """The checksum that apply keeps."""
-        await self._guard.authorize("read", request.path)
+        """The checksum that apply keeps, and only for the present."""
+        await self._guard.authorize("read", normalize_path(request.path))
         view = await self._views.open(context, request.path, request.consistency)
         return repository_pb2.GetRepositoryChecksumResponse(
             checksum=view.row.checksum.hex(), revision=revision_message(view)
@@ -658,6 +678,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         messages = [repository_message(view) for view in views]
         ends_ms = await self._ends.times_ms([view.repository_id for view in views])
         for message in messages:
+            message.past_open = self._guard.is_past_open(Place(message.path, message.repository_id))
             if end_ms := ends_ms.get(message.repository_id):
                 message.expire_time.FromMilliseconds(end_ms)
             if message.forked_from_id and not self._visible_repositories.may_read(

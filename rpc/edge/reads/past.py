@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
+import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from sqlite3 import Connection
@@ -28,6 +29,7 @@ from quorepo.storage.moments import Moment
 
 _AHEAD_MS_MAX = 1000  # a client's "now" may be ahead of the cluster's; its request waits
 _ATTEMPTS = 4
+_STAMP_INTERVAL_S = 0.5  # readers must not fill the log
 _CACHED_MAX = 1_000_000  # refs of all cached moments together, and `_COST` for each
 _COST = 1000
 
@@ -47,6 +49,7 @@ class Past:
         self._cost = 0
         self._finding: SharedCalls[Then] = SharedCalls()
         self._stamping: SharedCalls[None] = SharedCalls()
+        self._next_stamp_s = 0.0
 
     async def view(self, present: RepositoryView, moment: Moment) -> RepositoryView:
         """The repository of `present` at a moment, the same on every node and for ever.
@@ -123,6 +126,8 @@ class Past:
 
     async def _stamp(self, present: RepositoryView) -> None:
         """Appends an entry that changes nothing, and that every release knows."""
+        await asyncio.sleep(self._next_stamp_s - time.monotonic())
+        self._next_stamp_s = time.monotonic() + _STAMP_INTERVAL_S
         command = Origin.new("", clock_ms=self._clock.now_ms).command()
         command.update_repository.repository_id = present.repository_id
         try:

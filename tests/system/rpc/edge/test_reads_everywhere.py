@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from typing import Any
 
 import grpc
@@ -95,6 +96,26 @@ def test_all_nodes_answer_the_same_right_after_a_write(
             for channel in channels.values()
         ]
         assert answers == [answers[0]] * 6
+
+
+def test_every_read_of_a_repository_takes_a_moment_on_every_node(
+    cluster: Demo, channels: Channels
+) -> None:
+    address, refused = f"{PATH}.git/at/{datetime.now(UTC).isoformat()}", set()
+    for name in (*READS, MERGE_CHECK):
+        request = request_of(name, LOCAL)
+        for field in {"repository", "path"} & {each.name for each, _ in request.ListFields()}:
+            if getattr(request, field) == PATH:
+                setattr(request, field, address)
+                try:
+                    answers = [
+                        invoke(channel, cluster.token, Call(name, request))
+                        for channel in channels.values()
+                    ]
+                    assert answers == [answers[0]] * 3
+                except grpc.RpcError:
+                    refused.add(name.partition("/")[2])
+    assert refused == {"GetRepositoryChecksum", "ListLfsFiles", "ListLfsLocks"}
 
 
 @pytest.mark.parametrize("name", REFUSE_AT_LEAST)
