@@ -295,12 +295,11 @@ class Repositories:
 
         Returns the time of that end. Needs the right to delete the repository.
         """
-        request = pb.ExpireRepositoryRequest(
-            request_id=codecs.request_uuid(request_id),
-            path=path,
-            expires_in_s=in_s,
-            never=True if in_s is None else None,
-        )
+        request = pb.ExpireRepositoryRequest(request_id=codecs.request_uuid(request_id), path=path)
+        if in_s is None:
+            request.never = True
+        else:
+            request.expires_in_s = in_s
         answer: pb.ExpireRepositoryResponse = self._calls.unary(request)
         return answer.expire_time.ToDatetime(UTC) if answer.HasField("expire_time") else None
 

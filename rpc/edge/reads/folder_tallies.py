@@ -62,7 +62,8 @@ class FolderTallies:
             lately = dataclasses.replace(
                 now, applied_index=0, log_time_ms=now.log_time_ms - _LAG_MS
             )
-            self._unplaced = (folders and lookups.changed_since(storage, lately, now)) or set()
+            if folders:
+                self._unplaced = lookups.changed_since(storage, lately, now) or set()
         for folder in folders:
             if folder not in self.by_folder:
                 self.by_folder[folder] = self._count(directory, storage, folder)
