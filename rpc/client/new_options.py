@@ -22,7 +22,7 @@ _OPTIONS = {
     "rule_with_quota": ("quotas", "'' is no path"),
     "destination": ("a destination ref or resolutions", "'': ref name has an empty component"),
     "pick": ("the check of a cherry-pick or revert", "a revision must have 1 to"),
-    "create_target": ("the end of a repository", "repository path '' is empty"),
+    "create_target": ("these options of a new repository", "repository path '' is empty"),
     "fork_target": ("these options of a fork", "repository path '' is empty"),
     "limited": ("a token that is limited to refs", "'' is no path"),
     "foreign": ("a revision of another repository", "a revision must have 1 to"),

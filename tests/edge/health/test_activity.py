@@ -342,7 +342,8 @@ def test_the_ticket_of_a_page_opens_the_list_and_no_other_call(api):
 def test_a_terminal_is_refreshed_until_ctrl_c(api, endpoint, tmp_path):
     ours, theirs = pty.openpty()
     environment = {"QUOREPO_TOKEN": TOKEN, "TERM": "xterm", "COLUMNS": "120", "LINES": "200"}
-    arguments = [sys.executable, "-m", "quorepo", "--endpoint", endpoint, "top", "--interval=0.1"]
+    arguments = ["env", "--default-signal=INT"]  # a background job inherits an ignored SIGINT
+    arguments += [sys.executable, "-m", "quorepo", "--endpoint", endpoint, "top", "--interval=0.1"]
     environment = os.environ | environment | {"XDG_CONFIG_HOME": str(tmp_path)}
     screen = bytearray()
 
