@@ -11,12 +11,12 @@ from __future__ import annotations
 import argparse
 import collections
 import itertools
+import multiprocessing
 import os
 import shutil
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from support.demo import Demo
@@ -40,6 +40,19 @@ def _loop(clone: Path, url: str, end: float) -> bool:
     return False
 
 
+def _client(number: int, clone: Path, url: str, deliver: Deliver, end: float) -> list[float]:
+    """How long each of its commits took to arrive."""
+    waits: list[float] = []
+    for version in itertools.count(1):
+        (clone / f"app-{number}.yaml").write_text(f"{version}\n")
+        git("commit", "--quiet", "--all", f"--message={number}", cwd=clone)
+        asked = time.monotonic()
+        if asked > end or not deliver(clone, url, end):
+            break
+        waits.append(time.monotonic() - asked)
+    return waits
+
+
 def _cpu_s(pid: int) -> float:
     """Of a process and all that run below it."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
@@ -57,29 +70,19 @@ def _race(
     seed.git("config", "gc.auto", "0")
     seed.git("push", urls[0], "main")
     clones = [shutil.copytree(seed.path, root / f"clone-{n}") for n in range(options.clients)]
-    started = time.monotonic()
-    end = started + options.seconds
-
-    def client(number: int) -> list[float]:
-        waits: list[float] = []
-        for version in itertools.count(1):
-            (clones[number] / f"app-{number}.yaml").write_text(f"{version}\n")
-            git("commit", "--quiet", "--all", f"--message={number}", cwd=clones[number])
-            asked = time.monotonic()
-            if asked > end or not deliver(clones[number], urls[number % len(urls)], end):
-                break
-            waits.append(time.monotonic() - asked)
-        return waits
-
-    with ThreadPoolExecutor(options.clients) as threads:
-        waits = list(threads.map(client, range(options.clients)))
+    # Processes, because threads that start programs would wait for each other.
+    with multiprocessing.get_context("fork").Pool(options.clients) as pool:
+        started = time.monotonic()
+        end = started + options.seconds
+        jobs = [(n, clone, urls[n % len(urls)], deliver, end) for n, clone in enumerate(clones)]
+        waits = pool.starmap(_client, jobs, chunksize=1)
     seconds, counts = time.monotonic() - started, [len(own) for own in waits]
     seed.git("pull", "--quiet", urls[0], "main")
     found = collections.Counter(seed.git("log", "--format=%s").stdout.split())
     assert [found[str(number)] for number in range(options.clients)] == counts
     return sum(counts), (
         f"{sum(counts) / seconds:.2f} commits a second; a client landed {min(counts)} to "
-        f"{max(counts)}; longest wait for a landed commit {max(itertools.chain(*waits)):.1f} s"
+        f"{max(counts)}; longest wait for a landed commit {max(itertools.chain(*waits), default=0):.1f} s"
     )
 
 
