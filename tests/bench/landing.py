@@ -80,9 +80,10 @@ def _race(
     seed.git("pull", "--quiet", urls[0], "main")
     found = collections.Counter(seed.git("log", "--format=%s").stdout.split())
     assert [found[str(number)] for number in range(options.clients)] == counts
+    longest_s = max(itertools.chain(*waits), default=0)
     return sum(counts), (
         f"{sum(counts) / seconds:.2f} commits a second; a client landed {min(counts)} to "
-        f"{max(counts)}; longest wait for a landed commit {max(itertools.chain(*waits), default=0):.1f} s"
+        f"{max(counts)}; longest wait for a landed commit {longest_s:.1f} s"
     )
 
 
