@@ -344,6 +344,15 @@ def test_a_push_that_lost_the_race_is_made_again_on_the_new_tip(project, server,
     assert project.log() == ["mine", "other", "first"]
 
 
+def test_a_prune_in_between_makes_the_landing_verify_again(project, server):
+    project.moved()
+    project.fork("mine")
+    reverify = log_pb2.Rejection(reason=log_pb2.REJECTION_REASON_REVERIFY)
+    server.core.results.append(log_pb2.Result(rejection=reverify))
+    project.landed()
+    assert (server.core.results, project.log()) == ([], ["mine", "other", "first"])
+
+
 def test_a_repeated_call_gets_its_first_answer(project, client):
     other = project.moved()
     mine = project.fork("mine")
