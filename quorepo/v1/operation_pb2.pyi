@@ -697,11 +697,14 @@ class FetchRefRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     FOREIGN_FIELD_NUMBER: _builtins.int
     EXPECTED_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     repository: _builtins.str
     name: _builtins.bytes
     """the ref's full name, or the NAME of refs/heads/NAME"""
+    force: _builtins.bool
+    """a branch may lose commits, and a tag may move"""
     @_builtins.property
     def foreign(self) -> _common_pb2.ForeignRevision:
         """required; a branch gets the commit that a tag leads to"""
@@ -716,10 +719,11 @@ class FetchRefRequest(_message.Message):
         name: _builtins.bytes = ...,
         foreign: _common_pb2.ForeignRevision | None = ...,
         expected: Global___BranchExpectation | None = ...,
+        force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected", "foreign", b"foreign"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected", "foreign", b"foreign", "name", b"name", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected", "force", b"force", "foreign", b"foreign", "name", b"name", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -133,8 +133,8 @@ class OperationServiceServicer:
 
     def FetchRef(self, request, context):
         """Points a ref to a revision of another repository. Copies the objects and the LFS files that
-        the revision needs and this repository lacks. As in UpdateRefs, only a rule or `expected`
-        refuses a change that is no fast-forward.
+        the revision needs and this repository lacks. Without `force` or an expected id, a branch
+        only moves forward and a tag does not move. Any other ref takes any value.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

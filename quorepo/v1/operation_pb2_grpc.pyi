@@ -51,8 +51,8 @@ class OperationServiceStub:
     """Deletes a tag; NOT_FOUND when there is none."""
     FetchRef: _grpc.UnaryUnaryMultiCallable[_operation_pb2.FetchRefRequest, _operation_pb2.FetchRefResponse]
     """Points a ref to a revision of another repository. Copies the objects and the LFS files that
-    the revision needs and this repository lacks. As in UpdateRefs, only a rule or `expected`
-    refuses a change that is no fast-forward.
+    the revision needs and this repository lacks. Without `force` or an expected id, a branch
+    only moves forward and a tag does not move. Any other ref takes any value.
     """
     Merge: _grpc.UnaryUnaryMultiCallable[_operation_pb2.MergeRequest, _operation_pb2.MergeResponse]
     """Merges a commit and its history into a branch. Conflicts give FAILED_PRECONDITION with a
@@ -89,8 +89,8 @@ class OperationServiceAsyncStub(OperationServiceStub):
     """Deletes a tag; NOT_FOUND when there is none."""
     FetchRef: _aio.UnaryUnaryMultiCallable[_operation_pb2.FetchRefRequest, _operation_pb2.FetchRefResponse]  # type: ignore[assignment]
     """Points a ref to a revision of another repository. Copies the objects and the LFS files that
-    the revision needs and this repository lacks. As in UpdateRefs, only a rule or `expected`
-    refuses a change that is no fast-forward.
+    the revision needs and this repository lacks. Without `force` or an expected id, a branch
+    only moves forward and a tag does not move. Any other ref takes any value.
     """
     Merge: _aio.UnaryUnaryMultiCallable[_operation_pb2.MergeRequest, _operation_pb2.MergeResponse]  # type: ignore[assignment]
     """Merges a commit and its history into a branch. Conflicts give FAILED_PRECONDITION with a
@@ -160,8 +160,8 @@ class OperationServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_operation_pb2.FetchRefResponse, _abc.Awaitable[_operation_pb2.FetchRefResponse]]:
         """Points a ref to a revision of another repository. Copies the objects and the LFS files that
-        the revision needs and this repository lacks. As in UpdateRefs, only a rule or `expected`
-        refuses a change that is no fast-forward.
+        the revision needs and this repository lacks. Without `force` or an expected id, a branch
+        only moves forward and a tag does not move. Any other ref takes any value.
         """
 
     @_abc_1.abstractmethod

@@ -77,7 +77,7 @@ def get(repository: str, path: str, revision: str, lfs: bool, settings: Settings
     "--branch", help="The branch; created if it does not exist.  [default: the default branch]"
 )
 @click.option("--message", help="Commit message.  [default: Write PATH]")
-@author_option
+@author_option(required=True)
 @click.option("--executable", is_flag=True, help="Give the file mode 0755.")
 @click.option(
     "--mode",

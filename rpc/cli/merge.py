@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 @click.argument("repository", shell_complete=complete_repository)
 @click.argument("branch")
 @from_option(needs_path=False)
-@author_option
+@author_option(required=False)
 @click.option("--message", help="Commit message.  [default: Merge REVISION into BRANCH]")
 @click.option(
     "--mode",
@@ -35,7 +35,7 @@ def command(
     repository: str,
     branch: str,
     source: Source,
-    author: Signature,
+    author: Signature | None,
     message: str | None,
     mode: MergeMode | None,
     expect: str | None,
@@ -44,23 +44,35 @@ def command(
 ) -> None:
     """Merges a revision into a branch without a clone. A conflict changes nothing.
 
+    A fast-forward makes no commit, and so needs no author.
+
     \b
     Examples:
       quorepo merge team/app main --from topic --author "Ada <ada@example.org>"
       quorepo merge team/app main --from ada/app:fix --mode squash --author "Ada <ada@example.org>"
     """
+    from quorepo.errors import InvalidArgument
+
     with api_client(settings) as client:
-        result = client.operations.merge(
-            repository,
-            branch,
-            source.revision,
-            source_repository=source.path,
-            mode=mode or "",
-            message=message or "",
-            author=author,
-            expected_oid=expect,
-            request_id=request_id,
-        )
+        try:
+            result = client.operations.merge(
+                repository,
+                branch,
+                source.revision,
+                source_repository=source.path,
+                mode=mode or "",
+                message=message or "",
+                author=author,
+                expected_oid=expect,
+                request_id=request_id,
+            )
+        except InvalidArgument as error:
+            if author is None and "author is required" in str(error):
+                raise click.UsageError(
+                    "this merge makes a commit, so it needs --author or QUOREPO_AUTHOR; nothing "
+                    "was changed"
+                ) from None
+            raise
     for warning in result.warnings:
         note(f"warning: {warning}")
     document = {

@@ -125,6 +125,7 @@ def update(
 @from_option(needs_path=True)
 @click.option("--expect", metavar="OID", help="The value that the ref must have now.")
 @click.option("--create", is_flag=True, help="The ref must not exist.")
+@click.option("--force", is_flag=True, help="Ignore the ref's current value.")
 @request_id_option
 @common_options
 def fetch(
@@ -133,20 +134,21 @@ def fetch(
     source: Source,
     expect: str | None,
     create: bool,
+    force: bool,
     request_id: str | None,
     settings: Settings,
 ) -> None:
     """Points a ref to a revision of another repository, and copies the objects that it needs.
 
-    Without --expect and --create it replaces any value, as a forced push does. A short NAME is a
-    branch. It waits up to ten minutes.
+    A short NAME is a branch. Without --expect or --force, a branch only moves forward and a tag
+    does not move; any other ref takes any value. The command waits up to ten minutes.
 
     \b
     Example:
       quorepo ref fetch team/app refs/merge-requests/1/head --from ada/app:fix
     """
-    if create and expect is not None:
-        raise click.UsageError("--create contradicts --expect")
+    if [expect is not None, create, force].count(True) > 1:
+        raise click.UsageError("give at most one of --expect OID, --create and --force")
     with api_client(settings) as client:
         result = client.operations.fetch_ref(
             repository,
@@ -154,6 +156,7 @@ def fetch(
             source.revision,
             source_repository=source.path,
             expected_oid="" if create else expect,
+            force=force,
             request_id=request_id,
         )
     document = {"name": name, "oid": result.oid, "revision": str(result.revision)}

@@ -32,7 +32,7 @@ class Resolution:
 
     path: str | bytes
     choice: ResolutionChoice
-    content: bytes = b""  # of the choice "content"
+    content: str | bytes = b""  # of the choice "content"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

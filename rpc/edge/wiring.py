@@ -542,7 +542,10 @@ class Edge:
         ]
 
     def _operation_service(self, config: NodeConfig) -> OperationService:
-        files = ForeignFiles(self.lfs_files, self.reads, self.workers, config.limits)
+        files = ForeignFiles(
+            self.directory, self.lfs_files, self.reads, self.rule_checker, self.workers,
+            config.limits,
+        )  # fmt: skip
         steps = OperationSteps(
             self.disk, self.foreign, files, self.guard, self.history, self.operations,
             self.visible_refs, self.origins, self.clock, config.limits,

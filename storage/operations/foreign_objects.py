@@ -11,6 +11,7 @@ import io
 import os
 from typing import BinaryIO
 
+from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import StorageFull
 from quorepo.storage.git.commit_graph import parse_commit
 from quorepo.storage.git.commit_reader import tree_entry_pattern
@@ -27,8 +28,9 @@ _READ_BYTES = 1024 * 1024
 
 
 def write_needed(
-    file: BinaryIO, objects: NewObjects, tip: bytes, had: PackSet, limits: StorageLimits
-) -> int:
+    file: BinaryIO, objects: NewObjects, tip: bytes, had: PackSet, disk: DiskReserve,
+    limits: StorageLimits,
+) -> int:  # fmt: skip
     """Writes one pack of the new objects and the source's. Returns how many objects it has.
 
     `objects` reads both repositories. `had` are the objects that the target may use.
@@ -38,6 +40,7 @@ def write_needed(
     def check_size(_done: int, _total: int) -> None:
         if (size := file.tell()) > limits.push_bytes_max:
             raise exceeded(limits, "push_bytes_max", f"the objects to copy have over {size} bytes")
+        disk.check_new()
 
     selection, new = _needed(objects, tip, had, limits), io.BytesIO()
     count = len(selection) + objects.write_pack(new)

@@ -10,8 +10,11 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
+from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import CorruptPack, LimitExceeded, Rejected
 from quorepo.storage.git.fork_reach import RefValues, Without, reached_in_worker
+from quorepo.storage.history.history_source import Caches, History
+from quorepo.storage.history.merge_base import merge_bases
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.operations.conflicts import Texts
 from quorepo.storage.operations.files import Action, edit
@@ -101,8 +104,16 @@ class Fetch(Struct, tag=True):
     """Makes no object: the ref gets an object of the source."""
 
     oid: bytes
+    keeps: bytes | None = None  # a commit that `oid` must reach
 
-    def make(self, _objects: NewObjects) -> tuple[bytes, Answer]:
+    def make(self, objects: NewObjects) -> tuple[bytes, Answer]:
+        history = History(objects.packs, Caches())
+        if self.keeps and self.keeps not in merge_bases(history, self.keeps, [self.oid]):
+            raise Rejected(
+                f"this is no fast-forward: the branch is at {self.keeps.hex()}, which the "
+                "revision does not contain; nothing was changed",
+                next_step="merge the revision; force would drop commits of the branch",
+            )
         return self.oid, {"oid": self.oid.hex()}
 
 
@@ -127,6 +138,7 @@ class Operate(Job[Made | Conflicts]):
     folder: Path  # a merge creates and removes it
     fsck: Mapping[str, str] | None = None
     fork: RefValues | None = None  # of a fork that gets objects of a source
+    reserve_bytes: int = 0  # of the disk, which the objects of a source must leave free
 
     def run(self, context: JobContext) -> Made | Conflicts:
         objects = NewObjects(context.repository.open())
@@ -143,7 +155,8 @@ class Operate(Job[Made | Conflicts]):
                 if context.repository.source is None:
                     count = objects.write_pack(file)
                 else:
-                    count = write_needed(file, objects, made.oid, self._usable(own), own.limits)
+                    had, disk = self._usable(own), DiskReserve(self.upload, self.reserve_bytes)
+                    count = write_needed(file, objects, made.oid, had, disk, own.limits)
             if count:
                 ingest = Ingest(self.upload, [(self.ref, made.oid)], self.fsck, fork=self.fork)
                 made.pack = ingest.run(own).pack

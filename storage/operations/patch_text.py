@@ -140,8 +140,11 @@ def _git_header(lines: _Lines) -> FilePatch:
     else:
         path = _path_of_both(names)
         file = FilePatch(kind, path, path)
-    if others or (lines.next and not lines.next.endswith(b"\n")):
-        raise _corrupt(file.path, "its header contradicts itself, or is cut")
+    if lines.next and not lines.next.endswith(b"\n"):
+        problem = "its header is cut, or the patch has lost its last newline"
+        raise _corrupt(file.path or file.old_path or names, problem)
+    if others:
+        raise _corrupt(file.path, "its header contradicts itself")
     for mark, path, lacks in ((b"---", file.old_path, "create"), (b"+++", file.path, "delete")):
         name = _unquoted(told.get(mark, b"").removesuffix(b"\t"))
         fits = name == _NO_FILE if kind == lacks else path in (name, name.partition(b"/")[2])

@@ -47,11 +47,13 @@ def _parse_person(
     return Signature(name.strip(), email.strip())
 
 
-author_option = click.option(
-    "--author",
-    required=True,
-    envvar="QUOREPO_AUTHOR",
-    callback=_parse_person,
-    metavar='"NAME <EMAIL>"',
-    help="Commit author; or QUOREPO_AUTHOR.",
-)
+def author_option(*, required: bool) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """The function gets `author: Signature`, which may be None if it is not required."""
+    return click.option(
+        "--author",
+        required=required,
+        envvar="QUOREPO_AUTHOR",
+        callback=_parse_person,
+        metavar='"NAME <EMAIL>"',
+        help="Commit author; or QUOREPO_AUTHOR.",
+    )

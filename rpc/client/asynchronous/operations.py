@@ -258,12 +258,15 @@ class Operations:
         *,
         source_repository: str,
         expected_oid: str | None = None,
+        force: bool = False,
         timeout_s: float | None = None,
         request_id: str | None = None,
     ) -> BranchResult:
         """Points a ref to a revision of another repository, and copies what the revision needs.
 
         Raises:
+            ApiError: a branch would lose commits, or a tag would move. `force` and
+                `expected_oid` allow that.
             NotFound, ReferenceMismatch
         """
         request = pb.FetchRefRequest(
@@ -272,6 +275,7 @@ class Operations:
             name=codecs.to_bytes(name),
             foreign=codecs.foreign(source_repository, source),
             expected=codecs.expectation(expected_oid),
+            force=force,
         )
         answer: pb.FetchRefResponse = await self._calls.unary(request, timeout_s=timeout_s)
         return BranchResult(answer.oid, codecs.revision(answer.revision))
@@ -491,7 +495,7 @@ def _place(
             destination.resolved.resolutions.add(
                 path=codecs.to_bytes(one.path),
                 choice=choice("choice", _CHOICES, one.choice),
-                content=one.content,
+                content=codecs.to_bytes(one.content),
             )
     return {"destination": destination}
 

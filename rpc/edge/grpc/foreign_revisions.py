@@ -11,7 +11,9 @@ from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.reads.joined_view import JoinedView
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.visible_commits import VisibleCommits
+from quorepo.rpc.edge.request.record import current_change
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
+from quorepo.storage.names import AT
 from quorepo.v1 import common_pb2
 
 # The revisions of each request for which `foreign` may stand, and their names for people.
@@ -75,6 +77,11 @@ class ForeignRevisions:
             raise InvalidArgument(f"foreign takes the place of {names}, which must be empty")
         if not (foreign.repository and foreign.revision):
             raise InvalidArgument("foreign needs a repository and a revision")
+        if AT in foreign.repository and current_change() is not None:
+            raise InvalidArgument(
+                "a write takes no past moment as its source",
+                next_step="clone that moment, and push from the clone",
+            )
         await self._guard.authorize("read", foreign.repository)
         consistency = getattr(request, "consistency", common_pb2.Consistency())
         if consistency.HasField("at_least"):  # that is a revision of the target

@@ -251,7 +251,14 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
             wanted = expected_value(view, ref, view.refs.get(ref), request.expected)
             is_branch = ref.startswith(b"refs/heads/")
             oid = await self._steps.commit(view, b"") if is_branch else view.foreign.oid
-            new, answer, packs = await self._steps.make(view, ref, Fetch(oid))
+            old = None if request.force or request.expected.oid else wanted
+            if old not in (None, oid) and ref.startswith(_TAGS):
+                raise Rejected(
+                    f"the tag {_text(ref)!r} exists with another value; nothing was changed",
+                    next_step="use another name; force would move a tag that clones may have",
+                )
+            fetch = Fetch(oid, keeps=old if is_branch else None)
+            new, answer, packs = await self._steps.make(view, ref, fetch)
             return Built(new, wanted, answer, packs)
 
         done = await self._steps.change(request, ref, build, context, request.expected)

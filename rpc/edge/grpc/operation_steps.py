@@ -180,7 +180,7 @@ class OperationSteps:
     ) -> tuple[bytes, merging.Answer, list[log_pb2.PackAddition]]:
         if view.foreign:
             self._disk.check_new()
-        made = await self._operations.make(view, ref, operation)
+        made = await self._operations.make(view, ref, operation, self._disk.reserve_bytes)
         if isinstance(made, merging.Conflicts):
             assert isinstance(operation, merging.Merge | merging.Pick | merging.Rebase)
             raise MergeConflicted(conflict_message(made, operation.ours))

@@ -2,6 +2,7 @@
 
 Each file is stored like an upload, before the transaction that brings its pointer. So a prune of
 the source cannot take a file between the two, and the gate judges the pointers as in a push.
+Readers could download a stored file, so the rules are asked before the first file is copied.
 """
 
 from __future__ import annotations
@@ -10,10 +11,16 @@ import asyncio
 import dataclasses
 
 from quorepo.cluster.state.lock_lookups import uses_lfs
+from quorepo.rpc.edge.access.ref_rules import rules_for
 from quorepo.rpc.edge.lfs.content import LfsFile
-from quorepo.rpc.edge.lfs.files import LfsFiles
+from quorepo.rpc.edge.lfs.files import LfsFiles, caller
+from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.edge.request.rights import Place
+from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecker
+from quorepo.rpc.edge.writes.verification import pack_addition
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.history.lfs_jobs import FindPointers
 from quorepo.storage.history.rule_jobs import NewPack
@@ -28,15 +35,17 @@ _COPIED_AT_ONCE = 8
 class ForeignFiles:
     """Its method runs inside a visit that may read the source and write the target."""
 
+    directory: Directory
     lfs_files: LfsFiles
     reads: Reads
+    rule_checker: RuleChecker
     workers: WorkerPool
     limits: StorageLimits
 
     async def bring(self, view: RepositoryView, ref: bytes, made: Made) -> None:
         """Copies the files of the commits that `made` adds to `ref`, if the source has them.
 
-        Raises what an upload raises.
+        Raises RefsRefused, and what an upload raises.
         """
         if view.foreign is None:
             return
@@ -56,9 +65,20 @@ class ForeignFiles:
             if isinstance(verdict, QuorepoError):
                 raise verdict
         wanted = [file for file, is_wanted in zip(files, verdicts, strict=True) if is_wanted]
+        if wanted:
+            await self._check_rules(own, ref, made)
         for start in range(0, len(wanted), _COPIED_AT_ONCE):
             some = wanted[start : start + _COPIED_AT_ONCE]
             copies = (self.lfs_files.copy(source, own, file) for file in some)
             for result in await asyncio.gather(*copies, return_exceptions=True):
                 if result is not None:
                     raise result
+
+    async def _check_rules(self, view: RepositoryView, ref: bytes, made: Made) -> None:
+        await self.directory.confirm()  # a rule that was lifted a moment ago must not refuse
+        rules = rules_for(self.directory, caller(), Place(view.path, view.repository_id))
+        checks = self.rule_checker.begin(rules, [RefChange(ref, made.oid, view.refs.get(ref))])
+        checks.without_objects()
+        packs = [pack_addition(made.pack)] if made.pack else []
+        if refused := await checks.with_objects(view, view.object_format, packs):
+            raise RefsRefused(refused)

@@ -24,7 +24,7 @@ from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.history import revisions
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.questions import Reached
-from quorepo.storage.packs.packfile import COMMIT
+from quorepo.storage.packs.packfile import COMMIT, TAG
 
 _HEX = re.compile(rb"[0-9a-fA-F]{4,}")
 _PLACES = (b"refs/", b"refs/tags/", b"refs/heads/")
@@ -115,7 +115,9 @@ class VisibleCommits:
             # Steps lead only to objects that `start` reaches.
             history.spend(len(steps))
             found = revisions.stepped(history, start, name, len(base))
-            return revisions.peel(history, found, COMMIT)[0] if peels else found
+            if not peels and (not steps or history.objects.object_type(found) == TAG):
+                return found
+            return revisions.peel(history, found, COMMIT)[0]
 
         commit = await self._history.read(view, follow, small=True)
         return Located(commit, path, name, b"" if steps else ref)

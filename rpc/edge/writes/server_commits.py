@@ -299,7 +299,7 @@ class Operations:
             )
 
     async def make(
-        self, view: RepositoryView, ref: bytes, operation: Operation
+        self, view: RepositoryView, ref: bytes, operation: Operation, reserve_bytes: int
     ) -> Made | Conflicts:
         """Makes objects, in a worker unless they are small. Only a worker's job needs a slot."""
         self._push_slots.check_open()
@@ -310,6 +310,7 @@ class Operations:
             async with self._push_slots.take():
                 fsck = self._fsck.policy(view.path).overrides
                 job = Operate(operation, ref, view.layout.new_upload(), self._merge_folder(), fsck)
+                job.reserve_bytes = reserve_bytes
                 if (foreign := view.foreign) and view.row.forked_from:
                     reads = self._reads
                     job.fork = await reads.in_thread(lambda: reads.forks.values(foreign.own))

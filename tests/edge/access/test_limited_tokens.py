@@ -14,6 +14,7 @@ from quorepo.v1 import access_pb2
 
 ANN = Signature("Ann", "ann@example.org")
 LIMIT = r"the token's limit to 'agent/\*'"
+PATCH = "--- a/first\n+++ b/first\n@@ -1 +1 @@\n-text\n+other\n"
 
 
 def connect(api, token=TOKEN):
@@ -68,6 +69,10 @@ def test_every_writing_call_keeps_to_the_patterns(api, admin, app):
         do, refs = agent.operations, agent.refs
         for call in (
             lambda: commit(agent, app, "main", "file"),
+            lambda: commit(agent, app, "agent/one", "file", to_ref="refs/heads/main"),
+            lambda: commit(agent, app, "main", "file", parents=["main", "topic"]),
+            lambda: do.apply_patch(app, "main", PATCH, message="patch", author=ANN),
+            lambda: do.rebase(app, "topic", "main", committer=ANN, to_ref="refs/heads/main"),
             lambda: do.create_branch(app, "other", "main"),
             lambda: do.delete_branch(app, "topic"),
             lambda: do.create_tag(app, "agent/tag", "main"),

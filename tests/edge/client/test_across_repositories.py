@@ -125,6 +125,28 @@ def test_a_fetch_copies_exactly_what_the_revision_needs(
     assert client.repositories.get(target).pack_count == len(view.packs.packs)
 
 
+def test_a_fetch_drops_commits_of_a_branch_and_moves_a_tag_only_if_told(client, source, target):
+    def fetch(ref, revision, **options):
+        return client.operations.fetch_ref(
+            target, ref, revision, source_repository=SOURCE, **options
+        ).oid
+
+    for ref in ("new", "refs/tags/new", HEAD):
+        assert fetch(ref, "topic~2") == fetch(ref, "topic~2") == source.first
+    topic, before = fetch("new", "topic"), client.repositories.get(target)
+    for ref, revision, words in (
+        ("new", "topic~2", "no fast-forward"),
+        ("main", "topic", "no fast-forward"),
+        ("refs/tags/new", "topic", "another value"),
+    ):
+        with pytest.raises(errors.ApiError, match=words):
+            fetch(ref, revision)
+    assert client.repositories.get(target) == before
+    assert fetch("new", "topic~2", expected_oid=topic) == source.first
+    assert fetch("main", "topic", force=True) == fetch("refs/tags/new", "topic", force=True)
+    assert fetch(HEAD, "main") == source.base
+
+
 def test_sha256_repositories_merge_too(api, client, path, tmp_path):
     work, fork = WorkTree(tmp_path / "work", object_format="sha256"), f"{path}-fork"
     work.commit("base")
@@ -276,6 +298,40 @@ def test_a_deletion_of_the_source_harms_neither_the_copy_nor_a_repeat(
     assert source.first in reached(api, target, tmp_path)
 
 
+@pytest.mark.parametrize("step", ["make", "_commit"])
+def test_a_prune_of_the_source_does_not_harm_a_running_copy(
+    api, client, source, target, tmp_path, monkeypatch, step
+):
+    fork = client.repositories.fork(SOURCE, unique("bob/app")).path
+    original = getattr(Operations, step)
+
+    def prune():
+        names = [ref.name for ref in client.refs.list(fork) if ref.name != b"refs/heads/main"]
+        client.refs.delete(fork, names)
+        api.under_test.core.ahead_ms += 10  # the grace counts from the time of the last entry
+        client.operations.create_tag(fork, "later", "main")
+        client.repositories.prune(fork, grace_s=0)
+
+    async def prune_first(*arguments):
+        monkeypatch.undo()
+        await api.under_test.edge.reads.in_thread(prune)
+        return await original(*arguments)
+
+    monkeypatch.setattr(Operations, step, prune_first)
+    client.operations.fetch_ref(target, HEAD, "topic", source_repository=fork)
+    assert source.first not in stored(api, fork)
+    assert source.first in reached(api, target, tmp_path)
+
+
+def test_a_copy_stops_at_the_reserve_of_the_disk(api, client, source, target, monkeypatch):
+    disk = api.under_test.edge.disk
+    monkeypatch.setattr(disk, "check_new", lambda *_: None)  # there was room at the start
+    monkeypatch.setattr(type(disk), "reserve_bytes", 2**60)
+    with pytest.raises(errors.ApiError, match="kept in reserve"):
+        client.operations.fetch_ref(target, HEAD, "topic", source_repository=SOURCE)
+    assert api.under_test.uploads() == []
+
+
 def test_refusals_name_their_cause_and_change_nothing(api, client, source, target):
     do, there = client.operations, {"source_repository": SOURCE}
     other = client.repositories.create(unique("other"), object_format="sha256").path
@@ -288,10 +344,13 @@ def test_refusals_name_their_cause_and_change_nothing(api, client, source, targe
     before = client.repositories.get(target)
     for words, call in {
         "sha1 objects": lambda: do.fetch_ref(other, HEAD, "topic", **there),
-        "prohibited by": lambda: do.fetch_ref(target, "main", "topic", **there),
+        "prohibited by": lambda: do.fetch_ref(target, "main", "topic", force=True, **there),
         "folder/noise": lambda: do.fetch_ref(target, HEAD, "topic", **there),
         "expected": lambda: do.fetch_ref(target, "x", "topic", expected_oid=source.base, **there),
-        "not a commit": lambda: do.fetch_ref(target, "x", "topic^{tree}", **there),
+        "not a commit": lambda: do.fetch_ref(target, HEAD, "topic^{tree}", **there),
+        "no past moment": lambda: do.fetch_ref(
+            target, HEAD, "topic", source_repository=f"{SOURCE}.git/at/1.1"
+        ),
         "needs a repository": lambda: do.fetch_ref(target, "x", "topic", source_repository=""),
         "takes the place of source": lambda: client.call(both),
     }.items():
@@ -333,6 +392,24 @@ def test_the_lfs_files_of_the_result_come_along(api, client, work, path, mode):
     assert has == [mode != "squash", False]
 
 
+def test_a_refusal_by_a_rule_or_a_token_copies_no_lfs_file(api, client, work, path):
+    url, fork = api.under_test.url, f"{path}-fork"
+    work.commit("base")
+    work.git("push", "--quiet", url(path), "main")
+    Lfs(api.under_test.address, fork).upload(b"art")
+    work.commit("art", {"art.bin": pointer(b"art"), "noise": NOISE})
+    work.git("push", "--quiet", url(fork), "main")
+    client.rules.set(path, "small", max_file_bytes=1000)
+    token = client.access.mint_token(f"{path.partition('/')[0]}/", write=True, refs="s*").token
+    with connect(api, token) as agent:
+        for branch, words in (("main", "the token's limit"), ("small", "noise")):
+            with pytest.raises(errors.PermissionDenied, match=words):
+                agent.operations.fetch_ref(path, branch, "main", source_repository=fork)
+        assert Lfs(api.under_test.address, path).codes("download", b"art") == [404]
+        agent.operations.fetch_ref(path, "some", "main", source_repository=fork)
+    assert client.blobs.file(path, "art.bin", "some", lfs=True).data == b"art"
+
+
 def test_the_commands_and_what_record_and_audit_say(
     api, client, endpoint, source, target, tmp_path, caplog
 ):
@@ -343,6 +420,13 @@ def test_the_commands_and_what_record_and_audit_say(
     assert fetched.stdout == f"{HEAD} is {topic}\n"
     assert run("ref", "fetch", target, HEAD, "--from", f"{colon}:main", "--create").exit_code == 1
     assert run("ref", "fetch", target, HEAD, "--from", "topic").exit_code == 2
+    assert run("merge", target, "main", "--from", "main").exit_code == 0  # it makes no commit
+    nameless = run("merge", target, "main", "--from", HEAD)
+    assert (nameless.exit_code, "needs --author" in nameless.stderr) == (2, True)
+    back = ("ref", "fetch", target, "new", "--from")
+    tries = (f"{SOURCE}:topic",), (f"{SOURCE}:main",), (f"{SOURCE}:main", "--force")
+    assert [run(*back, *more).exit_code for more in tries] == [0, 1, 0]
+    assert "fast forward" in run("merge", target, "new", "--from", HEAD).stdout
     merge = ("merge", target, "main", "--author", "Ada <ada@example.org>", "-o", "json", "--from")
     assert json.loads(run(*merge, f"{colon}:topic").stdout)["outcome"] == "commit"
     assert json.loads(run(*merge, HEAD).stdout)["outcome"] == "up_to_date"

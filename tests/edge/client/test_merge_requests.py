@@ -110,7 +110,7 @@ def test_the_conflict_of_a_fork_is_resolved_into_a_ref(api, client, path, write,
         (b"ours", "add_add", ""),
     ]
     assert b"\no\n=======\nfork\n" in check.conflicts[1].text
-    resolutions = [Resolution("file", "theirs"), Resolution("ours", "content", b"both\n")]
+    resolutions = [Resolution("file", "theirs"), Resolution("ours", "content", "both\n")]
     given = Resolved(ours, theirs, resolutions)
     made = calls.merge(
         path, "main", "topic", author=ADA, source_repository=fork, to_ref=REF, resolved=given

@@ -96,6 +96,17 @@ def test_a_moment_before_the_archive_is_refused_and_the_named_one_works(node, ap
     assert node.restore("--at", re.search(r"the oldest moment is (\S+),", told)[1])["whole"]
 
 
+def test_an_end_that_passed_before_the_restore_is_cleared(lost, node):
+    for path, in_ms in (("passed", 60_000), ("to-come", 90 * 365 * 86_400_000)):
+        lost.create(path)
+        body = log_pb2.SetEnd(repository_id=id_of(path), end={"in_ms": in_ms})
+        assert not lost.storage.rejection(body)
+    lost.save()
+    node.restore()
+    assert sorted(node.paths()) == ["passed", "to-come"]
+    assert node.rows("SELECT repository_id FROM ends", 1) == [(id_of("to-come"),)]
+
+
 def test_purges_bind_and_retentions_count_from_the_restore(lost, node):
     secret = lost.create("secret")
     for path, retention_ms in (("expired", 1), ("kept", 60_000)):
