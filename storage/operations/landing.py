@@ -203,13 +203,14 @@ class _Chain:
 
     def _check_kept(self, done: Sequence[bytes]) -> None:
         """To skip a lost commit would lose work, and to replay it could bring a secret back."""
-        for oid in done:
+        for oid in reversed(done):
             if (new := self._landed[oid]) not in self._branch:
+                how = "was on the branch" if new == oid else f"landed as {_short(new)}"
                 raise Rejected(
-                    f"commit {_short(oid)} landed as {_short(new)}, and a force push or a restore "
-                    "has taken it off the branch since",
-                    next_step="drop it; or, if it should return, give it a new id with "
-                    "`git rebase --force-rebase`",
+                    f"commit {_short(oid)} {how}, and a force push or a restore has taken it off "
+                    "the branch since",
+                    next_step="fetch, and keep only your later commits with `git rebase --onto "
+                    f"REMOTE/BRANCH {_short(oid)}`; or, if it should return, give it a new id",
                 )
 
     def _replay(self, objects: NewObjects, todo: Sequence[bytes]) -> Landed:

@@ -67,6 +67,7 @@ class _Comparison:
         yield from self._grants()
         yield from self._issuers()
         yield from self._secrets()
+        yield from self._pasts()
 
     def _happened(self, *event: str) -> bool:
         """A timeline that branched off before the moment lacks rows that nobody removed. There a
@@ -195,6 +196,18 @@ class _Comparison:
                 )
                 where = self._path(scope) or scope
                 yield f"the callback on {where} has its later secret, or logs nobody in", None
+
+    def _pasts(self) -> _Changes:
+        """Closes each past whose setting has changed since; a past without a row is closed."""
+        query = "SELECT scope, record FROM policies WHERE kind = 'past'"
+        later = dict(self._later.execute(query).fetchall())
+        for scope, _ in self._lacking(query):
+            if ("past set", "", scope) in self._events or (self._descends and scope in later):
+                # A command would refuse a deleted repository.
+                self._own.execute(
+                    "DELETE FROM policies WHERE kind = 'past' AND scope = ?", (scope,)
+                )
+                yield f"the past of {self._path(scope) or scope} is closed to its readers", None
 
 
 def _timeline_ends(state: Connection) -> dict[int, int]:

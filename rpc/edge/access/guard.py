@@ -115,25 +115,28 @@ class Guard:
 
         The past leads to what a force push took back, so it is for writers unless it was opened.
         """
-        visit, directory = current_visit(), self._directory
+        visit = current_visit()
         assert visit is not None, "every protocol serves its requests inside a visit"
-
-        def is_allowed() -> bool:
-            action: Action = "read" if is_past_open(directory, place) else "write"
-            return self.may(visit.identity, action, place)
-
-        if "write" in ALLOWED[visit.identity.role] and not visit.identity.limits:
+        identity = visit.identity
+        if "write" in ALLOWED[identity.role] and not identity.limits:
             return  # a user of the file, who needs no directory
-        if directory.is_due or not is_allowed():  # another node may have opened it a moment ago
-            await directory.confirm()
-        if not is_allowed():
-            error = self._refusal(visit.identity, "write", place)
-            if isinstance(error, PermissionDenied):
-                raise PermissionDenied(
-                    f"the past of {place.path!r} is only for its writers: {error.message}",
-                    next_step=f"{error.next_step}, or let an admin open the past to readers",
-                )
-            raise error
+        if self._directory.is_due or not self._may_read_past(identity, place):
+            await self._directory.confirm()  # another node may have opened it a moment ago
+        if not self._may_read_past(identity, place):
+            raise self._past_refusal(identity, place)
+        visit.pasts |= {place}
+
+    def _may_read_past(self, identity: Identity, place: Place) -> bool:
+        return self.may(identity, "read" if self.is_past_open(place) else "write", place)
+
+    def _past_refusal(self, identity: Identity, place: Place) -> QuorepoError:
+        error = self._refusal(identity, "write", place)
+        if not isinstance(error, PermissionDenied):
+            return error
+        return PermissionDenied(
+            f"the past of {place.path!r} is only for its writers: {error.message}",
+            next_step=f"{error.next_step}, or let an admin open the past to readers",
+        )
 
     def require(self, identity: Identity, action: Action, place: Place) -> None:
         """Checks a right by what this node knows now.
@@ -277,6 +280,10 @@ class Guard:
                 now = self.paths_of(repository_id) or [path]
                 if not self.may(visit.identity, "read", Place(now[0], repository_id)):
                     raise self._refusal(visit.identity, "read", Place(path))
+        for place in visit.pasts:
+            now = self.paths_of(place.repository_id) or [place.path]
+            if not self._may_read_past(visit.identity, Place(now[0], place.repository_id)):
+                raise self._past_refusal(visit.identity, place)
 
     def _new_path(self, identity: Identity, path: str) -> str:
         with contextlib.suppress(Unavailable):  # the error is right without the advice

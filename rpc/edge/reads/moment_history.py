@@ -12,7 +12,7 @@ from sqlite3 import Connection
 
 from quorepo.cluster.state import moment_lookups, undo_lookups
 from quorepo.cluster.state.moment_lookups import Step
-from quorepo.cluster.state.recovery_schema import repository_cut
+from quorepo.cluster.state.recovery_schema import group_cut, repository_cut
 from quorepo.cluster.state.timeline_lookups import last_counters
 from quorepo.rpc.edge.reads.repository_view import RepositoryView, Then
 from quorepo.storage.errors import Rejected
@@ -46,6 +46,8 @@ class MomentHistory:
         self._moment = moment
         self._path_taken_until = path_taken_until
         self._cut = repository_cut(state, self._id)
+        # A quiet repository's refs lead further back, but older renames and restores left no trace.
+        self._cut_ms = group_cut(state)[1]
         self._first = undo_lookups.first_counter(state, self._id)
 
     def then(self) -> Then:
@@ -83,6 +85,8 @@ class MomentHistory:
             return incarnation, -1
         if (incarnation, counter) > self._present.row.revision or counter > self._now:
             raise NotYet
+        if time_ms < self._cut_ms:
+            raise self._refusal("its history was cut", counter)
         if following is not None and time_ms > following.kept_ms:
             raise self._error(
                 "a restore or recovery lost the cluster's history between "
@@ -126,7 +130,8 @@ class MomentHistory:
 
     def _refusal(self, cause: str, counter: int) -> MomentNotKept:
         step = self._oldest(counter)
-        time = Moment(max(step.time_ms, self._path_taken_until(step.time_ms)))
+        time_ms = max(step.time_ms, self._cut_ms)
+        time = Moment(max(time_ms, self._path_taken_until(time_ms)))
         lasts = last_counters(self._state, self._id)
         incarnations = [number for number, last in lasts.items() if last >= step.counter]
         incarnation = min(incarnations, default=self._present.row.incarnation)

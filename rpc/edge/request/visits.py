@@ -133,7 +133,7 @@ class Visit:
         *("_close", "_guard", "_last_words", "_reset", "_task", "deadline"),
         *("allowed", "ended_by", "identity", "lacked", "messages", "request_digest", "used"),
         *("action", "client", "has_proposed", "number", "repository", "usage", "via"),
-        *("may_tell_cancel", "moment"),
+        *("may_tell_cancel", "moment", "pasts"),
         *("_reset_phases", "failure", "phases"),
     )
 
@@ -164,6 +164,7 @@ class Visit:
         self.used: dict[str, str] = {}
         self.lacked: dict[str, Action] = {}
         self.moment: Moment | None = None  # as of which it reads
+        self.pasts: frozenset[Place] = frozenset()  # the repositories whose past it was allowed
 
     def __enter__(self) -> Self:
         self._task = asyncio.current_task()

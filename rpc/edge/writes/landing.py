@@ -16,9 +16,10 @@ import logging
 import time
 import uuid
 from collections.abc import Coroutine, Sequence
+from sqlite3 import Connection
 from typing import Any, TypeVar
 
-from quorepo.cluster.state.landing_lookups import landed_among
+from quorepo.cluster.state.landing_lookups import landed_among, left_among
 from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import ApiSection, NodeSection
@@ -268,9 +269,7 @@ class Landings:
         commits_max = self.api.rebase_commits_max
         listed = await self.workers.run(ListPushed(tip, pushes), objects, timeout_s)
         oids = {oid for commits in listed for oid in commits[:commits_max]}
-        landed = await self.reads.in_group(
-            view.group, lambda db: landed_among(db, view.repository_id, branch, tip, oids)
-        )
+        landed = await self.reads.in_group(view.group, lambda db: _landed(db, view, branch, oids))
         if landed is None:
             return []
         job = LandPushes(
@@ -371,17 +370,33 @@ class Landings:
                     one.settle(told)
                 return
             results = list(result.shared_entry.results) or [result]
-        is_unbroken, verdicts = True, iter(results)
+        is_unbroken, verdicts, revision = True, iter(results), view.revision
         for one, step in steps:
             if isinstance(step, _Judged):
                 if (verdict := next(verdicts, None)) is None:
                     break
                 one.take(verdict)
                 is_unbroken &= verdict.transaction.answer == step.command.transaction.answer
+                revision = verdict.transaction.revision
+            elif isinstance(step, Receipt) and is_unbroken:  # an earlier step may have its commits
+                one.settle(dataclasses.replace(step, revision=revision))
             elif step is not None and is_unbroken:
                 one.settle(step)
         if commands:
             self.metrics.landing_rounds.labels("won" if is_unbroken else "lost").inc()
+
+
+def _landed(
+    state: Connection, view: RepositoryView, branch: bytes, oids: set[bytes]
+) -> dict[bytes, bytes] | None:
+    """`landed_among`, and each former tip of the branch as itself: a clone from before a force
+    push has such a commit. Blocks."""
+    landed = landed_among(state, view.repository_id, branch, view.refs[branch], oids)
+    if landed is not None and (
+        stored := {oid for oid in oids - landed.keys() if oid in view.packs}
+    ):
+        landed |= {oid: oid for oid in left_among(state, view.repository_id, branch, stored)}
+    return landed
 
 
 def _step(origin: Origin, change: RefChange) -> Origin:

@@ -1,12 +1,15 @@
 """`PATH.git/at/MOMENT` shows a repository as it was, or refuses: with real git and the client."""
 
+import asyncio
+import json
 import random
 import re
+import tarfile
 import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from support import access
+from support import access, cli
 from support.access import add_user, grant, unique
 from support.edge import TOKEN
 from support.git import WorkTree, git, refs_of
@@ -20,6 +23,7 @@ from support.waiting import eventually
 import quorepo
 from quorepo import errors
 from quorepo.rpc.edge.reads.moment_history import MomentHistory
+from quorepo.rpc.edge.reads.past import Past
 from quorepo.types import RefUpdate
 
 MAIN, HIDDEN = "refs/heads/main", "refs/internal/keep"
@@ -118,6 +122,18 @@ def open_past(endpoint, user, path):
         client.repositories.update(path, past_open=True)
 
 
+def begin_timeline(node):
+    command = node.edge.origins.new("admin").command()
+    command.begin_timeline.number, command.begin_timeline.cause = 2, "restore"
+    node.do(node.core.propose(1, command, 10))
+
+
+def cut_history(node):
+    node.core.ahead_ms += 400 * DAY_MS
+    edge = node.edge
+    node.do(edge.history_cuts.cut(edge.origins.new("admin"), edge.clock.now_ms() - DAY_MS))
+
+
 def objects_in(clone):
     return set(
         git("cat-file", "--batch-all-objects", "--batch-check", cwd=clone).stdout.split("\n")
@@ -177,6 +193,30 @@ def test_the_reading_calls_take_a_moment_also_page_by_page(repo, client, oids):
     assert client.repositories.exists(then)
     with pytest.raises(errors.InvalidArgument, match="has only refs"):
         client.repositories.checksum(then)
+
+
+def test_the_reading_commands_take_a_moment(repo, client, endpoint, oids, tmp_path):
+    def run(*words):
+        result = cli.runner(tmp_path, endpoint)(*words, QUOREPO_TOKEN=TOKEN)
+        assert result.exit_code == 0, (words, result.stderr, result.exception)
+        return result.stdout
+
+    then = repo.at(repo.time_of(2, -1))
+    assert oids[2][:7] in run("log", then)
+    assert run("file", "get", then, "file") == "c"
+    assert "refs/tags/v1" in run("ref", "list", then)
+    assert oids[2] in run("ref", "get", then, MAIN)
+    assert MAIN not in run("ref", "list", repo.at("1.2"), "--containing", oids[2])
+    assert "+c" in run("diff", then, "v1", "main")
+    run("repo", "archive", then, str(tmp_path / "a.tar"))
+    with tarfile.open(tmp_path / "a.tar") as archive:
+        assert archive.extractfile("file").read() == b"c"
+    run("repo", "bundle", then, str(tmp_path / "a.bundle"))
+    assert refs_of(str(tmp_path / "a.bundle"))[MAIN] == oids[2]
+    for is_open in (False, True):
+        client.repositories.update(repo.path, past_open=is_open)
+        assert json.loads(run("repo", "info", then, "--output", "json"))["past_open"] is is_open
+    assert re.search("past.open +(yes|true)", run("repo", "info", repo.path), re.IGNORECASE)
 
 
 def test_a_moment_takes_no_change(repo, client, work, oids):
@@ -264,22 +304,23 @@ def test_a_cut_history_and_an_unrecorded_head_refuse_the_moment(own):
     raise_level(own.node)
     own.client.refs.set_default_branch(own.path, "third")
     assert own.client.repositories.get(own.at("1.3")).head == b"refs/heads/other"
-    own.node.core.ahead_ms += 400 * DAY_MS
-    edge = own.node.edge
-    own.node.do(edge.history_cuts.cut(edge.origins.new("admin"), edge.clock.now_ms() - DAY_MS))
+    cut_history(own.node)
     for when in ("1.1", "1.3", "2001-01-01T00:00Z"):
         assert own.oldest(when, "its history was cut") == "1.4"
 
 
+def test_a_cut_does_not_make_a_quiet_repository_answer_for_a_lost_time(own):
+    raise_level(own.node)
+    lost = own.time_of(2, 1)
+    begin_timeline(own.node)
+    own.client.repositories.create("later")
+    cut_history(own.node)
+    assert own.oldest(lost, "its history was cut") == "1.2"
+
+
 def test_what_a_restore_lost_is_refused(own, oids):
     kept, lost = own.time_of(2), own.time_of(2, 1)
-
-    async def begin_timeline():
-        command = own.node.edge.origins.new("admin").command()
-        command.begin_timeline.number, command.begin_timeline.cause = 2, "restore"
-        await own.node.core.propose(1, command, 10)
-
-    own.node.do(begin_timeline())
+    begin_timeline(own.node)
     assert str(own.set(MAIN, oids[1])) == "2.3"
     assert own.refs(kept) == own.refs("1.2") == own.refs("2.2") != own.refs("2.3")
     assert "lost the cluster's history between" in own.refusal(lost)
@@ -309,6 +350,24 @@ def test_the_past_is_for_writers_until_an_admin_opens_it(api, client, endpoint, 
         return details == {"as of 1.1", "lacks the right 'write' as of 1.1"}
 
     eventually(audited)
+
+
+@pytest.mark.parametrize("role", ["read", "write"])
+def test_a_running_read_ends_with_the_right_to_the_past(api, client, repo, monkeypatch, role):
+    user, real = add_user(api, role, repo.path), Past._then
+    client.repositories.update(repo.path, past_open=role == "read")
+
+    def take_the_right():
+        client.repositories.update(repo.path, past_open=False)
+        grant(api, user.user, "read", repo.path)
+
+    async def slow(*arguments):
+        await asyncio.to_thread(take_the_right)
+        await asyncio.sleep(10)  # the guard ends the request before
+        return await real(*arguments)
+
+    monkeypatch.setattr(Past, "_then", slow)
+    assert access.reading(api, repo.at("1.1"), user.token) == "PERMISSION_DENIED"
 
 
 def test_only_an_admin_of_everything_publishes_a_past(api, client, endpoint, repo, team):

@@ -222,6 +222,19 @@ def test_a_commit_that_a_force_push_removed_neither_counts_as_landed_nor_returns
     assert f"commit {secret[:12]} landed as {new[:12]}, and a force push" in project.refused()
 
 
+def test_a_clone_from_before_a_force_push_does_not_bring_back_what_it_removed(project):
+    project.first, clean = project.moved({"secret": "1"}), project.first
+    project.work.git("push", "--force", project.url, f"{clean}:main")
+    project.fork("mine")
+    for options in ((), ("-o", "land=merge")):
+        told = project.refused(*options)
+        assert f"commit {project.first[:12]} was on the branch" in told
+    advice = re.search("`git (.*)`", told)[1].replace("REMOTE/BRANCH", clean)
+    project.work.git(*advice.split())
+    project.landed()
+    assert project.log() == ["mine", "first"]
+
+
 def test_refusals_name_their_cause(project, client):
     project.moved({"shared": "theirs", "added": "theirs"})
     project.fork("mine", {"shared": "mine", "added": "mine"})
@@ -304,9 +317,17 @@ def test_equal_and_large_pushes_in_one_round_land_once_each(project, monkeypatch
     twice = project.fork("twice")
     large = project.fork("large", {"large": random.Random(2).randbytes(400_000)})
     oids = twice, twice, large, project.fork("last")
+    receipts, land = [], project.server.edge.landings.land
+
+    async def noted(*arguments):
+        receipts.append(receipt := await land(*arguments))
+        return receipt
+
+    monkeypatch.setattr(project.server.edge.landings, "land", noted)
     done = project.together(monkeypatch, *((oid, TOKEN) for oid in oids))
     assert [one.returncode for one in done] == [0] * 4, [one.stderr for one in done]
     assert project.log() == ["last", "large", "twice", "other", "first"]
+    assert receipts[0].revision == receipts[1].revision  # a read at it finds the commit
     project.work.git("switch", "--quiet", "--detach", "refs/fetched")
     ahead = project.work.commit("ahead", {"ahead": random.Random(3).randbytes(400_000)})
     assert project.landed() == (ahead, "fast-forward")

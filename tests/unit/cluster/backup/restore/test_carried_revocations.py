@@ -9,6 +9,7 @@ from support.backup.lost_cluster import LostCluster, id_of
 
 from quorepo.cluster.state.access_lookups import GrantRow
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.open_past import past_change
 from quorepo.rpc.edge.callbacks.records import record_of
 from quorepo.rpc.edge.request.rights import ROLES, Place, deciding_grants, highest
 from quorepo.v1 import access_pb2, callback_pb2
@@ -116,6 +117,21 @@ def test_issuers_keys_and_secrets(lost, node):
     assert node.rows("SELECT key FROM signing_key") == [(b"new",)]
     kept = record_of(callback_pb2.Callback(url="old"), "new")
     assert node.rows("SELECT record FROM policies") == [(kept,)]
+
+
+def test_a_past_that_was_closed_since_stays_closed(lost, node):
+    def set_past(path, is_open):
+        change = past_change(Place(path, id_of(path)), is_open=is_open, to_anyone=False)
+        lost.access(set_policy=change.set_policy)
+
+    for path in ("open", "closed"):
+        lost.create(path)
+        set_past(path, True)
+    moment = lost.save()
+    set_past("closed", False)
+    lost.save()
+    node.restore("--at", moment)
+    assert node.rows("SELECT scope FROM policies") == [(id_of("open"),)]
 
 
 def test_a_revocation_below_a_path_goes_by_the_paths_of_its_time(lost, node):
