@@ -646,7 +646,7 @@ class Edge:
         demo_link = DemoLink(self.users_file, config)
         sign_in = SignIn(self.cookies, demo_link, self.logins, self.refused_logins)
         return Site(
-            self.auditor, self.cookies, self.directory, self.guard, self.logins,
+            self.auditor, self.cookies, self.directory, self.ends, self.guard, self.logins,
             self.refused_logins, listing, self._pages(config), sign_in, self.stale_reads,
             self.visible_refs, self.failures, self.metrics, config.advertise, config.workers,
         )

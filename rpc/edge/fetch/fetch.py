@@ -192,32 +192,31 @@ class Fetches:
             request = known.request if known else await self._parse(view, version, body)
             if isinstance(request, LsRefsRequest):
                 view = await reads.open(path)
-                refs = await self._ls_refs(request, view)
-                with Phase("send"):
-                    await reply.write_last(refs)
-                return view
-            if isinstance(request, ObjectInfoRequest):
-                await reply.write(await self._object_info(request, view))
-                return view
-            if isinstance(request, BundleUriRequest):
+                answer = await self._ls_refs(request, view)
+            elif isinstance(request, ObjectInfoRequest):
+                answer = await self._object_info(request, view)
+            elif isinstance(request, BundleUriRequest):
                 if not self.git.bundle_uri:
                     raise InvalidArgument("invalid command 'bundle-uri'")
-                uri = await self.bundles.uri(view) if has_url else None
-                await reply.write(bundle_uri_answer(uri))
-                return view
-            if request.want_refs:
+                answer = bundle_uri_answer(await self.bundles.uri(view) if has_url else None)
+            elif request.want_refs:
                 # The client takes the answer for the refs' values: it must be as new as ls-refs.
                 view = await reads.open(path)
                 request = resolve_wanted_refs(request, view.resolve)
                 asked = None
-        except QuorepoError as error:
+        except (QuorepoError, asyncio.CancelledError) as caught:
+            error = error_to_tell(caught)
             note_failure(error)
             self.metrics.errors.labels(error.reason).inc()
             if not await incoming.drain(self.limits.fetch_request_bytes_max):
                 reply.close_after()
             await reply.write(error_packet(str(error)))
             return view
-        return await _Fetch(self, reads, view, request, reply, asked, warning).run(known)
+        if isinstance(request, FetchRequest):
+            return await _Fetch(self, reads, view, request, reply, asked, warning).run(known)
+        with Phase("send"):
+            await reply.write_last(answer)
+        return view
 
     async def drop_purged_answers(self) -> None:
         """Runs for ever, as often as the core's sweep. Empties the caches after a purge, because

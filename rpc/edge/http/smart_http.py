@@ -220,7 +220,7 @@ class SmartHttp:
                         async for piece in file.pieces():
                             await response.write(piece)
                             sent.inc(len(piece))
-                        count_sent(len(piece))
+                            count_sent(len(piece))
         except QuorepoError:
             if response.prepared and request.transport is not None:
                 request.transport.abort()  # the error would pass for a part of the bundle

@@ -8,7 +8,13 @@ from quorepo.rpc.edge.http.smart_http import error_response
 from quorepo.rpc.edge.web.cluster_picture import prose_and_commands
 from quorepo.rpc.edge.web.page import Page, is_browser
 from quorepo.rpc.edge.web.rendering import static_files
-from quorepo.storage.errors import NotFound, QuorepoError, Unauthenticated, Unavailable
+from quorepo.storage.errors import (
+    LimitExceeded,
+    NotFound,
+    QuorepoError,
+    Unauthenticated,
+    Unavailable,
+)
 
 _PAGE_POLICY = (
     "default-src 'none'; style-src 'self'; img-src 'self' data:; form-action 'self'; "
@@ -52,8 +58,9 @@ async def error_answer(page: Page, error: QuorepoError) -> web.Response:
         return error_response(error)
     if is_stranger:
         return page.redirect(page.urls.site("sign-in", next=page.target))
-    title = _TITLES.get(error.http_status, "Something went wrong")
     code = error.http_status
+    is_late = isinstance(error, LimitExceeded) and error.limit.endswith("_timeout_s")
+    title = _TITLES.get(504 if is_late else code, "Something went wrong")
     step = prose_and_commands(error.next_step)
     response = await page.render("error.html", code, code=code, title=title, error=error, step=step)
     if isinstance(error, Unavailable):

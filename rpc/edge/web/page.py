@@ -92,6 +92,7 @@ class RepositoryPage(Page):
     rest: bytes  # what follows the name, without slashes at its ends
     may_write: bool
     is_public: bool
+    end_s: float  # when the repository is deleted; 0: never
     ssh_url: str  # empty: SSH is not served
     warning: str  # empty: the view has every acknowledged write
 

@@ -40,6 +40,7 @@ from quorepo.rpc.edge.web.page import Page, RepositoryPage, Route, SiteRoute, is
 from quorepo.rpc.edge.web.repository_list import RepositoryList
 from quorepo.rpc.edge.web.sign_in import SignIn
 from quorepo.rpc.edge.web.urls import Urls, kept_prefix
+from quorepo.rpc.edge.writes.repository_ends import RepositoryEnds
 from quorepo.storage.errors import (
     InvalidArgument,
     NotFound,
@@ -71,6 +72,7 @@ class Site:
         auditor: Auditor,
         cookies: Cookies,
         directory: Directory,
+        ends: RepositoryEnds,
         guard: Guard,
         logins: Logins,
         refused_logins: RefusedLogins,
@@ -87,6 +89,7 @@ class Site:
         self._auditor = auditor
         self._cookies = cookies
         self._directory = directory
+        self._ends = ends
         self._guard = guard
         self._logins = logins
         self._refused_logins = refused_logins
@@ -227,6 +230,7 @@ class Site:
     async def _opened(self, page: Page, path: str, name: str, rest: bytes) -> RepositoryPage:
         view = await self._stale_reads.open(path)
         place, ssh = Place(path, view.repository_id), self._advertise.ssh_address
+        ends_ms = await self._ends.times_ms([view.repository_id])
         return RepositoryPage(
             page.request,
             page.identity,
@@ -237,6 +241,7 @@ class Site:
             rest=rest,
             may_write=self._guard.may(page.identity, "write", place),
             is_public=is_public(self._directory, place),
+            end_s=ends_ms.get(view.repository_id, 0) / 1000,
             ssh_url=ssh and f"ssh://git@{ssh}/{quote(path)}.git",
             warning=self._stale_reads.warning().removeprefix("warning: ").strip(),
         )

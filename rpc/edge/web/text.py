@@ -75,6 +75,12 @@ def date(unix_s: float) -> str:
     return "unknown date" if moment is None else f"{moment.day} {moment:%b %Y}"
 
 
+def exact(unix_s: float) -> str:
+    """Such as `26 Dec 2026, 09:30:00 UTC`."""
+    moment = _moment(unix_s)
+    return "unknown date" if moment is None else f"{date(unix_s)}, {moment:%H:%M:%S} UTC"
+
+
 def age(unix_s: float) -> Markup:
     """A `<time>` that says how long ago that was. A time in the future is shown as its day."""
     moment, passed_s = _moment(unix_s), time.time() - unix_s
@@ -82,9 +88,8 @@ def age(unix_s: float) -> Markup:
         return Markup("unknown date")
     ages = (f"{plural(int(passed_s // s), unit)} ago" for unit, s in _AGES if passed_s >= s)
     told = date(unix_s) if passed_s < -60 else next(ages, "just now")
-    exact = f"{date(unix_s)}, {moment:%H:%M:%S} UTC"
     stamp = moment.isoformat(timespec="seconds")
-    return Markup('<time datetime="{}" title="{}">{}</time>').format(stamp, exact, told)
+    return Markup('<time datetime="{}" title="{}">{}</time>').format(stamp, exact(unix_s), told)
 
 
 def _moment(unix_s: float) -> datetime.datetime | None:
@@ -104,5 +109,6 @@ FILTERS = {
     "count": count,
     "plural": plural,
     "date": date,
+    "exact": exact,
     "time": age,
 }

@@ -9,13 +9,14 @@ other pushes wait for the next round. Must not know the wire protocol.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import dataclasses
 import json
 import logging
 import time
 import uuid
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
 from sqlite3 import Connection
 from typing import Any, TypeVar
 
@@ -31,6 +32,7 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Clock, Origin, Origins
+from quorepo.rpc.edge.request.phases import Phase, current_phases
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.writes.batching import PATIENCE_S
@@ -187,7 +189,8 @@ class Landings:
                 work = self._serve(place, change.name)
                 contextvars.Context().run(self.tasks.spawn, work, f"land {view.path}")
             self._lines[key].append(one)
-        return await one.answer
+        with Phase("wait"):
+            return await one.answer
 
     async def kept(self, view: RepositoryView, change: RefChange, origin: Origin) -> Receipt | None:
         """The first answer to a request that has landed, through whichever node."""
@@ -221,8 +224,7 @@ class Landings:
                 try:
                     await self.reads.confirm()
                     await turns.wait()
-                    with admitted():  # each push holds a slot
-                        await self._round(line, turns)
+                    await self._round(line, turns)
                 except Exception as error:  # noqa: BLE001 - it belongs to the pushers
                     for one in line:
                         one.settle(error)
@@ -249,7 +251,8 @@ class Landings:
             return
         batch = line[: 1 if line[0].goes_alone else _PUSHES_MAX]
         try:
-            chain = await self._chain(view, branch, batch)
+            # The jobs count as the first pusher's, like all work that requests share.
+            chain = await batch[0].run(self._chain(view, branch, batch))
         except QuorepoError as error:
             for one in batch:
                 one.goes_alone = True
@@ -267,7 +270,8 @@ class Landings:
         tip, pushes = view.refs[branch], [one.pushed for one in batch]
         objects, timeout_s = view.describe(), self.limits.worker_timeout_s
         commits_max = self.api.rebase_commits_max
-        listed = await self.workers.run(ListPushed(tip, pushes), objects, timeout_s)
+        with _shared_by(batch, "build"), admitted():  # each push holds a slot
+            listed = await self.workers.run(ListPushed(tip, pushes), objects, timeout_s)
         oids = {oid for commits in listed for oid in commits[:commits_max]}
         landed = await self.reads.in_group(view.group, lambda db: _landed(db, view, branch, oids))
         if landed is None:
@@ -277,7 +281,8 @@ class Landings:
             view.layout.new_upload(), self.node.data_dir / "tmp" / f"merge-{uuid.uuid4().hex}",
             self.fsck.policy(view.path).overrides,
         )  # fmt: skip
-        return await self.workers.run(job, objects, timeout_s)
+        with _shared_by(batch, "build"), admitted():
+            return await self.workers.run(job, objects, timeout_s)
 
     async def _judge_all(
         self,
@@ -362,7 +367,8 @@ class Landings:
             commands[0].transaction.landing.MergeFrom(turns.claim())
             entry, count = self.entry_sharing.chain(commands)
             try:
-                result = await self.core.propose(view.group, entry, PROPOSE_TIMEOUT_S)
+                with _shared_by([one for one, _ in steps], "commit"):
+                    result = await self.core.propose(view.group, entry, PROPOSE_TIMEOUT_S)
             except Exception as error:  # noqa: BLE001 - it belongs to the entry's pushers
                 is_certain = isinstance(error, Rejected | OutcomeUnknown)
                 told = error if is_certain else OutcomeUnknown(f"the proposal failed: {error!r}")
@@ -397,6 +403,17 @@ def _landed(
     ):
         landed |= {oid: oid for oid in left_among(state, view.repository_id, branch, stored)}
     return landed
+
+
+@contextlib.contextmanager
+def _shared_by(pushes: Sequence[_Waiting], phase: str) -> Iterator[None]:
+    """This phase, and the phases within it, are phases of each of the pushes."""
+    reset = current_phases.set([p for one in pushes for p in one.context.get(current_phases, ())])
+    try:
+        with Phase(phase):
+            yield
+    finally:
+        current_phases.reset(reset)
 
 
 def _step(origin: Origin, change: RefChange) -> Origin:

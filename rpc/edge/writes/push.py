@@ -279,11 +279,12 @@ class _Push:
             )
             try:
                 target = await self._parse(target)
-            except (InvalidArgument, LimitExceeded) as error:
-                self._pushes.metrics.errors.labels(error.reason).inc()
-                await self._finish(push_error(str(error), self._capabilities))
+            except (InvalidArgument, LimitExceeded, asyncio.CancelledError) as caught:
+                refusal = error_to_tell(caught)
+                self._pushes.metrics.errors.labels(refusal.reason).inc()
+                await self._finish(push_error(str(refusal), self._capabilities))
                 result = "rejected"
-                self._record.failed(error)
+                self._record.failed(refusal)
                 return
             self._record.asked(self._changes)
             await self._handle(target, denied or problem)
@@ -327,13 +328,13 @@ class _Push:
             return error_to_tell(caught)
         return None
 
-    async def _find(self) -> tuple[RepositoryView | None, Unavailable | None]:
-        """The repository as this push sees it. Without a leader: the local view, and the error."""
+    async def _find(self) -> tuple[RepositoryView | None, QuorepoError | None]:
+        """The push's view. Without a leader or after a cancel: the local view, and the error."""
         problem = None
         try:
             view = await self._pushes.reads.find(self._path)
-        except Unavailable as error:
-            problem = error
+        except (Unavailable, asyncio.CancelledError) as caught:
+            problem = error_to_tell(caught)
             view = await self._pushes.reads.find(self._path, consistency="local")
         if view is None and problem is None:
             self._pushes.check_creates(self._path)

@@ -13,7 +13,7 @@ import collections
 import contextlib
 import copy
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 
 from quorepo.cluster.state import access_lookups
 from quorepo.internal.v1 import log_pb2
@@ -228,7 +228,7 @@ class Gate:
             await self._reads.in_thread(lambda: checks.by_names(by_name, refs, head, is_new=is_new))
         if not walked:
             return checks.refused
-        async with proposal.walks or contextlib.nullcontext():
+        async with _turn(proposal.walks):
             with admitted():  # a push slot, `walks` or api.calls_max bounds these jobs
                 refused = await checks.with_objects(view, target.object_format, new)
                 if view and terms.uses_lfs and (visit := proposal.origin.visit):
@@ -265,7 +265,7 @@ class Gate:
         """A no refuses all of these changes."""
         verified, new = proposal.verified, {change.name: change.new for change in changes}
         packs = () if proposal.is_begun else (*(proposal.ahead or ()), *verified.packs)
-        async with proposal.walks or contextlib.nullcontext():
+        async with _turn(proposal.walks):
             with Phase("rules"), admitted():
                 forced = await self._rule_checker.forced(view, changes, packs)
         question = RefQuestion(
@@ -278,6 +278,20 @@ class Gate:
         )
         reason = await self._callbacks.refusal_by(terms.callbacks, question)
         return dict.fromkeys(new, reason) if reason else {}
+
+
+@contextlib.asynccontextmanager
+async def _turn(walks: asyncio.Semaphore | None) -> AsyncIterator[None]:
+    """`walks` has one place for each worker, so the wait for it is a wait for a worker."""
+    if walks is None:
+        yield
+        return
+    with Phase("queue") if walks.locked() else contextlib.nullcontext():
+        await walks.acquire()
+    try:
+        yield
+    finally:
+        walks.release()
 
 
 def _as_expected(view: RepositoryView, changes: Sequence[RefChange]) -> RepositoryView:

@@ -11,6 +11,7 @@ import pytest
 from support.edge import EdgeUnderTest, edge_config, running_edge
 from support.git import WorkTree, git, refs_of
 from support.raw_http import FETCH_TYPE, Answer, packet, request
+from support.waiting import eventually
 
 COMMITS = 200  # with their trees and files more objects than the least that is worth a bundle
 
@@ -115,6 +116,18 @@ def test_the_bundle_is_valid_for_git(
     git("bundle", "verify", str(file), cwd=pushed.path)
     heads = git("bundle", "list-heads", str(file), cwd=pushed.path).stdout.split()
     assert heads[1] == "refs/heads/base-1"
+
+
+def test_all_bytes_of_a_bundle_count_for_its_repository(
+    server: EdgeUnderTest, pushed: WorkTree
+) -> None:
+    async def sent() -> int:
+        return server.edge.guard.usage_by_repository.sums()["bundles/app"].sent_bytes
+
+    url = url_of(ask(server, "bundles/app"))
+    before = server.do(sent())
+    size = len(get(server, url).body)
+    eventually(lambda: server.do(sent()) - before == size, timeout_s=10)
 
 
 def test_sha256_repositories_have_bundles_of_version_3(

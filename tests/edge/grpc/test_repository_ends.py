@@ -9,6 +9,7 @@ from support.access import add_user, mint
 from support.cli import runner
 from support.edge import TOKEN
 from support.levels import raise_level
+from support.pages import Browser
 
 import quorepo
 from quorepo import errors
@@ -71,6 +72,15 @@ def test_it_is_deleted_at_its_end_and_an_undeletion_clears_the_end(cluster, repo
     assert repositories.undelete(made.repository_id) == f"{team}/renamed"
     cluster.round(after_s=10)
     assert repositories.get(f"{team}/renamed").expire_time is None
+
+
+def test_the_pages_of_a_repository_show_its_end(cluster, repositories, team):
+    made = repositories.create(f"{team}/app", expires_in_s=3600)
+    browser = Browser(cluster.under_test.address).sign_in(TOKEN)
+    end = made.expire_time
+    assert f"Expires {end.day} {end:%b %Y, %H:%M:%S} UTC" in browser.get(f"/{team}/app.git/").text
+    repositories.create(f"{team}/lasting")
+    assert "Expires" not in browser.get(f"/{team}/lasting.git/").text
 
 
 def test_a_fork_gets_its_end_in_the_entry_that_makes_it(cluster, repositories, team):

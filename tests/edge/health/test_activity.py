@@ -36,6 +36,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.fetch.fetch_cache import Answer, FetchCache
 from quorepo.rpc.edge.health.activity import SIGN_IN_SCHEME
 from quorepo.rpc.edge.request import visits
+from quorepo.storage.git.receive_pack import ReceivePackParser
 from quorepo.v1 import event_pb2, observation_pb2, observation_pb2_grpc, repository_pb2
 
 TOLD = "the admin 'admin' cancelled this request; nothing was changed"
@@ -176,6 +177,49 @@ def test_a_push_that_waits_for_a_slot_is_told_of_its_cancel(api, client, work, p
         assert client.observation.cancel(running(client, path).id).cancelled
         assert TOLD in push.result().stderr
     assert not exists(api, path)
+
+
+@pytest.mark.parametrize("command", ["push", "ls-remote"])
+def test_git_is_told_of_a_cancel_while_it_waits_for_the_leader(
+    api, client, work, path, start_git, monkeypatch, command
+):
+    create(api, path)
+    work.commit("first")
+    reads, reached = api.under_test.edge.reads, threading.Event()
+    confirm = reads.confirm
+
+    async def no_leader_for_a_post(*arguments, **named):
+        if (visit := visits.current_visit()) and visit.may_tell_cancel:
+            reached.set()
+            await asyncio.Event().wait()
+        return await confirm(*arguments, **named)
+
+    monkeypatch.setattr(reads, "confirm", no_leader_for_a_post)
+    done = start_git("http", command, "URL", "main")
+    assert reached.wait(60)
+    assert client.observation.cancel(running(client, path).id).cancelled
+    assert TOLD in done.result().stderr
+    assert eventually(lambda: refusals(client, path))[0][1:] == ("CANCELLED_BY_ADMIN", TOLD)
+
+
+def test_a_push_is_told_of_a_cancel_between_its_commands(api, client, path, monkeypatch):
+    feed, fed, go_on = ReceivePackParser.feed, threading.Event(), threading.Event()
+    monkeypatch.setattr(ReceivePackParser, "feed", lambda *given: fed.set() or feed(*given))
+
+    def body():
+        yield commands(f"{'0' * 40} {blob_id(LARGE)} refs/tags/large").removesuffix(b"0000")
+        go_on.wait(60)
+
+    with ThreadPoolExecutor() as threads:
+        kind = {"Content-Type": "application/x-git-receive-pack-request"}
+        target = f"/{path}/git-receive-pack"
+        answer = threads.submit(request, api.under_test, "POST", target, body(), kind)
+        try:
+            assert fed.wait(60)
+            assert client.observation.cancel(running(client, path).id).cancelled
+        finally:
+            go_on.set()
+    assert (answer.result().status, TOLD.encode() in answer.result().body) == (200, True)
 
 
 def test_a_push_that_has_proposed_runs_on_and_the_admin_is_told(

@@ -20,6 +20,7 @@ from support.waiting import eventually
 import quorepo
 from quorepo.rpc.edge.request.phases import Ended, Phase, Phases, current_phases
 from quorepo.rpc.edge.request.timings import Timings
+from quorepo.rpc.edge.writes.transaction_gate import _turn
 from quorepo.types import RefUpdate
 from quorepo.v1 import event_pb2
 
@@ -173,6 +174,24 @@ def test_calls_and_lfs_transfers_have_phases(api, client, pushed, lines):
     lfs.download(b"content")
     lines(having="store", action="lfs_upload")
     lines(having="send", action="lfs_download")
+
+
+def test_a_call_tells_of_its_wait_for_a_place_at_the_workers():
+    async def phases_while_waiting():
+        phases, walks = Phases(), asyncio.Semaphore(1)
+        current_phases.set([phases])
+
+        async def walk():
+            async with _turn(walks):
+                return phases.current
+
+        async with _turn(walks):
+            second = asyncio.create_task(walk())
+            await asyncio.sleep(0)
+            waiting = phases.current
+        return waiting, await second, walks.locked()
+
+    assert asyncio.run(phases_while_waiting()) == ("queue", "other", False)
 
 
 def test_a_watch_is_never_slow(api, caplog):

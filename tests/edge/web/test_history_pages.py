@@ -12,6 +12,7 @@ from support.git import WorkTree
 from support.pages import Browser, Shown
 from support.repositories.packing import git_bytes
 
+from quorepo.rpc.edge.reads import history as history_reads
 from quorepo.v1 import common_pb2, repository_pb2
 
 HOSTILE = b"<img src=x onerror=alert(1)>\xff"
@@ -131,6 +132,20 @@ def test_the_history_has_pages_and_follows_a_path(site):
 )
 def test_a_url_names_the_commit_that_git_would(site, text, revision):
     assert listed(site.get(f"commits/{text}"))[0] == site.git("rev-parse", revision)[0]
+
+
+def test_a_walk_that_takes_too_long_ends_with_a_message(api, site, monkeypatch):
+    monkeypatch.setattr(history_reads, "_BUDGET", 0)
+    monkeypatch.setattr(history_reads, "_BUDGET_AT_ONCE", 0)
+    limits = api.under_test.edge.config.api
+    usual_s = limits.read_timeout_s
+    object.__setattr__(limits, "read_timeout_s", 1e-9)
+    try:
+        told = words(site.get("commits/main/never-there", 413))
+    finally:
+        object.__setattr__(limits, "read_timeout_s", usual_s)
+    assert "This took too long" in told
+    assert "api.read_timeout_s" in told
 
 
 def test_a_text_that_two_refs_split_differently_is_refused_and_no_link_has_it(site):

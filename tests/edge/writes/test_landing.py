@@ -21,6 +21,7 @@ from support.waiting import eventually
 import quorepo
 from quorepo import errors, types
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.writes.landing_turns import Turns
 
 LAND = "HEAD:refs/land/main"
 LANDING = {"create_on_push": True, "land_prefix": "refs/land"}
@@ -392,6 +393,32 @@ def test_a_repeated_call_gets_its_first_answer(project, client):
     project.work.git("push", "--force", project.url, f"{other}:main")
     assert re.findall(rb"ok (refs/\S+)", report()) == [b"refs/land/main", b"refs/heads/side"]
     assert refs_of(project.url)["HEAD"] == other
+
+
+def test_a_landing_tells_its_phases(project):
+    project.moved()
+    project.fork("mine")
+    told = dict(re.findall(r"remote: +(\w+) +([\d.]+) s", project.land("-o", "timing").stderr))
+    assert {"wait", "build", "commit"} <= set(told)
+    assert float(told["build"]) > 0
+
+
+def test_a_landing_that_is_cancelled_in_the_line_never_lands(project, server, client, monkeypatch):
+    go_on = asyncio.Event()
+    monkeypatch.setattr(Turns, "wait", lambda _: go_on.wait())
+    project.fork("mine")
+    with ThreadPoolExecutor() as threads:
+        push = threads.submit(project.land)
+        try:
+            [seen] = eventually(
+                lambda: [r for r in client.observation.activity().requests if r.phase == "wait"]
+            )
+            assert client.observation.cancel(seen.id).cancelled
+            assert "cancelled this request; nothing was changed" in push.result().stderr
+        finally:
+            server.loop.call_soon_threadsafe(go_on.set)
+    eventually(lambda: not server.edge.landings._lines)
+    assert refs_of(project.url)["HEAD"] == project.first
 
 
 def test_a_node_waits_behind_another_node_and_overtakes_it_if_it_is_gone(project, server):
