@@ -38,8 +38,10 @@ from quorepo.storage.workers.jobs import Job, JobContext
 _NAMED_MAX = 10  # files in a refusal
 _HELD_BYTES_MAX = 256 * 1024  # a larger pack is verified from its file
 _REBASE = "fetch, rebase and push again"
+_TO_RETURN = "if it should land again, commit it anew with another message"
 _SIGNATURE = re.compile(rb"^gpgsig(-sha256)? ", re.MULTILINE)
 _COMMITTER = re.compile(rb"^committer (.*>).*?( [+-]\d{4})?$", re.MULTILINE)
+_AUTHOR = re.compile(rb"^author .*$", re.MULTILINE)
 _ENCODING = re.compile(rb"^encoding (.*)$", re.MULTILINE)
 
 
@@ -58,7 +60,7 @@ class Landed(Struct, tag=True):
     tip: bytes
     outcome: str  # fast_forward, rebased, merged or nothing_new
     skipped: int = 0  # commits that had landed before
-    commits: list[tuple[bytes, bytes]] = []  # a pushed id, and the commit that has its change
+    commits: list[tuple[bytes, bytes]] = []  # a pushed id or mark; the commit with its change
     pack: IngestResult | None = None
     needs_pushed_pack: bool = False
     holder: bytes = b""  # the commit with the push's last change, where that is not `tip`
@@ -94,25 +96,26 @@ class _Branch:
         return oid in self._stored and bool(self._ancestors.find(oid, self._get, lambda: None))
 
 
-class ListPushed(Job[list[list[bytes]]]):
-    """For each push: its commits that the branch lacks. Without merges, the newest comes first."""
+class ListPushed(Job[list[dict[bytes, bytes]]]):
+    """For each push: its commits that the branch lacks, each with its `_mark`. Without merges, the
+    newest comes first."""
 
     name = "land"
     tip: bytes
     pushes: Sequence[Pushed]
 
-    def run(self, context: JobContext) -> list[list[bytes]]:
+    def run(self, context: JobContext) -> list[dict[bytes, bytes]]:
         stored = context.repository.open()
         branch, lists = _Branch(stored, self.tip), []
         for push in self.pushes:
-            get = CommitReader(with_new(context.repository, stored, push.packs)).get
-            found: dict[bytes, None] = {}
+            objects = NewObjects(with_new(context.repository, stored, push.packs))
+            found: dict[bytes, bytes] = {}
             pending = [push.tip]
             while pending:
                 if (oid := pending.pop()) not in found and oid not in branch:
-                    found[oid] = None
-                    pending += get(oid).parents
-            lists.append(list(found))
+                    found[oid] = _mark(objects, oid)
+                    pending += objects.parents_of(oid)
+            lists.append(found)
         return lists
 
 
@@ -123,8 +126,8 @@ class LandPushes(Job[list[Landed | NotLanded]]):
     ref: bytes
     tip: bytes
     pushes: Sequence[Pushed]
-    listed: Sequence[Sequence[bytes]]  # from `ListPushed`
-    landed: Mapping[bytes, bytes]  # what earlier pushes recorded of these commits
+    listed: Sequence[dict[bytes, bytes]]  # from `ListPushed`
+    landed: Mapping[bytes, bytes]  # what earlier pushes recorded of these commits and marks
     now_s: int
     commits_max: int
     upload: Path
@@ -165,7 +168,7 @@ class _Chain:
         self._tip = job.tip
         self._landed = dict(job.landed)
 
-    def add(self, push: Pushed, listed: Sequence[bytes]) -> Landed:
+    def add(self, push: Pushed, listed: dict[bytes, bytes]) -> Landed:
         """Raises Rejected, and then changes nothing."""
         packs = with_new(self._context.repository, self._base, push.packs)
         objects = NewObjects(packs)
@@ -176,7 +179,11 @@ class _Chain:
         if not todo:
             tip = self._landed[push.tip] if push.tip in done else push.tip
             return Landed(self._tip, self._tip, "nothing_new", len(done), holder=tip)
+        for oid in todo:
+            self._check_no_copy(objects, oid, listed[oid])
         if any(self._tip in objects.parents_of(oid) for oid in commits):
+            if done:
+                raise self._merged_again(done[-1])
             made = Landed(self._tip, push.tip, "fast_forward")
             # A large pack keeps its deltas.
             made.needs_pushed_pack = any(not pack.pack for pack in push.packs)
@@ -186,11 +193,8 @@ class _Chain:
                 f"api.rebase_commits_max is {self._job.commits_max}",
                 next_step=_REBASE,
             )
-        elif push.merges:
-            made = Landed(self._tip, self._merge(objects, push.tip, done), "merged", len(done))
         else:
-            made = self._replay(objects, todo)
-            made.skipped = len(done)
+            made = self._combine(objects, push, todo, done)
         if not made.needs_pushed_pack:
             made.pack = self._pack(objects, made.tip)
         if made.pack and made.pack.pack:
@@ -201,6 +205,45 @@ class _Chain:
         self._branch.added.update([new for _, new in made.commits] or [*commits, made.tip])
         return made
 
+    def _combine(
+        self, objects: NewObjects, push: Pushed, todo: Sequence[bytes], done: Sequence[bytes]
+    ) -> Landed:
+        try:
+            if push.merges:
+                return Landed(self._tip, self._merge(objects, push.tip, done), "merged", len(done))
+            made = self._replay(objects, todo)
+        except Rejected as error:
+            if done and error.next_step:  # a plain rebase would replay the landed commits
+                error.next_step = error.next_step.replace(_REBASE, _rebase_after(done[-1]))
+            raise
+        made.skipped = len(done)
+        return made
+
+    def _check_no_copy(self, objects: NewObjects, oid: bytes, mark: bytes) -> None:
+        """`git pull --rebase` gives a landed commit a new id, and so would undo its revert."""
+        first, parents = self._landed.get(mark), objects.parents_of(oid)
+        if first is None or len(parents) != 1:
+            return
+        if first in self._base:  # else a force push and a prune have removed it
+            before, after = objects.tree_of(objects.parents_of(first)[0]), objects.tree_of(first)
+            ours, pushed = objects.tree_of(parents[0]), objects.tree_of(oid)
+            again = ThreeWay(objects, self._contents).merge(before, ours, after)
+            if again != pushed or ours == pushed:
+                return
+        short = _short(oid)
+        raise Rejected(
+            f"commit {short} repeats the commit that landed as {_short(first)}, with its author, "
+            "date, message and change",
+            next_step=f"drop it with `git rebase --onto {short}~ {short}`; {_TO_RETURN}",
+        )
+
+    def _merged_again(self, oid: bytes) -> Rejected:
+        return Rejected(
+            f"commit {_short(oid)} landed as {_short(self._landed[oid])}, and a merge in this push "
+            "would bring it in a second time",
+            next_step="fetch, and cherry-pick only your later commits onto the branch",
+        )
+
     def _check_kept(self, done: Sequence[bytes]) -> None:
         """To skip a lost commit would lose work, and to replay it could bring a secret back."""
         for oid in reversed(done):
@@ -209,8 +252,7 @@ class _Chain:
                 raise Rejected(
                     f"commit {_short(oid)} {how}, and a force push or a restore has taken it off "
                     "the branch since",
-                    next_step="fetch, and keep only your later commits with `git rebase --onto "
-                    f"REMOTE/BRANCH {_short(oid)}`; or, if it should return, give it a new id",
+                    next_step=f"to drop it, {_rebase_after(oid)}; {_TO_RETURN}",
                 )
 
     def _replay(self, objects: NewObjects, todo: Sequence[bytes]) -> Landed:
@@ -225,6 +267,7 @@ class _Chain:
                 rest = _COMMITTER.sub(self._dated, header.split(b"\n", 2)[2], count=1)
                 start = b"tree %b\nparent %b\n" % (tree.hex().encode(), tip.hex().encode())
                 tip = objects.add(COMMIT, start + rest + gap + message)
+                commits.append((_mark(objects, oid), tip))
             commits.append((oid, tip))
         return Landed(self._tip, tip, "nothing_new" if tip == self._tip else "rebased", 0, commits)
 
@@ -235,8 +278,10 @@ class _Chain:
         bases = merge_bases(History(objects.packs), theirs, [self._tip, *done])
         if not bases:
             raise _unrelated()
-        if committer is None or (done and bases[1:]):
-            raise Rejected(f"commit {_short(theirs)} can only be merged in a clone")
+        if done and bases[1:]:
+            raise self._merged_again(done[-1])
+        if committer is None:
+            raise Rejected(f"commit {_short(theirs)} has no committer", next_step=_REBASE)
         who = self._dated(committer).removeprefix(b"committer ")
         branch = self._job.ref.removeprefix(b"refs/heads/")
         message = b"Merge commit '%b' into %b\n" % (theirs.hex().encode(), branch)
@@ -322,6 +367,18 @@ def _check_replayable(objects: NewObjects, oid: bytes) -> None:
             "moved; the server does not rewrite such a commit",
             next_step=f"push with `-o land=merge`, or {_REBASE}",
         )
+
+
+def _mark(objects: NewObjects, oid: bytes) -> bytes:
+    """A hash of what every rebase keeps of a commit: its author, with the date, and its message."""
+    header, _, message = objects.get(oid)[1].partition(b"\n\n")
+    hasher = objects.packs.object_format.new_hash()
+    hasher.update(b"\n".join([*_AUTHOR.findall(header), message]))
+    return hasher.digest()
+
+
+def _rebase_after(oid: bytes) -> str:
+    return f"fetch, run `git rebase --onto REMOTE/BRANCH {_short(oid)}` and push again"
 
 
 def _unrelated() -> Rejected:

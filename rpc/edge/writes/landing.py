@@ -17,6 +17,7 @@ import logging
 import time
 import uuid
 from collections.abc import Coroutine, Iterator, Sequence
+from itertools import islice
 from sqlite3 import Connection
 from typing import Any, TypeVar
 
@@ -74,7 +75,9 @@ class LandingRefused(Rejected):
 def no_branch(branch: bytes) -> LandingRefused:
     """A typing error must not create a branch."""
     name = branch.decode("utf-8", "replace")
-    return LandingRefused(f"there is no branch '{name}' to land on; push to that name to create it")
+    is_full = name.startswith("refs/heads/refs/heads/")
+    advice = "leave out 'refs/heads/'" if is_full else "push to that name to create it"
+    return LandingRefused(f"there is no branch '{name}' to land on; {advice}")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -272,7 +275,7 @@ class Landings:
         commits_max = self.api.rebase_commits_max
         with _shared_by(batch, "build"), admitted():  # each push holds a slot
             listed = await self.workers.run(ListPushed(tip, pushes), objects, timeout_s)
-        oids = {oid for commits in listed for oid in commits[:commits_max]}
+        oids = {key for one in listed for pair in islice(one.items(), commits_max) for key in pair}
         landed = await self.reads.in_group(view.group, lambda db: _landed(db, view, branch, oids))
         if landed is None:
             return []

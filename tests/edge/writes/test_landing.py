@@ -204,6 +204,42 @@ def test_later_pushes_skip_what_has_landed(project):
     assert files == ["other", "second", "shared", "third"]
 
 
+@pytest.mark.parametrize("pull", ["--rebase", "--no-rebase"])
+def test_a_pull_after_a_landing_does_not_undo_a_revert(project, pull):
+    work = project.work
+    project.moved({"shared": "a\nb\nC\nd\ne\nf\ng\n"})  # near, so git sees two different patches
+    mine = project.fork("mine", {"shared": "bad\nb\nc\nd\ne\nf\ng\n"})
+    new, _ = project.landed()
+    project.log()
+    work.git("switch", "--quiet", "--detach", new)
+    work.git("revert", "--no-edit", new)
+    project.landed()
+    work.git("switch", "--quiet", "mine")
+    later = work.commit("later", {"later": "1"})
+    work.git("pull", "--no-edit", pull, project.url, "main")
+    told = project.refused()
+    assert f"landed as {new[:12]}" in told
+    if pull == "--rebase":
+        work.git(*re.search("`git (.*)`", told)[1].split())
+    else:  # as the docs say
+        work.git("rebase", "--onto", "FETCH_HEAD", mine, later)
+    project.landed()
+    assert project.log()[:3] == ["later", 'Revert "mine"', "mine"]
+
+
+def test_an_amended_commit_lands_and_a_conflict_advises_to_leave_the_landed_out(project):
+    project.moved({"shared": "theirs"})
+    project.fork("mine")
+    project.landed()
+    (project.work.path / "more").write_text("more")
+    project.work.git("add", "more")
+    project.work.git("commit", "--amend", "--no-edit")
+    assert project.landed()[1] == "rebased"
+    last = project.work.git("rev-parse", "HEAD").stdout[:12]
+    project.work.commit("clash", {"shared": "mine"})
+    assert f"git rebase --onto REMOTE/BRANCH {last}" in project.refused()
+
+
 def test_a_change_that_the_branch_had_already_is_skipped_later_too(project, client):
     other = project.moved({"same": "1"})
     project.fork("mine", {"same": "1"})
@@ -242,6 +278,7 @@ def test_refusals_name_their_cause(project, client):
     assert "conflicts in 'added', 'shared'" in project.refused()
     assert "conflicts in 'added', 'shared'" in project.refused("-o", "land=merge")
     assert "no branch 'refs/heads/mian'" in project.refused(spec="HEAD:refs/land/mian")
+    assert "leave out 'refs/heads/'" in project.refused(spec="HEAD:refs/land/refs/heads/main")
     assert "hidden ref" in project.refused(spec="HEAD:refs/land/secret")
     assert "push it alone" in project.refused("--atomic", spec=f"{LAND} HEAD:refs/heads/side")
     assert "non-commit" in project.refused(spec="HEAD^{tree}:refs/land/main")
