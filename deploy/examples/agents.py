@@ -24,7 +24,7 @@ PLATFORM = Signature("Agent platform", "agents@example.org")
 WORK_S = 3600
 KEPT_S = 600  # after a merge
 KEPT_FOR_PEOPLE_S = 7 * 24 * 3600  # after a refusal
-FORBIDDEN = b".ci/"  # agents must not change their own checks
+FORBIDDEN = b".ci"  # agents must not change their own checks, nor put a link in their place
 
 
 class Refused(Exception):
@@ -59,7 +59,7 @@ def review(client: quorepo.Client, repository: str, main: bytes, fork: str, tip:
     for change in changes:
         path = (change.new_path or change.old_path).decode(errors="replace")
         print(f"  {path} +{change.additions} -{change.deletions}")
-        if change.old_path.startswith(FORBIDDEN) or change.new_path.startswith(FORBIDDEN):
+        if FORBIDDEN in (p.split(b"/")[0].lower() for p in (change.old_path, change.new_path)):
             raise Refused(f"agents may not change {FORBIDDEN.decode()}")
 
 
@@ -87,9 +87,10 @@ def run_task(client: quorepo.Client, repository: str, task: str, command: list[s
         merged = client.operations.merge(
             repository, main, tip, source_repository=fork, author=PLATFORM, message=f"Merge {task}"
         )
-    except (Refused, errors.MergeConflict, errors.PermissionDenied) as why:
+    except (Refused, OSError, subprocess.TimeoutExpired, errors.ApiError) as why:
         end = client.repositories.expire(fork, KEPT_FOR_PEOPLE_S)
-        print(f"not merged: {why}\nthe work stays at {minted.url} until {end:%F %R} UTC")
+        outcome = "perhaps merged" if isinstance(why, errors.OutcomeUnknown) else "not merged"
+        print(f"{outcome}: {why}\nthe work stays at {minted.url} until {end:%F %R} UTC")
         return 1
     client.repositories.expire(fork, KEPT_S)
     print(f"merged as {merged.commit_oid}")
@@ -100,4 +101,7 @@ if __name__ == "__main__":
     if len(sys.argv) < 4:
         sys.exit(__doc__)
     with quorepo.Client() as platform:
-        sys.exit(run_task(platform, sys.argv[1], sys.argv[2], sys.argv[3:]))
+        try:
+            sys.exit(run_task(platform, sys.argv[1], sys.argv[2], sys.argv[3:]))
+        except errors.ApiError as error:
+            sys.exit(str(error))

@@ -6,13 +6,14 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.client import api_client, failure_of
 from quorepo.rpc.cli.common.commit_options import Source, author_option, from_option
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
-from quorepo.rpc.cli.common.output import emit_done, note
+from quorepo.rpc.cli.common.output import emit_done, note, text
 
 if TYPE_CHECKING:
+    from quorepo.errors import ApiError
     from quorepo.rpc.client.literals import MergeMode
     from quorepo.types import Signature
 
@@ -28,6 +29,9 @@ if TYPE_CHECKING:
     type=click.Choice(["fast-forward-only", "merge-commit", "squash"]),
     help="How to merge.  [default: a fast-forward if possible, else a merge commit]",
 )
+@click.option(
+    "--allow-unrelated-histories", is_flag=True, help="Also merge without a common commit."
+)
 @click.option("--expect", metavar="OID", help="The commit that the branch has to be at.")
 @request_id_option
 @common_options
@@ -38,6 +42,7 @@ def command(
     author: Signature | None,
     message: str | None,
     mode: MergeMode | None,
+    allow_unrelated_histories: bool,
     expect: str | None,
     request_id: str | None,
     settings: Settings,
@@ -51,7 +56,7 @@ def command(
       quorepo merge team/app main --from topic --author "Ada <ada@example.org>"
       quorepo merge team/app main --from ada/app:fix --mode squash --author "Ada <ada@example.org>"
     """
-    from quorepo.errors import InvalidArgument
+    from quorepo.errors import ApiError
 
     with api_client(settings) as client:
         try:
@@ -63,16 +68,12 @@ def command(
                 mode=mode or "",
                 message=message or "",
                 author=author,
+                allow_unrelated_histories=allow_unrelated_histories,
                 expected_oid=expect,
                 request_id=request_id,
             )
-        except InvalidArgument as error:
-            if author is None and "author is required" in str(error):
-                raise click.UsageError(
-                    "this merge makes a commit, so it needs --author or QUOREPO_AUTHOR; nothing "
-                    "was changed"
-                ) from None
-            raise
+        except ApiError as error:
+            raise _failure(error, source, settings) from error
     for warning in result.warnings:
         note(f"warning: {warning}")
     document = {
@@ -83,3 +84,23 @@ def command(
     }
     outcome = result.outcome.replace("_", " ")
     emit_done(document, settings.output, f"{branch} is {result.commit_oid} ({outcome})")
+
+
+def _failure(error: ApiError, source: Source, settings: Settings) -> click.ClickException:
+    """Words the API's advice for this command."""
+    from quorepo.errors import MergeConflict, NotFound
+
+    if "author is required" in str(error):
+        return click.UsageError(
+            "this merge makes a commit, so it needs --author or QUOREPO_AUTHOR; nothing was changed"
+        )
+    failure = failure_of(error, settings)
+    if isinstance(error, MergeConflict):
+        for conflict in error.conflicts:
+            note(f"conflict: {text(conflict.path)}")
+        failure.next_step = "merge in a clone, resolve the conflicts there, and push"
+    elif "allow_unrelated_histories" in error.next_step:
+        failure.next_step = "check the source; if it is the right one: --allow-unrelated-histories"
+    elif isinstance(error, NotFound) and not source.path and repr(source.revision) in str(error):
+        failure.next_step = "name a revision of another repository as --from SOURCE_PATH:REVISION"
+    return failure

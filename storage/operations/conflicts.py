@@ -79,7 +79,8 @@ class Resolved(Struct):
             if paths:
                 raise InvalidArgument(
                     f"{problem} {_named(paths)}; nothing was changed",
-                    next_step="give one resolution for each conflict that MergeCheck lists",
+                    next_step="give one resolution for each conflict; if there are more than "
+                    "MergeCheck lists, merge in a clone and push",
                 )
 
 

@@ -43,7 +43,8 @@ class Rules:
 
         Without `pushers` all writers may push. A size of 0 is no limit. The answer has
         `matched_refs`, and `warnings` if the rule may protect less than it seems to.
-        `max_total_bytes` and `max_repositories` are a quota for all below a path together.
+        `max_total_bytes` and `max_repositories` are a quota for all below a path together. Here
+        too 0 is no limit; to allow no new repository, take the right to write away.
         """
         quota = max_total_bytes, max_repositories
         sizes = max_file_bytes, max_push_bytes, max_repository_bytes

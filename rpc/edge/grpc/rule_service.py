@@ -80,6 +80,9 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
                 told.ClearField("warnings")  # that no ref matches: the folder may well be empty
             else:
                 told.warnings.append(f"the quota holds for all refs, not only for {pattern!r}")
+        for row in stored:
+            if row.name == pattern and (dropped := _dropped(row.record, rule)):
+                told.warnings.append(f"this replaces the former rule, and so drops: {dropped}")
         told.warnings.extend(filter(None, map(self._unknown_pusher, rule.pushers)))
         answer, _ = await self._access_calls.commit(
             request, context, ChangeAccess(set_policy=policy)
@@ -189,9 +192,17 @@ def _restrictions(given: rule_pb2.Rule) -> rule_pb2.Rule:
     if not rule.ByteSize():
         raise InvalidArgument(
             "the rule restricts nothing",
-            next_step="forbid force or deletion, name pushers, or set a size",
+            next_step="forbid force or deletion, name pushers, or set a size or a count above 0",
         )
     return rule
+
+
+def _dropped(record: bytes, rule: rule_pb2.Rule) -> str:
+    """The restrictions of a stored rule that `rule` lacks, as text."""
+    former = rule_pb2.Rule.FromString(record)
+    for field, _ in rule.ListFields():
+        former.ClearField(field.name)  # type: ignore[arg-type]  # a name of this message
+    return text_format.MessageToString(former, as_one_line=True)
 
 
 def _checked_pusher(name: str) -> str:

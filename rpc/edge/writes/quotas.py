@@ -48,11 +48,9 @@ class Quota(NamedTuple):
 class QuotaExceeded(PermissionDenied):
     """`why` is the refusal as a push shows it beside a ref."""
 
-    def __init__(self, why: str, folder: str) -> None:
-        super().__init__(
-            f"{why}; nothing was changed",
-            next_step=f"delete or prune repositories in {folder!r}, or ask an admin for more room",
-        )
+    def __init__(self, why: str, folder: str, hint: str = "") -> None:
+        advice = f"make room in {folder!r}, or ask an admin for more{hint}"
+        super().__init__(f"{why}; nothing was changed", next_step=advice)
         self.why = why
 
 
@@ -219,8 +217,10 @@ class Quotas:
                 check, what = "total_bytes", f"{more} more bytes ({used} of {bytes_max} are used)"
             else:
                 continue
+            is_new = check == "total_bytes" and not self._tallies.has(folder, repository_id)
+            hint = "; a fork counts with all packs of its source, unless it is separate" * is_new
             self._metrics.rule_refusals.labels(check).inc()
-            return QuotaExceeded(f"{what} prohibited by {name}", folder)
+            return QuotaExceeded(f"{what} prohibited by {name}", folder, hint)
         return None
 
 

@@ -73,6 +73,9 @@ def test_no_way_of_adding_bytes_exceeds_the_quota(api, client, team):
         with pytest.raises(errors.PermissionDenied, match=FULL) as refused:
             call()
         assert f"({before.total_bytes} of 15000 are used)" in str(refused.value)
+    with pytest.raises(errors.PermissionDenied) as refused:
+        client.repositories.fork(outside, f"{team}/fork")
+    assert "unless it is separate" in refused.value.next_step
     assert client.rules.usage(team) == before
     client.repositories.fork(app, f"{team}/fork")  # these add no byte
     client.repositories.rename(app, f"{team}/renamed")
@@ -216,6 +219,13 @@ def test_usage_tells_nothing_of_what_the_caller_may_not_read(api, client, endpoi
     assert run("repo", "usage", app, token=reader.token)["repositories"] == 1
     hidden, absent = (run("repo", "usage", p, token=reader.token) for p in (secret, f"{team}/no"))
     assert hidden == absent | {"path": f"{secret}/"}
+
+
+def test_a_rule_that_drops_a_quota_says_so(client, team):
+    client.rules.set(f"{team}/", "*", max_repositories=2, max_file_bytes=1)
+    assert not client.rules.set(f"{team}/", "*", max_repositories=3, max_file_bytes=2).warnings
+    told = client.rules.set(f"{team}/", "*", max_file_bytes=3)
+    assert told.warnings[-1].endswith("drops: max_repositories: 3")
 
 
 def test_a_quota_that_could_be_misread_is_refused(client, team):

@@ -410,6 +410,23 @@ def test_a_refusal_by_a_rule_or_a_token_copies_no_lfs_file(api, client, work, pa
     assert client.blobs.file(path, "art.bin", "some", lfs=True).data == b"art"
 
 
+def test_the_advice_of_the_merge_command_can_be_followed(
+    api, endpoint, source, target, path, work, tmp_path
+):
+    def merge(*more):
+        run = runner(tmp_path, endpoint)
+        return run("merge", target, "main", "--from", *more, QUOREPO_AUTHOR="Ada <a@b.c>").stderr
+
+    work.commit("unrelated", {"text": "other\n"})
+    work.git("push", "--quiet", api.under_test.url(path), "main")
+    assert "--from SOURCE_PATH:REVISION" in merge(path)
+    assert "--allow-unrelated-histories" in merge(f"{path}:main")
+    told = merge(f"{path}:main", "--allow-unrelated-histories")
+    assert "conflict: text\n" in told
+    assert "next: merge in a clone" in told
+    assert "resolutions" not in told
+
+
 def test_the_commands_and_what_record_and_audit_say(
     api, client, endpoint, source, target, tmp_path, caplog
 ):

@@ -40,8 +40,10 @@ def test_the_example_platform(api, work, path):
         assert (done.returncode, "conflict" in done.stdout) == (1, True), done.stdout + done.stderr
         assert is_kept("clash", timedelta(days=7))
 
-        done = run("sly", f"mkdir .ci; echo true > .ci/check; {COMMIT}")
-        assert "agents may not change .ci/" in done.stdout
+        for task, script in {"sly": "mkdir .ci; date > .ci/check", "link": "ln -s x .ci"}.items():
+            assert "agents may not change .ci" in run(task, f"{script}; {COMMIT}").stdout
+        done = run("orphan", f"git checkout -q --orphan o; {COMMIT} origin HEAD:agent/orphan")
+        assert is_kept("orphan", timedelta(days=7)), done.stderr
 
         confined = 'test -z "$QUOREPO_TOKEN$(git ls-remote origin private)"'
         confined += "; if git push -f origin HEAD:main; then exit 1; fi"
