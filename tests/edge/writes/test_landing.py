@@ -14,8 +14,11 @@ from support.edge import TOKEN, edge_config, running_edge
 from support.git import ENVIRONMENT, WorkTree, clone, git, refs_of
 from support.grpc_api import serving_api
 from support.levels import raise_level
+from support.lfs_http import Lfs
+from support.lfs_pointers import pointer
 from support.other_clients import installed
 from support.raw_http import ZERO, commands
+from support.ssh import make_key, needs_openssh, with_key
 from support.waiting import eventually
 
 import quorepo
@@ -29,10 +32,14 @@ LANDING = {"create_on_push": True, "land_prefix": "refs/land"}
 
 @pytest.fixture(scope="module")
 def api(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("node") / "data"
+    folder = tmp_path_factory.mktemp("node")
     hidden = {"hidden_refs": ["refs/heads/secret"]}
     near = {"allow_http": True, "allow_private": True}
-    with serving_api(folder, push=LANDING, git=hidden, callbacks=near) as api:
+    make_key(folder / "host")
+    (folder / "tokens.toml").touch(mode=0o600)
+    (folder / "tokens.toml").write_text(f'token = "{TOKEN}"')
+    ssh = {"host_key_file": folder / "host"}
+    with serving_api(folder / "data", push=LANDING, git=hidden, callbacks=near, ssh=ssh) as api:
         raise_level(api.under_test)
         yield api
 
@@ -386,6 +393,38 @@ def test_a_token_for_one_branch_lands_there_and_the_record_names_the_branch(
         eventually(lambda: any(new in str(vars(r)) for r in caplog.records), what="the line")
     (line,) = (r.fields for r in caplog.records if new in str(vars(r)))
     assert line["refs"] == [{"name": "refs/heads/main", "old": old, "new": new}]
+
+
+@needs_openssh
+def test_a_landing_over_ssh_meets_the_rules_and_needs_its_lfs_files(api, project, client, tmp_path):
+    user, key = add_user(api, "write", project.path).user, tmp_path / "key"
+    client.users.add_key(user, make_key(key))
+    url = f"ssh://git@{project.server.edge.config.listen.ssh}/{project.path}"
+    lfs = Lfs(project.server.address, project.path)
+
+    def land():
+        return project.work.git("push", url, LAND, environment=with_key(key), check=False).stderr
+
+    lfs.upload(b"another file")
+    project.moved()
+    project.fork("mine", {"art.bin": pointer(b"art")})
+    client.rules.set(project.path, "main", pushers="admin")
+    assert "update by this user prohibited" in land()
+    client.rules.remove(project.path, "main")
+    assert re.search(r"rejected.*LFS", land())
+    assert project.log() == ["other", "first"]
+    lfs.upload(b"art")
+    assert "landed on refs/heads/main" in land()
+
+
+def test_the_api_stores_no_ref_below_the_prefix(project, client):
+    do, ref, ada = client.operations, "refs/land/main", types.Signature("Ada", "ada@example.org")
+    for call in (
+        lambda: do.fetch_ref(project.path, ref, "main", source_repository=project.path),
+        lambda: do.merge(project.path, "main", "main", author=ada, to_ref=ref),
+    ):
+        with pytest.raises(errors.InvalidArgument, match="no ref is stored below refs/land"):
+            call()
 
 
 def test_a_push_that_lost_the_race_is_made_again_on_the_new_tip(project, server, monkeypatch):
