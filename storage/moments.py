@@ -70,7 +70,8 @@ def _parse(text: str) -> Moment:
     try:
         time = datetime.fromisoformat(text.upper())
         if time.tzinfo is None:
-            raise InvalidArgument(f"the time {shown} needs a zone", next_step=_EXAMPLE)
+            lacking = "a zone" if len(text) > len("2030-01-31") else "an hour and a zone"
+            raise InvalidArgument(f"the time {shown} needs {lacking}", next_step=_EXAMPLE)
         return Moment((time.astimezone(UTC) - _EPOCH) // _MS)
     except (ValueError, OverflowError) as error:
         raise InvalidArgument(f"{shown} is no time: {error}", next_step=_EXAMPLE) from None

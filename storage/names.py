@@ -31,7 +31,8 @@ def normalize_path(path: str) -> str:
         raise InvalidArgument(
             f"{path[:200]!a} names a past moment, which is read-only and has only refs and their "
             "contents",
-            next_step="leave out '/at/' and the moment",
+            next_step="to work on that state, clone it with git; the path without the moment "
+            "means the live repository",
         )
     name = path.strip("/").removesuffix(".git")
     try:

@@ -227,8 +227,12 @@ class _Chain:
         if first in self._base:  # else a force push and a prune have removed it
             before, after = objects.tree_of(objects.parents_of(first)[0]), objects.tree_of(first)
             ours, pushed = objects.tree_of(parents[0]), objects.tree_of(oid)
-            again = ThreeWay(objects, self._contents).merge(before, ours, after)
-            if again != pushed or ours == pushed:
+            branch = objects.tree_of(self._tip)
+
+            def changed(tree: bytes) -> object:
+                return ThreeWay(objects, self._contents).merge(before, tree, after)
+
+            if changed(ours) != pushed or changed(branch) == branch:  # another change, or harmless
                 return
         short = _short(oid)
         raise Rejected(

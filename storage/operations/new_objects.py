@@ -100,7 +100,8 @@ class NewObjects:
         type_num, content = self.get(commit)
         if type_num != COMMIT:
             raise NotFound(f"object {commit.hex()} is no commit")
-        lines = content.partition(b"\n\n")[0].split(b"\n")
+        # git takes only the lines right after the tree; a later "parent" is some other header.
+        lines = content.partition(b"\nauthor ")[0].split(b"\n")
         return [bytes.fromhex(line[7:].decode()) for line in lines if line.startswith(b"parent ")]
 
     def entries(self, tree: bytes) -> dict[bytes, tuple[int, bytes]]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import re
 import shlex
 
 from quorepo.cluster.state import access_lookups
@@ -48,6 +49,7 @@ from quorepo.storage.names import AT, normalize_path
 log = logging.getLogger(__name__)
 
 _REVIEW_INTERVAL_S = 0.25
+_LIKE_A_MOMENT = re.compile(r"/at/[0-9][^/]*$")
 
 
 class Guard:
@@ -246,6 +248,8 @@ class Guard:
                 f"it was renamed to {new!r}: use that path, or create another repository at the "
                 f"old path with: quorepo repo create {shlex.quote(error.path)}"
             )
+        elif isinstance(error, RepositoryNotFound) and _LIKE_A_MOMENT.search(error.path):
+            error.next_step = f"for a past moment, write PATH{AT}MOMENT"
 
     def again(self, identity: Identity) -> Identity:
         """Judges the caller's credential by what this node knows now. Raises as `Logins` does."""

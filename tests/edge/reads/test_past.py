@@ -230,13 +230,16 @@ def test_a_moment_takes_no_change(repo, client, work, oids):
         lambda: client.repositories.create(then),
         lambda: client.repositories.delete(then),
     ):
-        with pytest.raises(errors.InvalidArgument, match="read-only"):
+        with pytest.raises(errors.InvalidArgument, match=r"read-only.*means the live repository"):
             change()
     assert client.repositories.get(repo.path) == before
 
 
 def test_a_moment_that_is_not_over_is_refused(repo):
     assert "needs a zone" in repo.refusal("2020-01-31T14:00")
+    assert "needs an hour and a zone" in repo.refusal("2020-01-31")
+    mistyped = git("ls-remote", repo.url("1.1").replace(".git/at/", "/at/"), check=False)
+    assert "write PATH.git/at/MOMENT" in mistyped.stderr
     assert "is in the future" in repo.refusal("2999-01-31T14:00Z")
     assert "has no revision 1.3; it is at 1.2" in repo.refusal("1.3")
     assert "has no revision 2.1" in repo.refusal("2.1")

@@ -191,6 +191,16 @@ def test_signed_commits_and_merges_keep_their_ids_or_are_refused(project):
     assert "-o land=merge" in project.refused("-o", "land=squash")
 
 
+def test_a_header_that_only_looks_like_a_parent_makes_no_fast_forward(project):
+    tip, work = project.moved(), project.work
+    project.fork("mine")
+    text = work.git("cat-file", "commit", "HEAD").stdout.replace("\n\n", f"\nparent {tip}\n\n", 1)
+    arguments = "hash-object", "-w", "-t", "commit", "--stdin"
+    oid = git(*arguments, cwd=work.path, stdin=text.encode()).stdout.strip()
+    assert project.landed(spec=f"{oid}:refs/land/main")[1] == "rebased"
+    assert project.log() == ["mine", "other", "first"]
+
+
 def test_later_pushes_skip_what_has_landed(project):
     work = project.work
     project.moved()
@@ -238,6 +248,8 @@ def test_an_amended_commit_lands_and_a_conflict_advises_to_leave_the_landed_out(
     project.moved({"shared": "theirs"})
     project.fork("mine")
     project.landed()
+    project.work.git("commit", "--amend", "--no-edit", environment={"GIT_COMMITTER_NAME": "Other"})
+    assert project.landed()[1] == "nothing new"
     (project.work.path / "more").write_text("more")
     project.work.git("add", "more")
     project.work.git("commit", "--amend", "--no-edit")
