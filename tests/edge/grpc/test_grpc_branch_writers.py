@@ -123,8 +123,8 @@ def test_slow_work_on_one_node_is_done_while_another_goes_on_and_on(
     """The other makes many commits meanwhile: it would win every race."""
     make, ended = Operations.make, threading.Event()
 
-    async def slow(self: Operations, view: Any, ref: bytes, operation: Any) -> Any:
-        made = await make(self, view, ref, operation)
+    async def slow(self: Operations, view: Any, ref: bytes, operation: Any, *more: Any) -> Any:
+        made = await make(self, view, ref, operation, *more)
         if operation.message == b"slow\n":
             await asyncio.sleep(0.5)
         return made
