@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Container, Iterable
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from quorepo.cluster.state.work_schema import has_work_tables
@@ -51,12 +51,10 @@ def landed_among(
     return found if [row[0] for row in now] == [tip] else None
 
 
-def left_among(
-    connection: sqlite3.Connection, repository_id: str, branch: bytes, oids: Container[bytes]
-) -> set[bytes]:
-    """Those of `oids` that the branch has pointed to and left. Reads the repository's history."""
+def left_by(connection: sqlite3.Connection, repository_id: str, branch: bytes) -> Iterator[bytes]:
+    """The commits that the branch has pointed to and left. Reads the repository's history."""
     query = "SELECT old_oid FROM ref_changes WHERE repository_id = ? AND name = ?"
-    return {oid for (oid,) in connection.execute(query, (repository_id, branch)) if oid in oids}
+    return (oid for (oid,) in connection.execute(query, (repository_id, branch)) if oid)
 
 
 def former_tips(

@@ -191,7 +191,7 @@ class _Chain:
             raise Rejected(
                 f"the branch lacks {len(commits)} of the pushed commits, "
                 f"api.rebase_commits_max is {self._job.commits_max}",
-                next_step=_REBASE,
+                next_step=_rebase_after(done[-1]) if done else _REBASE,
             )
         else:
             made = self._combine(objects, push, todo, done)

@@ -17,11 +17,12 @@ import logging
 import time
 import uuid
 from collections.abc import Coroutine, Iterator, Sequence
+from functools import partial
 from itertools import islice
 from sqlite3 import Connection
 from typing import Any, TypeVar
 
-from quorepo.cluster.state.landing_lookups import landed_among, left_among
+from quorepo.cluster.state.landing_lookups import landed_among, left_by
 from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import ApiSection, NodeSection
@@ -61,6 +62,7 @@ log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
 _PUSHES_MAX = 64  # of one round
+_PRUNED_KEPT_MAX = 10_000  # branches
 _WAIT_S_MAX = 120.0  # the client hears keepalives meanwhile
 
 
@@ -158,6 +160,7 @@ class Landings:
 
     def __post_init__(self) -> None:
         self._lines: dict[tuple[str, str, bytes], list[_Waiting]] = {}
+        self._pruned: dict[object, frozenset[bytes]] = {}
 
     async def land(
         self, verified: Verified, change: RefChange, origin: Origin, push_options: Sequence[str]
@@ -276,7 +279,7 @@ class Landings:
         with _shared_by(batch, "build"), admitted():  # each push holds a slot
             listed = await self.workers.run(ListPushed(tip, pushes), objects, timeout_s)
         oids = {key for one in listed for pair in islice(one.items(), commits_max) for key in pair}
-        landed = await self.reads.in_group(view.group, lambda db: _landed(db, view, branch, oids))
+        landed = await self.reads.in_group(view.group, partial(self._landed, view, branch, oids))
         if landed is None:
             return []
         job = LandPushes(
@@ -286,6 +289,33 @@ class Landings:
         )  # fmt: skip
         with _shared_by(batch, "build"), admitted():
             return await self.workers.run(job, objects, timeout_s)
+
+    def _landed(
+        self, view: RepositoryView, branch: bytes, oids: set[bytes], state: Connection
+    ) -> dict[bytes, bytes] | None:
+        """`landed_among`, and each former tip of the branch as itself: a clone from before a force
+        push has such a commit. Blocks."""
+        landed = landed_among(state, view.repository_id, branch, view.refs[branch], oids)
+        if landed is None:
+            return None
+        # The history is long. A former tip is stored or was pruned, and a new commit is neither.
+        pruned = self._pruned_tips(view, branch, state)
+        known = {oid for oid in oids - landed.keys() if oid in pruned or oid in view.packs}
+        left = known.intersection(left_by(state, view.repository_id, branch)) if known else ()
+        return landed | {oid: oid for oid in left}
+
+    def _pruned_tips(
+        self, view: RepositoryView, branch: bytes, state: Connection
+    ) -> frozenset[bytes]:
+        if not view.row.prune_epoch:
+            return frozenset()
+        key = view.repository_id, view.row.incarnation, view.row.prune_epoch, branch
+        if (found := self._pruned.get(key)) is None:
+            if len(self._pruned) >= _PRUNED_KEPT_MAX:
+                self._pruned.clear()
+            left = left_by(state, view.repository_id, branch)
+            found = self._pruned[key] = frozenset(oid for oid in left if oid not in view.packs)
+        return found
 
     async def _judge_all(
         self,
@@ -393,19 +423,6 @@ class Landings:
                 one.settle(step)
         if commands:
             self.metrics.landing_rounds.labels("won" if is_unbroken else "lost").inc()
-
-
-def _landed(
-    state: Connection, view: RepositoryView, branch: bytes, oids: set[bytes]
-) -> dict[bytes, bytes] | None:
-    """`landed_among`, and each former tip of the branch as itself: a clone from before a force
-    push has such a commit. Blocks."""
-    landed = landed_among(state, view.repository_id, branch, view.refs[branch], oids)
-    if landed is not None and (
-        stored := {oid for oid in oids - landed.keys() if oid in view.packs}
-    ):
-        landed |= {oid: oid for oid in left_among(state, view.repository_id, branch, stored)}
-    return landed
 
 
 @contextlib.contextmanager

@@ -118,4 +118,5 @@ def _told(branch: bytes, receipt: Receipt) -> str:
     how = receipt.outcome.replace("fast_", "fast-").replace("_", " ")
     if receipt.skipped:
         how += f"; skipped {receipt.skipped} that landed before"
-    return f"landed on {name} as {receipt.holder} ({how})\n"
+    stays = f"{name} stays at {receipt.new}\n" if receipt.new == receipt.old else ""
+    return f"landed on {name} as {receipt.holder} ({how})\n{stays}"

@@ -179,6 +179,7 @@ def test_signed_commits_and_merges_keep_their_ids_or_are_refused(project):
     first = signed(project.work)
     assert project.landed() == (first, "fast-forward")
     assert project.landed() == (first, "nothing new")
+    assert f"main stays at {first}" in project.land("-f", spec="HEAD~:refs/land/main").stderr
     project.fork("late")
     late = signed(project.work)
     assert f"commit {late[:12]} is signed" in project.refused()
@@ -276,15 +277,27 @@ def test_a_commit_that_a_force_push_removed_neither_counts_as_landed_nor_returns
     project.work.git("push", "--force", project.url, f"{project.first}:main")
     project.work.commit("more")
     assert f"commit {secret[:12]} landed as {new[:12]}, and a force push" in project.refused()
+    project.work.git(
+        "rebase",
+        "--quiet",
+        "--force-rebase",
+        project.first,
+        environment={"GIT_COMMITTER_NAME": "Other"},
+    )
+    assert f"repeats the commit that landed as {new[:12]}" in project.refused()
 
 
-def test_a_clone_from_before_a_force_push_does_not_bring_back_what_it_removed(project):
+def test_a_clone_from_before_a_force_push_does_not_bring_back_what_it_removed(project, client):
     project.first, clean = project.moved({"secret": "1"}), project.first
     project.work.git("push", "--force", project.url, f"{clean}:main")
     project.fork("mine")
     for options in ((), ("-o", "land=merge")):
         told = project.refused(*options)
         assert f"commit {project.first[:12]} was on the branch" in told
+    project.server.core.ahead_ms += 5
+    client.repositories.create(f"{project.path}-tick")  # the grace is measured in log time
+    assert client.repositories.prune(project.path, grace_s=0).objects_dropped
+    assert "was on the branch" in project.refused()
     advice = re.search("`git (.*)`", told)[1].replace("REMOTE/BRANCH", clean)
     project.work.git(*advice.split())
     project.landed()
