@@ -213,6 +213,9 @@ class Methods(grpc.GenericRpcHandler):
             change = self._begin(facts, request, context)
             if received is _all_decoded:
                 request = Requests(request)
+            # gRPC sends the headers with the first message. If that write is interrupted, it sends
+            # them again with the error, which fails, and the client never hears of the end.
+            first: asyncio.Task[None] | None = None
             try:
                 with (
                     await self._admit(request, context, facts, change) as visit,
@@ -222,13 +225,19 @@ class Methods(grpc.GenericRpcHandler):
                     async with contextlib.aclosing(answers) as responses:
                         async for response in responses:
                             visit.note_read()
-                            await _write(context, _encoded(response))
+                            if first is None:
+                                first = asyncio.create_task(_write(context, _encoded(response)))
+                                await asyncio.shield(first)
+                            else:
+                                await _write(context, _encoded(response))
             except grpc.aio.AbortError:
                 raise
             except asyncio.CancelledError as error:
                 self._cancelled(facts.name, change, error)
                 raise
             except (Exception, FatalError) as error:  # noqa: BLE001 - the last place before the wire
+                if first is not None and not first.done():
+                    await asyncio.wait([first])
                 await self._fail(context, error, change)
             finally:
                 end_after_answer(change)

@@ -289,6 +289,21 @@ def test_a_stream_is_listed_and_cancelled(api, client, path):
     assert TOLD in caught.value.details()
 
 
+def test_a_stream_that_is_cancelled_during_its_first_message_ends(api, path, monkeypatch):
+    create(api, path)
+    activity = api.under_test.edge.activity
+
+    def cancel_soon(_size):
+        asyncio.get_running_loop().call_soon(
+            activity.cancel, f"n1/{visits.current_visit().number:x}", "admin"
+        )
+
+    monkeypatch.setattr("quorepo.rpc.edge.grpc.interceptor.count_sent", cancel_soon)
+    metadata = (("authorization", f"Bearer {TOKEN}"),)
+    with pytest.raises(grpc.RpcError, match=TOLD):
+        list(api.events.Watch(event_pb2.WatchRequest(repository=path), 10, metadata))
+
+
 def test_an_lfs_upload_is_listed_and_cancelled(api, client, path):
     create(api, path)
     lfs = Lfs(api.under_test.address, path)
