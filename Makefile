@@ -38,7 +38,7 @@ $(VENV)/.runtime: pyproject.toml $(LOCK)
 	touch $@
 
 $(VENV)/.dev: pyproject.toml $(LOCK)
-	$(call install,$(VENV),$(LOCK),--editable '.[dev]')
+	$(call install,$(VENV),$(LOCK),--editable '.[dev,otel]')
 	touch $(VENV)/.runtime $@
 
 $(LOWEST)/.installed: pyproject.toml $(LOWEST_LOCK)
@@ -53,7 +53,7 @@ COMPILE = build/uv/bin/uv pip compile --quiet --universal --python build/uv/bin/
 lock:
 	test -x build/uv/bin/python || $(PYTHON) -m venv build/uv
 	build/uv/bin/python -m pip install --quiet --disable-pip-version-check uv==0.13.15
-	$(COMPILE) --extra dev pyproject.toml --output-file $(LOCK)
+	$(COMPILE) --extra dev --extra otel pyproject.toml --output-file $(LOCK)
 	build/uv/bin/python tests/support/lowest_versions.py > build/uv/lowest.in
 	$(COMPILE) build/uv/lowest.in --output-file $(LOWEST_LOCK)
 

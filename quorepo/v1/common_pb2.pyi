@@ -162,7 +162,7 @@ Global___Consistency: _TypeAlias = Consistency  # noqa: Y015
 @_typing.final
 class ForeignRevision(_message.Message):
     """A revision of another repository, the source. The caller needs the right to read the source, and
-    gets only what the refs that it sees there reach. The request leaves empty the revision for which
+    gets only what the refs that it sees there reach. The request leaves out the revision for which
     this message stands, so a node of an older release refuses the request.
     """
 

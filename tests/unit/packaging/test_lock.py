@@ -13,7 +13,8 @@ from support import lowest_versions
 ROOT = Path(__file__).resolve().parents[3]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 BACKEND = PYPROJECT["build-system"]["requires"]
-WANTED = PYPROJECT["project"]["dependencies"] + PYPROJECT["project"]["optional-dependencies"]["dev"]
+EXTRAS = PYPROJECT["project"]["optional-dependencies"]
+WANTED = PYPROJECT["project"]["dependencies"] + EXTRAS["dev"] + EXTRAS["otel"]
 PLATFORMS = [
     {"python_version": python, "python_full_version": f"{python}.0", "platform_machine": machine}
     for python in ("3.11", "3.12", "3.13", "3.14")

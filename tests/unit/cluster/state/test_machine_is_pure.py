@@ -13,6 +13,7 @@ FOLDER = Path(quorepo.cluster.state.__file__).parent
 MODULES = [
     *sorted(FOLDER.glob("machine*.py")),
     FOLDER / "access_schema.py",
+    FOLDER / "chosen_refs.py",
     FOLDER / "commands.py",
     FOLDER / "effects.py",
     FOLDER / "end_lookups.py",
@@ -30,8 +31,10 @@ IMPORTS = {
     "__future__",
     "collections",
     "dataclasses",
+    "fnmatch",
     "google",
     "hashlib",
+    "itertools",
     "json",
     "quorepo",
     "re",

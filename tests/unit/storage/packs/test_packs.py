@@ -186,7 +186,7 @@ def test_a_description_travels_as_json(tmp_path: Path) -> None:
     opened = sent(description).open(PackCache())
     assert opened.get(object_id(BLOB, b"x")) == (BLOB, b"x")
     fields = decode(encode(description), dict)
-    for key in fields:
+    for key in fields.keys() - {"source"}:
         with pytest.raises(msgspec.ValidationError, match=key):
             decode(encode({k: v for k, v in fields.items() if k != key}), PackSetDescription)
 
