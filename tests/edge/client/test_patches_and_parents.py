@@ -5,9 +5,13 @@ from datetime import UTC, datetime
 
 import pytest
 from support.access import unique
+from support.callbacks import NO, SECRET, YES, serving_hook
 from support.edge import TOKEN
 from support.git import WorkTree, clone
 from support.grpc_api import serving_api
+from support.levels import raise_level
+from support.lfs_http import Lfs
+from support.lfs_pointers import pointer
 
 import quorepo
 from quorepo import errors
@@ -25,7 +29,9 @@ BY_ANN = {"message": "change", "author": ANN}
 
 @pytest.fixture(scope="module")
 def api(tmp_path_factory):
-    with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
+    near = {"allow_http": True, "allow_private": True}
+    with serving_api(tmp_path_factory.mktemp("node") / "data", callbacks=near) as api:
+        raise_level(api.under_test)
         yield api
 
 
@@ -89,6 +95,28 @@ def test_a_diff_goes_to_any_ref_and_passes_the_gate(client, app, work):
     client.rules.set(app, "main", max_file_bytes=2)
     with pytest.raises(errors.PermissionDenied, match="file 'README'"):
         client.operations.apply_patch(app, "main", diff, **BY_ANN)
+
+
+def test_a_patch_needs_its_lfs_files_and_the_yes_of_a_callback(api, client, app, work):
+    base, lfs = work.head(), Lfs(api.under_test.address, app)
+    work.commit("second", {"art.bin": pointer(b"art")})
+    diff = work.git("diff", base).stdout
+
+    def apply():
+        return client.operations.apply_patch(app, "main", diff, **BY_ANN).commit_oid
+
+    lfs.upload(b"another file")
+    with pytest.raises(errors.ApiError, match=r"LFS.*art\.bin|art\.bin.*LFS"):
+        apply()
+    lfs.upload(b"art")
+    with serving_hook() as hook:
+        client.callbacks.set(app, hook.url, secret=SECRET)
+        hook.answer = lambda _asked: {**NO, "message": "not today"}
+        with pytest.raises(errors.ApiError, match="not today"):
+            apply()
+        assert client.commits.get(app).oid == base
+        hook.answer = lambda _asked: YES
+        assert apply() in str(hook.asked[-1])
 
 
 def test_given_parents(client, app, work):

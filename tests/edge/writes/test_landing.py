@@ -1,6 +1,7 @@
 """A push to refs/land/BRANCH puts its commits on top of the branch."""
 
 import asyncio
+import itertools
 import random
 import re
 import subprocess
@@ -19,7 +20,7 @@ from support.lfs_pointers import pointer
 from support.other_clients import installed
 from support.raw_http import ZERO, commands
 from support.ssh import make_key, needs_openssh, with_key
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 import quorepo
 from quorepo import errors, types
@@ -358,7 +359,20 @@ def test_waiting_pushes_share_an_entry_and_each_is_judged_as_its_own(
     assert not project.has(large)
     shared = project.server.core.commands[0].shared_entry.members
     assert [member.command.actor for member in shared] == [users[0].user, users[2].user]
-    assert brought.issuperset(project.log("%H")[:3])
+    last, second, first, _ = project.log("%H")
+    assert brought.issuperset([first, second, last])
+    changes = [
+        (users[0].user, project.first, first),
+        (users[2].user, first, second),
+        (users[5].user, second, last),
+    ]
+    events = client.events.watch(project.path, from_beginning=True, timeout_s=PATIENCE_S)
+    moves = ((e.actor, ref.old_oid, ref.new_oid) for e in events for ref in e.ref_changes)
+    told = list(itertools.islice(moves, 4))
+    assert told[1:] == changes
+    (page,) = client.audit.pages(project.path, kinds=["change"])
+    audited = {(r.user, ref.old_oid, ref.new_oid) for r in page.records for ref in r.refs}
+    assert audited == {told[0], *changes}
     clone(project.url, tmp_path / "clone")
 
 

@@ -133,6 +133,7 @@ Body = (
     | log_pb2.RevokeJoinToken
     | log_pb2.RaiseLevel
     | log_pb2.SetHead
+    | log_pb2.SetEnd
     | log_pb2.UpdateRepository
     | log_pb2.UndeleteRepository
     | log_pb2.ForkRepository

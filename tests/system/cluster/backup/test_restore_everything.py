@@ -13,7 +13,9 @@ from support.demo import Demo, free_base_port
 from support.git import WorkTree, clone, git, refs_in, refs_of
 from support.lfs_http import lfs_at
 from support.nodes.demo_access import PATH, git_status, new_user, push_app
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
+
+import quorepo
 
 pytestmark = pytest.mark.system
 
@@ -25,6 +27,40 @@ def lock(demo, node):
     return lfs.ask("POST", f"/{PATH}.git/info/lfs/locks", '{"path": "a.bin"}', lfs.headers).status
 
 
+def connect(demo, node):
+    return quorepo.Client(demo.nodes[node].grpc, token=demo.token, timeout_s=PATIENCE_S)
+
+
+def land(demo, node, work):
+    return work.git("push", demo.url(node, "landed"), "HEAD:refs/land/main").stderr
+
+
+def fill_work_tables(demo, folder):
+    """Fills the tables of state format 7, and returns a check of them on any node."""
+    work, url = WorkTree(folder / "lander"), demo.url("n1", "landed")
+    first, second = work.commit("first"), work.commit("second", {"second": "2"})
+    work.git("push", url, "main", "main:side")
+    work.git("reset", "--hard", first)
+    work.commit("mine", {"mine": "1"})
+    assert "(rebased)" in land(demo, "n1", work)
+    with connect(demo, "n1") as client:
+        client.refs.set_default_branch("landed", "side")
+        demo.cli("backup", "now")  # so the rows above come from a base, and the fork from the log
+        end = client.repositories.fork("landed", "part", only="side", expires_in_s=3600).expire_time
+    assert end is not None
+
+    def check(demo, node):
+        assert "skipped 1 that landed before" in land(demo, node, work)
+        assert refs_of(demo.url(node, "part")) == {"HEAD": second, "refs/heads/side": second}
+        with connect(demo, node) as client:
+            assert client.repositories.get("part").expire_time == end
+        past = clone(demo.url(node, "landed.git/at/1.1"), folder / f"past-{node}")
+        assert refs_in(past)["refs/heads/main"] == second
+        assert git("symbolic-ref", "HEAD", cwd=past).stdout == "refs/heads/main\n"
+
+    return check
+
+
 def test_the_rehearsal(tmp_path):
     archive = tmp_path / "archive"
     backup = ["--set", f'backup.url="{archive.as_uri()}"']
@@ -32,6 +68,7 @@ def test_the_rehearsal(tmp_path):
         push_app(old, tmp_path / "work")
         lfs_at(old, "n1", PATH).upload(b"content")
         assert lock(old, "n1") == 201
+        check_work_tables = fill_work_tables(old, tmp_path)
         kept, gone = new_user(old), new_user(old)
         refs = refs_of(old.url("n1", PATH))
         moment = datetime.datetime.now(datetime.UTC).isoformat()
@@ -52,6 +89,10 @@ def test_the_rehearsal(tmp_path):
         git("fsck", cwd=clone(new.url("n3", PATH), tmp_path / "clone"))
         assert lfs_at(new, "n3", PATH).download(b"content") == b"content"
         assert lock(new, "n2") == 409
+        # The restore filled n1. n3 began empty.
+        assert 'msg="snapshot installed" group=1 ' in (new.directory / "logs/n3.log").read_text()
+        check_work_tables(new, "n1")
+        check_work_tables(new, "n3")
         assert [git_status(new, "n2", user.token) for user in (kept, gone)] == [200, 401]
         work = WorkTree(tmp_path / "more", "more")
         work.commit("after the restore")

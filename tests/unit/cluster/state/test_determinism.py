@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import os
+import random
 import subprocess
 import sys
 import tempfile
@@ -18,6 +19,7 @@ from support.state.state_log import (
     Log,
     Machine,
     RecordingFiles,
+    oid,
     pack,
     replacement,
     transaction,
@@ -30,6 +32,7 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 
+SHA1 = log_pb2.OBJECT_FORMAT_SHA1
 NAMES = ("refs/heads/main", "refs/heads/a", "refs/heads/a/b", "refs/tags/v1")
 
 bodies: st.SearchStrategy[Body] = st.one_of(
@@ -75,6 +78,42 @@ steps = st.lists(
     min_size=1,
     max_size=20,
 )
+GLOBS = (
+    *("*", "refs/heads/*", "refs/heads/a*", "refs/tags/v1", "", "[", "[]", "*[z-a]*", "*[!z-a]"),
+    *("*[[:alpha:]&&~~||]", "(?P<x>", "refs/\\", "\0*", "refs/\U0010ffff", "*[é-ü]", "*a" * 100),
+)
+HEADS = (b"", b"refs/heads/main", b"refs/heads/\xff", b"HEAD", b"refs/heads/a\0b", b"a" * 5000)
+DURATIONS_MS = (0, 1, 3, 10**6, -1, -(2**63), 2**63 - 1)
+
+
+def command_of_level_9(rng: random.Random, log: Log) -> Body:
+    """One with hostile values, or a command that removes or returns the rows of the others."""
+    pick = rng.choice
+    key, other = rng.choices("abcdef", k=2)
+    end = log_pb2.End(in_ms=pick(DURATIONS_MS), admin_of=pick(["", "/", "\0é"]))
+    only = log_pb2.SomeRefs(
+        globs=rng.sample(GLOBS, rng.randrange(5)), hidden=[pick(HEADS)], head=pick(HEADS)
+    )
+    change = update(pick(NAMES), rng.randrange(3), any_old=rng.random() < 0.7)
+    landing = transaction(*[change] * pick([0, 1, 1, 1, 2]), repository_id=key, create=False)
+    landing.landing.node, landing.landing.overtaken = rng.choices(["", "n1", "n2"], k=2)
+    landing.landing.turn_ms = pick([0, 50, 2**32 - 1])
+    for pushed in rng.choices([b"", oid(1), oid(2, 32)], k=2):
+        landing.landing.commits.add(pushed_oid=pushed, landed_oid=pick([b"", oid(3)]))
+    makers = [
+        log_pb2.CreateRepository(repository_id=key, object_format=SHA1, end=end),
+        log_pb2.ForkRepository(repository_id=key, source_id=other, only=only, end=end),
+    ]
+    due_ms = pick([0, log.now_ms - 1, -1, 2**63 - 1])
+    users = [
+        transaction(*(update(name, 1) for name in NAMES), repository_id=key, create=False),
+        landing,
+        log_pb2.SetEnd(repository_id=key, end=end),
+        log_pb2.SetHead(repository_id=key, branch=pick(HEADS), any_old=True, keeps_former=True),
+        log_pb2.UndeleteRepository(repository_id=key),
+    ]
+    deletion = log_pb2.DeleteRepository(repository_id=key, retention_ms=10**6, end_ms=due_ms)
+    return pick([*makers, *users, *users, deletion])
 
 
 def log_of(planned: Sequence[tuple[Body | None, int, int]]) -> list[Entry]:
@@ -98,7 +137,22 @@ def cut(entries: Sequence[Entry], places: Sequence[int]) -> list[Sequence[Entry]
 def test_batches_leave_no_trace(
     planned: list[tuple[Body | None, int, int]], places: list[int]
 ) -> None:
-    entries = log_of(planned)
+    check_batches(log_of(planned), places)
+
+
+def test_level_9_takes_any_value_and_gives_the_same_state() -> None:
+    states = b""
+    for seed in range(8):
+        rng, log = random.Random(seed), Log()
+        for _ in range(150):
+            log.command(command_of_level_9(rng, log))
+        states += check_batches(log.entries, rng.sample(range(150), 5))
+    for table in (b"ends", b"landed_commits", b"landing_turns", b"former_heads"):
+        assert b'["%b",' % table in states
+
+
+def check_batches(entries: Sequence[Entry], places: Sequence[int]) -> bytes:
+    """Returns the export of the state."""
     with Machine() as machine, tempfile.TemporaryDirectory() as folder:
         one_by_one = [machine.apply_entry(entry) for entry in entries]
         layout = GroupLayout(Path(folder), 1)
@@ -120,6 +174,7 @@ def test_batches_leave_no_trace(
         # A pack that the same batch adds again stays where it is.
         removed = [each for applied in one_by_one for each in applied.retire_packs]
         assert set(files.retired_packs) <= set(removed)
+        return machine.export()
 
 
 SCRIPT = """
