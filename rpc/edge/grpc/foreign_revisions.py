@@ -69,7 +69,7 @@ class ForeignRevisions:
             NotFound: the caller sees no such source, or no such revision in it.
             InvalidArgument, Rejected, Unavailable
         """
-        if not (hasattr(request, "foreign") and request.HasField("foreign")):
+        if not has_foreign(request):
             return view
         foreign = request.foreign
         revisions_of, names = _REPLACED[request.DESCRIPTOR.name.removesuffix("Request")]
@@ -97,3 +97,8 @@ class ForeignRevisions:
             return JoinedView(view, source, await self._commits.fetchable(source, name))
         except NotFound as error:
             raise NotFound(f"in the source {source.path!r}: {error.message}") from None
+
+
+def has_foreign(request: Any) -> bool:
+    """Whether the request names a revision of another repository."""
+    return hasattr(request, "foreign") and request.HasField("foreign")

@@ -26,7 +26,7 @@ from quorepo.rpc.edge.grpc.error_status import (
     NameConflict,
     ReferencesMismatch,
 )
-from quorepo.rpc.edge.grpc.foreign_revisions import ForeignRevisions
+from quorepo.rpc.edge.grpc.foreign_revisions import ForeignRevisions, has_foreign
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.lfs.foreign_files import ForeignFiles
 from quorepo.rpc.edge.reads.history import HistoryReads, commit_named
@@ -116,12 +116,14 @@ class OperationSteps:
             left_s = time_left_s(context, PROPOSE_TIMEOUT_S)
             async with self._operations.confirming(left_s) as confirmed:
                 return await self.run(
-                    request.repository, ref, request_id.bytes, joined, wanted, context, confirmed
-                )
+                    request.repository, ref, request_id.bytes, joined, wanted, context, confirmed,
+                    is_long=has_foreign(request),
+                )  # fmt: skip
 
     async def run(
         self, path: str, ref: bytes, request_id: bytes, build: _Build,
         expected: PB.BranchExpectation, context: Context, confirmed: asyncio.Task[None],
+        *, is_long: bool = False,
     ) -> Done:  # fmt: skip
         self._visible_refs.check_not_hidden(caller(), [ref])
         done: Done = await self._operations.run(
@@ -132,6 +134,7 @@ class OperationSteps:
             again=expected.WhichOneof("kind") != "oid",
             confirmed=confirmed,
             timeout_s=time_left_s(context, math.inf),
+            is_long=is_long,
         )
         _raise_refusal(done)
         return done

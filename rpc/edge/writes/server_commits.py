@@ -168,14 +168,15 @@ class Operations:
 
     async def run(
         self, path: str, ref: bytes, origin: Origin, build: Build, *, again: bool,
-        confirmed: asyncio.Task[None], timeout_s: float = math.inf,
+        confirmed: asyncio.Task[None], timeout_s: float = math.inf, is_long: bool = False,
     ) -> Done:  # fmt: skip
         """Does the operation once.
 
         `again`: retry if the ref moved meanwhile, since the client expects no value. Such requests
         queue on this node, and none gives up before its time is over. `confirmed` comes from
         `confirming`. `timeout_s` is the caller's time. Building may take all of it, as far as the
-        limits of workers allow; what is asked of the cluster has its own bounds.
+        limits of workers allow; what is asked of the cluster has its own bounds. `is_long`: the
+        build must not begin early, because any write meanwhile would make it run a second time.
 
         Raises:
             NotFound: no such repository. Unavailable, OutcomeUnknown. What `build` raises.
@@ -186,7 +187,7 @@ class Operations:
             return max(0.001, min(at_most_s, deadline - asyncio.get_running_loop().time()))
 
         if not again:
-            return await self._race(path, ref, origin, build, False, confirmed, left_s)
+            return await self._race(path, ref, origin, build, False, confirmed, left_s, is_long)
         branch = path, ref
         if not self._queues.is_free(branch):
             # A request queues only if it can run now and is not done yet.
@@ -198,14 +199,14 @@ class Operations:
         async with self._queues.turn(branch, left_s(math.inf)):
             with Phase("wait"):
                 await self._backoff.before(branch, left_s(math.inf))
-            return await self._race(path, ref, origin, build, True, confirmed, left_s)
+            return await self._race(path, ref, origin, build, True, confirmed, left_s, is_long)
 
     async def _race(
         self, path: str, ref: bytes, origin: Origin, build: Build, again: bool,
-        confirmed: asyncio.Task[None], left_s: LeftS,
+        confirmed: asyncio.Task[None], left_s: LeftS, is_long: bool,
     ) -> Done:  # fmt: skip
         """Retries until an attempt wins the race or the caller's time is over."""
-        early = await self._begin(path, origin, build)
+        early = None if is_long else await self._begin(path, origin, build)
         attempt = 0
         while True:
             with Phase("look", self._metrics.operation_phase("look")):

@@ -20,7 +20,7 @@ from support.lfs_pointers import pointer
 import quorepo
 from quorepo import errors
 from quorepo.rpc.edge.writes.server_commits import Operations
-from quorepo.types import Signature
+from quorepo.types import RefUpdate, Signature
 from quorepo.v1 import common_pb2, operation_pb2
 
 SOURCE = "ada/app"
@@ -320,6 +320,23 @@ def test_a_prune_of_the_source_does_not_harm_a_running_copy(
     monkeypatch.setattr(Operations, step, prune_first)
     client.operations.fetch_ref(target, HEAD, "topic", source_repository=fork)
     assert source.first not in stored(api, fork)
+    assert source.first in reached(api, target, tmp_path)
+
+
+def test_a_copy_is_made_once_although_another_ref_changes_meanwhile(
+    api, client, source, target, tmp_path, monkeypatch
+):
+    make, copies = Operations.make, []
+
+    async def beside_a_write(*arguments):
+        copies.append(await make(*arguments))
+        other = [RefUpdate(f"refs/heads/other{len(copies)}", source.base, "")]
+        await api.under_test.edge.reads.in_thread(lambda: client.refs.update(target, other))
+        return copies[-1]
+
+    monkeypatch.setattr(Operations, "make", beside_a_write)
+    client.operations.fetch_ref(target, HEAD, "topic", source_repository=SOURCE)
+    assert len(copies) == 1
     assert source.first in reached(api, target, tmp_path)
 
 
