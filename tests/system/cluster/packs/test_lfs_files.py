@@ -220,8 +220,12 @@ def test_nodes_catch_up_and_the_leader_may_die_between_upload_and_entry(
         ("edge.lfs.before_entry", True, MIB),
         pytest.param("edge.lfs.before_entry", True, 1000, marks=pytest.mark.slow),
         *(
-            pytest.param(f"lfs.store.before_{step}", takes_upload, size, marks=pytest.mark.slow)
-            for step in ("fsync", "rename", "dir_fsync")
+            pytest.param(name, takes_upload, size, marks=pytest.mark.slow)
+            for name in (
+                "lfs.store.before_fsync",
+                "lfs.store.before_rename",
+                "lfs.store.before_dir_fsync",
+            )
             for takes_upload in (False, True)
             for size in (1000, MIB)
         ),
