@@ -309,6 +309,7 @@ def test_the_commands_of_the_manual_run(tmp_path):
     script = "".join(re.findall(r"^```sh\n(.*?)^```$", page, re.DOTALL | re.MULTILINE))
     make_key(tmp_path / "id_ed25519")
     with serving_api(tmp_path / "data") as api:
+        raise_level(api.under_test)
         create(api, "team/app")
         printed = subprocess.run(
             ["sh", "-ec", f'quorepo() {{ "$PYTHON" -m quorepo "$@"; }}\n{script}'],

@@ -55,9 +55,11 @@ def test_a_base_heals_the_present_and_lost_moments_are_still_told(site, harm, se
         harm(path)
     assert not site.verify(record=True).passed
     site.base()
-    # A trial misses a file that only damaged records name. The next trial finds it.
+    # A trial misses an LFS file, or a small pack inside a segment, that only damaged records name.
+    # The next trial finds it.
     if not (report := site.verify(Scope(), record=True)).passed:
-        assert all(one.text.startswith("lfs/") for one in report.findings if one.fails)
+        failing = [one.text for one in report.findings if one.fails]
+        assert all(text.startswith(("lfs/", "log/1/1/segments/")) for text in failing), failing
         site.base()
     assert site.verify(Scope()).passed
     assert site.restored("app") == {b"small", b"large", b"last"}
