@@ -11,6 +11,7 @@ PYTEST = $(WHOLE) $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadf
 # Where `make promtool` puts it.
 export PATH := $(PATH):$(CURDIR)/build/prometheus/usr/bin
 LOCK := deploy/lock.txt
+EXTRAS := dev,otel
 LOWEST := build/lowest
 LOWEST_LOCK := tests/lock-lowest.txt
 # Together these files use every dependency.
@@ -38,7 +39,7 @@ $(VENV)/.runtime: pyproject.toml $(LOCK)
 	touch $@
 
 $(VENV)/.dev: pyproject.toml $(LOCK)
-	$(call install,$(VENV),$(LOCK),--editable '.[dev,otel]')
+	$(call install,$(VENV),$(LOCK),--editable '.[$(EXTRAS)]')
 	touch $(VENV)/.runtime $@
 
 $(LOWEST)/.installed: pyproject.toml $(LOWEST_LOCK)
