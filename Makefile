@@ -22,7 +22,7 @@ LOWEST_TESTS := $(addprefix tests/unit/, \
     $(addprefix tests/edge/, \
     grpc/test_grpc_every_method.py grpc/test_grpc_merges.py imports/test_imports.py test_edge_process.py \
     writes/test_git_push.py http/test_smart_http.py ssh/test_git_over_ssh.py ssh/test_ssh_logins.py \
-    access/test_signed_tokens.py)
+    access/test_signed_tokens.py web/test_file_pages.py)
 
 .PHONY: lock demo test test-all test-rest test-lowest clients test-clients promtool seaweedfs browser check generate clean simulate
 
