@@ -39,7 +39,7 @@ pytestmark = pytest.mark.system
 PUSHED = "team/pushed"
 # By a release's level: its commands that open a state themselves, and so refuse a newer format.
 OF_THE_ARCHIVE = ("backup verify", "backup purge", "restore")
-OPEN_A_STATE = {4: ("doctor",), 6: OF_THE_ARCHIVE, 7: OF_THE_ARCHIVE, 8: OF_THE_ARCHIVE}
+OPEN_A_STATE = {4: ("doctor",), **dict.fromkeys((6, 7, 8, 9), OF_THE_ARCHIVE)}
 HERE = Path(__file__).parent
 
 
