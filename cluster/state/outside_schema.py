@@ -1,0 +1,32 @@
+"""The tables of level 10, about receivers, servers and stores outside the cluster: state format 8.
+Pure, see machine.py.
+
+A group's first entry that writes one of them adds them all, so every replica migrates at the same
+index.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+
+from quorepo.cluster.state.work_schema import add_work_tables
+
+OUTSIDE_FORMAT = 8
+OUTSIDE_LEVEL = 10
+
+_STATEMENTS = (
+    f"PRAGMA user_version={OUTSIDE_FORMAT}",
+)  # fmt: skip
+
+
+def has_outside_tables(connection: sqlite3.Connection) -> bool:
+    """Whether this state has format 8 or a later format."""
+    return bool(connection.execute("PRAGMA user_version").fetchone()[0] >= OUTSIDE_FORMAT)
+
+
+def add_outside_tables(connection: sqlite3.Connection) -> None:
+    """Migrates a state of an older format, in the caller's transaction."""
+    if not has_outside_tables(connection):
+        add_work_tables(connection)
+        for statement in _STATEMENTS:
+            connection.execute(statement)
