@@ -11,6 +11,7 @@ from __future__ import annotations
 import sqlite3
 
 ACCESS_FORMAT = 3
+BINDING = "binding"  # a kind in `policies`, on the scope `/` and with the name ISSUER/BINDING
 ID_BYTES = 8  # the start of a credential's digest names it among the credentials of its user
 
 # Single statements, because `executescript` would commit the batch that is being applied.

@@ -6,10 +6,17 @@ since: that the user or the repository still exists, and that a name is still fr
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from quorepo.cluster.state.access_schema import ID_BYTES, add_access_tables, has_access_tables
+from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.access_schema import (
+    BINDING,
+    ID_BYTES,
+    add_access_tables,
+    has_access_tables,
+)
 from quorepo.cluster.state.commands import ROLES, rejection
 from quorepo.cluster.state.effects import Applied, Context
 from quorepo.cluster.state.recovery_schema import has_recovery_tables
@@ -189,6 +196,8 @@ def _set_policy(context: Context, command: access_pb2.SetPolicy) -> Applied:
     path = _path(context, command.scope)
     if not path:
         return _missing("the repository was deleted")
+    if command.kind == BINDING and not _has_issuer(context, issuer := command.name.split("/")[0]):
+        return _missing(f"issuer {issuer!a} does not exist")
     key = (command.kind, command.scope, command.name)
     if command.record:
         _write(context, "INSERT OR REPLACE INTO policies VALUES (?, ?, ?, ?)", *key, command.record)
@@ -201,8 +210,17 @@ def _set_policy(context: Context, command: access_pb2.SetPolicy) -> Applied:
 
 def _set_issuer(context: Context, command: access_pb2.SetIssuer) -> Applied:
     name = command.name
+    if command.refreshes:
+        stored = b"".join(access_lookups.issuer(context.connection, name))
+        if hashlib.sha256(stored).digest() != command.refreshes:
+            return _missing(f"issuer {name!a} was changed or removed meanwhile")
+        _write(context, "UPDATE issuers SET record = ? WHERE name = ?", command.record, name)
+        return _done(context, "issuer keys", name, "", command.summary)
     if not command.record:
         if _write(context, "DELETE FROM issuers WHERE name = ?", name):
+            _write(
+                context, "DELETE FROM policies WHERE kind = ? AND name GLOB ?", BINDING, f"{name}/*"
+            )
             return _done(context, "issuer remove", name)
         return _missing(f"issuer {name!a} does not exist")
     if _has_user(context, name):

@@ -444,12 +444,21 @@ class Issuer(_message.Message):
     OPERATIONS_FIELD_NUMBER: _builtins.int
     AUDIENCE_FIELD_NUMBER: _builtins.int
     LIFE_MAX_S_FIELD_NUMBER: _builtins.int
+    URL_FIELD_NUMBER: _builtins.int
+    DISCOVERS_FIELD_NUMBER: _builtins.int
+    BINDINGS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """the claim `iss`"""
+    """the claim `iss`, unless the issuer has a `url`"""
     audience: _builtins.str
     """the claim `aud`; empty: `quorepo:` and the cluster's id"""
     life_max_s: _builtins.float
     """the longest life of a token; 0: a day"""
+    url: _builtins.str
+    """The claim `iss` of an OpenID Connect issuer, whose tokens get their rights only from bindings. In place of `below`
+    and `operations`, so that a node before 0.6.0 refuses the request.
+    """
+    discovers: _builtins.bool
+    """the nodes keep `public_keys` as `url` publishes them; set if a request gives no key"""
     @_builtins.property
     def public_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """PEM: Ed25519 (EdDSA), P-256 (ES256), or RSA of 2048 bits or more (RS256)"""
@@ -462,6 +471,10 @@ class Issuer(_message.Message):
     def operations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the most that its tokens may do: read, write, create, delete; empty: all four"""
 
+    @_builtins.property
+    def bindings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Binding]:
+        """only in listings"""
+
     def __init__(
         self,
         *,
@@ -471,14 +484,147 @@ class Issuer(_message.Message):
         operations: _abc.Iterable[_builtins.str] | None = ...,
         audience: _builtins.str = ...,
         life_max_s: _builtins.float = ...,
+        url: _builtins.str = ...,
+        discovers: _builtins.bool = ...,
+        bindings: _abc.Iterable[Global___Binding] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["audience", b"audience", "below", b"below", "life_max_s", b"life_max_s", "name", b"name", "operations", b"operations", "public_keys", b"public_keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["audience", b"audience", "below", b"below", "bindings", b"bindings", "discovers", b"discovers", "life_max_s", b"life_max_s", "name", b"name", "operations", b"operations", "public_keys", b"public_keys", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Issuer: _TypeAlias = Issuer  # noqa: Y015
+
+@_typing.final
+class Binding(_message.Message):
+    """What a token gets if it meets all conditions. The bindings that a token meets add up."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    CONDITIONS_FIELD_NUMBER: _builtins.int
+    REPOSITORIES_FIELD_NUMBER: _builtins.int
+    OPERATIONS_FIELD_NUMBER: _builtins.int
+    REFS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClaimCondition]:
+        """one at least must tell your jobs from those of strangers"""
+
+    @_builtins.property
+    def repositories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """`team/app`, `team/` or `/`"""
+
+    @_builtins.property
+    def operations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """read, write, create, delete; empty: read"""
+
+    @_builtins.property
+    def refs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the refs that it may change, as in RefsOfPath; empty: all"""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        conditions: _abc.Iterable[Global___ClaimCondition] | None = ...,
+        repositories: _abc.Iterable[_builtins.str] | None = ...,
+        operations: _abc.Iterable[_builtins.str] | None = ...,
+        refs: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions", "name", b"name", "operations", b"operations", "refs", b"refs", "repositories", b"repositories"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Binding: _TypeAlias = Binding  # noqa: Y015
+
+@_typing.final
+class ClaimCondition(_message.Message):
+    """The claim must be one of `values`, or match one of `globs`. Of a list, one element must."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLAIM_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    GLOBS_FIELD_NUMBER: _builtins.int
+    claim: _builtins.str
+    """`/` or `.` leads into an object: `kubernetes.io/namespace`"""
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """numbers and booleans as JSON writes them"""
+
+    @_builtins.property
+    def globs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """`*` is any text, also with `/` or `:`; `?` is one character"""
+
+    def __init__(
+        self,
+        *,
+        claim: _builtins.str = ...,
+        values: _abc.Iterable[_builtins.str] | None = ...,
+        globs: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "globs", b"globs", "values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClaimCondition: _TypeAlias = ClaimCondition  # noqa: Y015
+
+@_typing.final
+class SetBindingRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    ISSUER_NAME_FIELD_NUMBER: _builtins.int
+    BINDING_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    issuer_name: _builtins.str
+    @_builtins.property
+    def binding(self) -> Global___Binding: ...
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.str = ...,
+        issuer_name: _builtins.str = ...,
+        binding: Global___Binding | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["binding", b"binding"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["binding", b"binding", "issuer_name", b"issuer_name", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetBindingRequest: _TypeAlias = SetBindingRequest  # noqa: Y015
+
+@_typing.final
+class RemoveBindingRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    ISSUER_NAME_FIELD_NUMBER: _builtins.int
+    BINDING_NAME_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    issuer_name: _builtins.str
+    binding_name: _builtins.str
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.str = ...,
+        issuer_name: _builtins.str = ...,
+        binding_name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["binding_name", b"binding_name", "issuer_name", b"issuer_name", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveBindingRequest: _TypeAlias = RemoveBindingRequest  # noqa: Y015
 
 @_typing.final
 class AddIssuerRequest(_message.Message):
@@ -487,9 +633,12 @@ class AddIssuerRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     ISSUER_FIELD_NUMBER: _builtins.int
     REPLACE_FIELD_NUMBER: _builtins.int
+    JWKS_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     replace: _builtins.bool
-    """replaces an issuer of this name, to change its keys"""
+    """replaces an issuer of this name, to change its keys; its bindings stay"""
+    jwks: _builtins.str
+    """the keys of an issuer with a `url` that the nodes cannot ask"""
     @_builtins.property
     def issuer(self) -> Global___Issuer: ...
     def __init__(
@@ -498,10 +647,11 @@ class AddIssuerRequest(_message.Message):
         request_id: _builtins.str = ...,
         issuer: Global___Issuer | None = ...,
         replace: _builtins.bool = ...,
+        jwks: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["issuer", b"issuer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["issuer", b"issuer", "replace", b"replace", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["issuer", b"issuer", "jwks", b"jwks", "replace", b"replace", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

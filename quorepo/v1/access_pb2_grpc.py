@@ -84,6 +84,16 @@ class AccessServiceStub:
                 request_serializer=quorepo_dot_v1_dot_access__pb2.RemoveIssuerRequest.SerializeToString,
                 response_deserializer=quorepo_dot_v1_dot_access__pb2.AccessChange.FromString,
                 _registered_method=True)
+        self.SetBinding = channel.unary_unary(
+                '/quorepo.v1.AccessService/SetBinding',
+                request_serializer=quorepo_dot_v1_dot_access__pb2.SetBindingRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_access__pb2.AccessChange.FromString,
+                _registered_method=True)
+        self.RemoveBinding = channel.unary_unary(
+                '/quorepo.v1.AccessService/RemoveBinding',
+                request_serializer=quorepo_dot_v1_dot_access__pb2.RemoveBindingRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_access__pb2.AccessChange.FromString,
+                _registered_method=True)
         self.RotateSigningKey = channel.unary_unary(
                 '/quorepo.v1.AccessService/RotateSigningKey',
                 request_serializer=quorepo_dot_v1_dot_access__pb2.RotateSigningKeyRequest.SerializeToString,
@@ -161,7 +171,21 @@ class AccessServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RemoveIssuer(self, request, context):
-        """Removes an issuer, which ends all of its tokens.
+        """Removes an issuer and its bindings, which ends all of its tokens.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetBinding(self, request, context):
+        """Gives the tokens of an issuer with a URL rights by their claims. Replaces the binding of this name.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RemoveBinding(self, request, context):
+        """Removes a binding, which ends the rights that it gave, also in running requests.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -225,6 +249,16 @@ def add_AccessServiceServicer_to_server(servicer, server):
             'RemoveIssuer': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveIssuer,
                     request_deserializer=quorepo_dot_v1_dot_access__pb2.RemoveIssuerRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_access__pb2.AccessChange.SerializeToString,
+            ),
+            'SetBinding': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetBinding,
+                    request_deserializer=quorepo_dot_v1_dot_access__pb2.SetBindingRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_access__pb2.AccessChange.SerializeToString,
+            ),
+            'RemoveBinding': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveBinding,
+                    request_deserializer=quorepo_dot_v1_dot_access__pb2.RemoveBindingRequest.FromString,
                     response_serializer=quorepo_dot_v1_dot_access__pb2.AccessChange.SerializeToString,
             ),
             'RotateSigningKey': grpc.unary_unary_rpc_method_handler(
@@ -502,6 +536,60 @@ class AccessService:
             target,
             '/quorepo.v1.AccessService/RemoveIssuer',
             quorepo_dot_v1_dot_access__pb2.RemoveIssuerRequest.SerializeToString,
+            quorepo_dot_v1_dot_access__pb2.AccessChange.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetBinding(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.AccessService/SetBinding',
+            quorepo_dot_v1_dot_access__pb2.SetBindingRequest.SerializeToString,
+            quorepo_dot_v1_dot_access__pb2.AccessChange.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveBinding(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.AccessService/RemoveBinding',
+            quorepo_dot_v1_dot_access__pb2.RemoveBindingRequest.SerializeToString,
             quorepo_dot_v1_dot_access__pb2.AccessChange.FromString,
             options,
             channel_credentials,

@@ -59,7 +59,11 @@ class AccessServiceStub:
     RevokeIssued: _grpc.UnaryUnaryMultiCallable[_access_pb2.RevokeIssuedRequest, _access_pb2.AccessChange]
     """Ends the tokens that an issuer has minted until now."""
     RemoveIssuer: _grpc.UnaryUnaryMultiCallable[_access_pb2.RemoveIssuerRequest, _access_pb2.AccessChange]
-    """Removes an issuer, which ends all of its tokens."""
+    """Removes an issuer and its bindings, which ends all of its tokens."""
+    SetBinding: _grpc.UnaryUnaryMultiCallable[_access_pb2.SetBindingRequest, _access_pb2.AccessChange]
+    """Gives the tokens of an issuer with a URL rights by their claims. Replaces the binding of this name."""
+    RemoveBinding: _grpc.UnaryUnaryMultiCallable[_access_pb2.RemoveBindingRequest, _access_pb2.AccessChange]
+    """Removes a binding, which ends the rights that it gave, also in running requests."""
     RotateSigningKey: _grpc.UnaryUnaryMultiCallable[_access_pb2.RotateSigningKeyRequest, _access_pb2.AccessChange]
     """Replaces the cluster's own key, which ends all tokens and bundle URLs that it signed. Needs an admin of `/`."""
 
@@ -91,7 +95,11 @@ class AccessServiceAsyncStub(AccessServiceStub):
     RevokeIssued: _aio.UnaryUnaryMultiCallable[_access_pb2.RevokeIssuedRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
     """Ends the tokens that an issuer has minted until now."""
     RemoveIssuer: _aio.UnaryUnaryMultiCallable[_access_pb2.RemoveIssuerRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
-    """Removes an issuer, which ends all of its tokens."""
+    """Removes an issuer and its bindings, which ends all of its tokens."""
+    SetBinding: _aio.UnaryUnaryMultiCallable[_access_pb2.SetBindingRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
+    """Gives the tokens of an issuer with a URL rights by their claims. Replaces the binding of this name."""
+    RemoveBinding: _aio.UnaryUnaryMultiCallable[_access_pb2.RemoveBindingRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
+    """Removes a binding, which ends the rights that it gave, also in running requests."""
     RotateSigningKey: _aio.UnaryUnaryMultiCallable[_access_pb2.RotateSigningKeyRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
     """Replaces the cluster's own key, which ends all tokens and bundle URLs that it signed. Needs an admin of `/`."""
 
@@ -180,7 +188,23 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.RemoveIssuerRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
-        """Removes an issuer, which ends all of its tokens."""
+        """Removes an issuer and its bindings, which ends all of its tokens."""
+
+    @_abc_1.abstractmethod
+    def SetBinding(
+        self,
+        request: _access_pb2.SetBindingRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
+        """Gives the tokens of an issuer with a URL rights by their claims. Replaces the binding of this name."""
+
+    @_abc_1.abstractmethod
+    def RemoveBinding(
+        self,
+        request: _access_pb2.RemoveBindingRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
+        """Removes a binding, which ends the rights that it gave, also in running requests."""
 
     @_abc_1.abstractmethod
     def RotateSigningKey(

@@ -16,7 +16,9 @@ __all__ = [
     "AccessChange",
     "AccessCheck",
     "AddedIssuer",
+    "Binding",
     "Callback",
+    "ClaimCondition",
     "Credential",
     "Grant",
     "Issuer",
@@ -162,6 +164,27 @@ class MintedToken:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class ClaimCondition:
+    """A claim must be one of `values`, or match one of `globs`."""
+
+    claim: str
+    values: tuple[str, ...]
+    globs: tuple[str, ...]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Binding:
+    """What a CI job's token gets if it meets all conditions."""
+
+    name: str
+    conditions: tuple[ClaimCondition, ...]
+    repositories: tuple[str, ...]
+    operations: tuple[TokenOperation, ...]
+    refs: tuple[str, ...]  # empty: all
+
+
+@with_added_fields
+@dataclasses.dataclass(frozen=True, slots=True)
 class Issuer:
     """A platform that signs tokens itself, and the limits of those tokens."""
 
@@ -171,6 +194,9 @@ class Issuer:
     operations: tuple[TokenOperation, ...]
     audience: str
     life_max_s: float
+    url: str = added("")
+    discovers: bool = added(False)  # the nodes keep the keys as `url` publishes them
+    bindings: tuple[Binding, ...] = added(())
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -163,6 +163,12 @@ class EdgeMetrics:
             "kind",
             "result",
         )
+        self.issuer_refreshes = self._counter(
+            "quorepo_issuer_refreshes",
+            "Refreshes of an issuer's keys, by result: unchanged; changed; failed; overtaken: by"
+            " another change; held_back: not asked, after too many tokens with unknown keys.",
+            "result",
+        )
         self.callback_seconds = self._histogram(
             "quorepo_callback_seconds",
             "Time from a request to a callback to its answer or its failure.",

@@ -16,7 +16,8 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
     callbacks  previews              reads
                callbacks             sender
     access     guests                directory, sender
-               logins                directory, guests, previews, users_file
+               issuer_keys           core, directory, sender
+               logins                directory, guests, issuer_keys, previews, users_file
                guard                 directory, logins, reads
                visible_refs          guard
                visible_repositories  directory, guard, reads
@@ -102,6 +103,7 @@ from quorepo.rpc.edge.access.cookies import Cookies
 from quorepo.rpc.edge.access.demo_link import DemoLink
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.guests import Guests
+from quorepo.rpc.edge.access.issuer_keys import IssuerKeys
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.minting import Minter
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
@@ -319,7 +321,12 @@ class Edge:
         self.previews = Previews(self.reads, self.tasks, self.clock, config.node)
         self.callbacks = Callbacks(self.sender, config.advertise, config.git)
         self.guests = Guests(self.directory, self.sender, self.tasks)
-        self.logins = Logins(self.directory, self.guests, self.previews, self.users_file)
+        self.issuer_keys = IssuerKeys(
+            self.core, self.directory, self.sender, self.clock, self.metrics, config.node
+        )
+        self.logins = Logins(
+            self.directory, self.guests, self.issuer_keys, self.previews, self.users_file
+        )
         self.guard = Guard(self.directory, self.logins, self.reads, self.metrics)
         self.past = Past(self.guard.authorize_past, self.core, self.reads, self.clock)
         self.reads.at_moment = self.past.view
@@ -584,8 +591,8 @@ class Edge:
         )
         return [
             AccessService(
-                access_calls, self.core, self.directory, self.guard, self.minter, self.reads,
-                self.users_file,
+                access_calls, self.core, self.directory, self.guard, self.issuer_keys, self.minter,
+                self.reads, self.users_file,
             ),
             UserService(
                 access_calls, self.directory, self.guard, self.node_reports, self.reads,

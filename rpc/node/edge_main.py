@@ -105,6 +105,7 @@ def _look_after(stack: contextlib.AsyncExitStack, edge: Edge) -> list[asyncio.Ta
     _in_background(stack, edge.health_watch.run(), "health")
     _in_background(stack, edge.stale_reads.watch(), "majority")
     _in_background(stack, edge.access_changes.note_uses(), "uses of credentials")
+    _in_background(stack, edge.issuer_keys.follow(), "keys of issuers")
     return [
         _in_background(stack, edge.upkeep.run(), "upkeep"),
         _in_background(stack, edge.derivation.run(), "derivation"),

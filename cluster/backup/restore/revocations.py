@@ -65,6 +65,7 @@ class _Comparison:
             yield "check users and grants: another timeline cut its history of revocations", None
         yield from self._users()
         yield from self._grants()
+        yield from self._bindings()
         yield from self._issuers()
         yield from self._secrets()
         yield from self._pasts()
@@ -163,11 +164,21 @@ class _Comparison:
         is_folder = scope.endswith("/")
         return scope if is_folder else min(access_lookups.paths_of(self._own, scope), default="")
 
+    def _bindings(self) -> _Changes:
+        """A binding that has changed since goes too, because the change may have narrowed it."""
+        for name, _ in self._lacking("SELECT name, record FROM policies WHERE kind = 'binding'"):
+            issuer = name.partition("/")[0]
+            causes = (("binding set", name), ("binding remove", name), ("issuer remove", issuer))
+            if any(self._happened(*cause) for cause in causes):
+                removal = access_pb2.SetPolicy(kind="binding", scope="/", name=name)
+                yield f"binding {name} is removed", removal
+
     def _issuers(self) -> _Changes:
         for name, then in self._lacking("SELECT name, record FROM issuers"):
             later = b"".join(access_lookups.issuer(self._later, name))
             kept = self._narrowing.issuer(then, later)
-            if kept != then and self._happened("issuer add" if later else "issuer remove", name):
+            causes = ("issuer add", "issuer keys") if later else ("issuer remove",)
+            if kept != then and any(self._happened(cause, name) for cause in causes):
                 change = access_pb2.SetIssuer(name=name, record=kept, replace=True)
                 yield f"issuer {name} is {'narrowed' if kept else 'removed'}", change
         for issuer, sub, revoked_ms in self._later.execute("SELECT * FROM revocations").fetchall():

@@ -366,6 +366,7 @@ class SetIssuer(_message.Message):
     RECORD_FIELD_NUMBER: _builtins.int
     REPLACE_FIELD_NUMBER: _builtins.int
     SUMMARY_FIELD_NUMBER: _builtins.int
+    REFRESHES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     record: _builtins.bytes
     """a quorepo.v1.Issuer, which apply does not read; empty: removes the issuer"""
@@ -373,6 +374,8 @@ class SetIssuer(_message.Message):
     """an issuer of this name may exist"""
     summary: _builtins.str
     """for the history"""
+    refreshes: _builtins.bytes
+    """level 10: only if the stored record still has this SHA-256"""
     def __init__(
         self,
         *,
@@ -380,10 +383,11 @@ class SetIssuer(_message.Message):
         record: _builtins.bytes = ...,
         replace: _builtins.bool = ...,
         summary: _builtins.str = ...,
+        refreshes: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "record", b"record", "replace", b"replace", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "record", b"record", "refreshes", b"refreshes", "replace", b"replace", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

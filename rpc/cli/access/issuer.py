@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import click
 
+from quorepo.rpc.cli.access.binding import bind, bindings, unbind
 from quorepo.rpc.cli.access.options import read_key
 from quorepo.rpc.cli.access.reports import emit_change, emit_rows
 from quorepo.rpc.cli.common.client import api_client
@@ -28,22 +29,34 @@ def issuer() -> None:
     """
 
 
+issuer.add_command(bind)
+issuer.add_command(bindings)
+issuer.add_command(unbind)
+
+
 @issuer.command("add")
 @click.argument("name")
+@click.option(
+    "--url", help="The claim iss of an OpenID Connect issuer, in place of --key and --below."
+)
+@click.option(
+    "--jwks",
+    metavar="FILE",
+    type=click.Path(allow_dash=True),
+    help="With --url: its keys, if the nodes cannot get them from the URL.",
+)
 @click.option(
     "--key",
     "keys",
     metavar="FILE",
     type=click.Path(allow_dash=True),
     multiple=True,
-    required=True,
     help="A public key in PEM format: Ed25519, P-256 or RSA. May be repeated.",
 )
 @click.option(
     "--below",
     metavar="PATH",
     multiple=True,
-    required=True,
     help="Its tokens open only repositories below this path. May be repeated.",
 )
 @click.option(
@@ -62,6 +75,8 @@ def issuer() -> None:
 @common_options
 def add(
     name: str,
+    url: str | None,
+    jwks: str | None,
     keys: tuple[str, ...],
     below: tuple[str, ...],
     operations: tuple[TokenOperation, ...],
@@ -73,24 +88,39 @@ def add(
 ) -> None:
     """Registers an issuer's public keys. NAME is the claim iss of its tokens.
 
+    With --url, the nodes follow the keys that the issuer publishes, and its tokens get their rights
+    from `quorepo access issuer bind`.
+
     \b
     Example:
       openssl genpkey -algorithm ed25519 -out forge.pem
       openssl pkey -in forge.pem -pubout -out forge.pub.pem
       quorepo access issuer add forge --key forge.pub.pem --below customers/
+      quorepo access issuer add github --url https://token.actions.githubusercontent.com
     """
+    if url is not None and (keys or below or operations):
+        raise click.UsageError("--url takes no --key, --below or --operation: bindings give rights")
+    if url is None and (jwks or not (keys and below)):
+        missing = "--url" if jwks else "--below" if keys else "--key"
+        raise click.UsageError(f"Missing option '{missing}'.")
     with api_client(settings) as client:
-        added = client.access.add_issuer(
-            name,
-            [read_key(key) for key in keys],
-            below=below,
-            operations=operations or None,
-            audience=audience,
-            life_max_s=life_max_s,
-            replace=replace,
-            request_id=request_id,
-        )
+        common: dict[str, Any] = {
+            "audience": audience,
+            "life_max_s": life_max_s,
+            "replace": replace,
+            "request_id": request_id,
+        }
+        if url is None:
+            pems = [read_key(key) for key in keys]
+            added = client.access.add_issuer(
+                name, pems, below=below, operations=operations or None, **common
+            )
+        else:
+            text = None if jwks is None else read_key(jwks).decode(errors="replace")
+            added = client.access.add_oidc_issuer(name, url, jwks=text, **common)
     sentence = f"registered issuer {name}; its tokens need the claim aud {added.issuer.audience}"
+    if url:
+        sentence += ", and a binding (quorepo access issuer bind)"
     emit_change(added.change, _document(added.issuer), settings.output, sentence)
 
 
@@ -105,7 +135,10 @@ def list_(settings: Settings) -> None:
     """
     with api_client(settings) as client:
         documents = [_document(found) for found in client.access.issuers()]
-    emit_rows(documents, settings.output, ("name", "below", "operations", "audience", "life_max_s"))
+    columns = ["name", "below", "operations", "audience", "life_max_s"]
+    if any(document["url"] for document in documents):
+        columns.append("url")
+    emit_rows(documents, settings.output, columns)
 
 
 @issuer.command("revoke")
@@ -134,7 +167,7 @@ def revoke(name: str, sub: str | None, request_id: str | None, settings: Setting
 @request_id_option
 @common_options
 def remove(name: str, request_id: str | None, settings: Settings) -> None:
-    """Removes an issuer, which ends all of its tokens.
+    """Removes an issuer and its bindings, which ends all of its tokens.
 
     \b
     Example:
@@ -153,4 +186,6 @@ def _document(found: Issuer) -> dict[str, Any]:
         "audience": found.audience,
         "life_max_s": found.life_max_s,
         "public_keys": list(found.public_keys),
+        "url": found.url or None,
+        "discovers": found.discovers,
     }

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from google.protobuf.message import Message
 
@@ -26,7 +26,7 @@ from quorepo.rpc.client.access_types import (
 from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.by_name import taken
-from quorepo.rpc.client.errors import InvalidArgument
+from quorepo.rpc.client.errors import InvalidArgument, node_too_old
 from quorepo.rpc.client.literals import Role, TokenOperation
 from quorepo.v1 import access_pb2 as pb
 
@@ -167,6 +167,83 @@ class Access:
         answer: pb.AddIssuerResponse = await self._calls.unary(request)
         return taken(AddedIssuer, answer)
 
+    async def add_oidc_issuer(
+        self,
+        name: str,
+        url: str,
+        *,
+        jwks: str | None = None,
+        audience: str = "",
+        life_max_s: float | None = None,
+        replace: bool = False,
+        request_id: str | None = None,
+    ) -> AddedIssuer:
+        """Registers an OpenID Connect issuer. Its tokens open nothing until `bind`.
+
+        Args:
+            url: the claim `iss` of its tokens.
+            jwks: its keys; None: the nodes get them from `url`, and follow a rotation.
+
+        The other arguments are those of `add_issuer`.
+        """
+        if not url or jwks == "":
+            raise InvalidArgument.unsent("the issuer's URL or its JWKS is empty")
+        issuer = pb.Issuer(name=name, url=url, audience=audience, life_max_s=lifetime_s(life_max_s))
+        request = pb.AddIssuerRequest(
+            request_id=codecs.request_uuid(request_id), issuer=issuer, replace=replace, jwks=jwks
+        )
+        try:
+            answer: pb.AddIssuerResponse = await self._calls.unary(request)
+        except InvalidArgument as error:
+            if "a path that its tokens stay below" in str(error):  # the node has dropped `url`
+                what = "the node does not know issuers with a URL"
+                raise node_too_old(what, error.conclusion, error.request_id) from error
+            raise
+        return taken(AddedIssuer, answer)
+
+    async def bind(
+        self,
+        issuer: str,
+        name: str,
+        *,
+        repositories: str | Sequence[str],
+        claims: Mapping[str, str | Sequence[str]] | None = None,
+        globs: Mapping[str, str | Sequence[str]] | None = None,
+        operations: Sequence[TokenOperation] = ("read",),
+        refs: str | Sequence[str] | None = None,
+        request_id: str | None = None,
+    ) -> AccessChange:
+        """Gives the issuer's tokens rights by their claims. Replaces the binding of this name.
+
+        Args:
+            repositories: `team/app`, `team/` or `/`.
+            claims: each claim must have this value, or one of these values.
+            globs: the same with `*` and `?`. A claim that is also in `claims` may match either.
+            refs: the patterns of the refs that a token may change; None: all.
+        """
+        if not operations or (refs is not None and not refs):  # a node would take its defaults
+            raise InvalidArgument.unsent("operations or refs is empty")
+        claims, globs = claims or {}, globs or {}
+        binding = pb.Binding(
+            name=name, repositories=_many(repositories), operations=operations, refs=_many(refs)
+        )
+        for claim in {**claims, **globs}:
+            values, patterns = _many(claims.get(claim)), _many(globs.get(claim))
+            binding.conditions.add(claim=claim, values=values, globs=patterns)
+        request = pb.SetBindingRequest(
+            request_id=codecs.request_uuid(request_id), issuer_name=issuer, binding=binding
+        )
+        return await self._change(request)
+
+    async def unbind(
+        self, issuer: str, name: str, *, request_id: str | None = None
+    ) -> AccessChange:
+        """Removes a binding, which ends the rights that it gave."""
+        request = pb.RemoveBindingRequest(
+            request_id=codecs.request_uuid(request_id), issuer_name=issuer, binding_name=name
+        )
+        return await self._change(request)
+
     async def issuers(self) -> tuple[Issuer, ...]:
         """All issuers, in the order of their names."""
         answer: pb.ListIssuersResponse = await self._calls.unary(pb.ListIssuersRequest())
@@ -192,3 +269,7 @@ class Access:
 
     async def _change(self, request: Message) -> AccessChange:
         return taken(AccessChange, await self._calls.unary(request))
+
+
+def _many(given: str | Sequence[str] | None) -> Sequence[str]:
+    return [given] if isinstance(given, str) else given or []

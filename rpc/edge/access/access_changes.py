@@ -14,6 +14,8 @@ import os
 import time
 
 from quorepo.cluster.state import access_lookups, caller_lookups
+from quorepo.cluster.state.access_schema import BINDING
+from quorepo.cluster.state.outside_schema import OUTSIDE_LEVEL
 from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1.access_pb2 import (
     AccessResult,
@@ -35,6 +37,7 @@ from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.request.rights import Place
 from quorepo.storage.errors import NotFound, OutcomeUnknown, QuorepoError, Rejected, Unavailable
 from quorepo.storage.logs import fields
+from quorepo.v1.access_pb2 import Issuer
 from quorepo.v1.callback_pb2 import SetCallbackRequest
 from quorepo.v1.rule_pb2 import Rule
 
@@ -189,6 +192,8 @@ def new_key(*, replace: bool) -> ChangeAccess:
 def _level_of(change: ChangeAccess) -> int:
     """The level of what an older node cannot apply, or would not act on."""
     policy = change.set_policy
+    if policy.kind == BINDING or Issuer.FromString(change.set_issuer.record).url:
+        return OUTSIDE_LEVEL
     if policy.kind == RULE and has_quota(Rule.FromString(policy.record)):
         return WORK_LEVEL
     renames = policy.kind == KIND and SetCallbackRequest.FromString(policy.record).callback.renames

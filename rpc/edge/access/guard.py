@@ -324,8 +324,10 @@ class Guard:
                 return self._absent(place.path)
         what = f"do this ({action})" if place == EVERYTHING else f"{action} {place.path!r}"
         if not identity.is_within_limits(action, place):
+            missed = (each for limit in identity.limits for each in limit.missed)
+            why = next((f": {why}" for why, other in missed if other.allows(action, place)), "")
             return PermissionDenied(
-                f"this token of {identity.user!r} may not {what}",
+                f"this token of {identity.user!r} may not {what}{why}",
                 next_step="use a token that was made for it",
             )
         role = highest((identity.role, granted_role(self._directory, identity, place)))

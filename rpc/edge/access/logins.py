@@ -17,13 +17,17 @@ from typing import NamedTuple
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_schema import ID_BYTES
 from quorepo.rpc.common.tokens import TOKEN_PREFIX, token_digest
+from quorepo.rpc.edge.access.bindings import bound_limit
 from quorepo.rpc.edge.access.grants import is_public
 from quorepo.rpc.edge.access.guests import Credential, Guests, NobodyToAsk
+from quorepo.rpc.edge.access.issuer_keys import IssuerKeys, issuers_by_url
 from quorepo.rpc.edge.access.signed_tokens import (
     OWN_ISSUER,
     Issued,
+    Job,
     Minted,
     Reach,
+    UnknownKey,
     check_issued,
     check_minted,
     issuer_of,
@@ -32,12 +36,12 @@ from quorepo.rpc.edge.access.users_file import FileUsers, UsersFile
 from quorepo.rpc.edge.callbacks.previews import Previews
 from quorepo.rpc.edge.callbacks.records import authenticating
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.request.rights import ANONYMOUS, Identity, Proof
+from quorepo.rpc.edge.request.rights import ANONYMOUS, Identity, Limit, Proof
 from quorepo.storage.errors import PermissionDenied, Unauthenticated, Unavailable
 from quorepo.storage.moments import path_of
 from quorepo.v1 import access_pb2
 
-HEADER_CHARACTERS_MAX = 4096
+HEADER_CHARACTERS_MAX = 7168  # GitLab lists a user's groups; aiohttp and gRPC take 8 KiB
 _NEXT_STEP = "pass a token as the password (HTTP Basic) or as a bearer token"
 _GRACE_MS = 60_000  # for the clock of an issuer
 _DAY_MS = 86_400_000
@@ -64,10 +68,16 @@ class Logins:
     """
 
     def __init__(
-        self, directory: Directory, guests: Guests, previews: Previews, users_file: UsersFile
+        self,
+        directory: Directory,
+        guests: Guests,
+        issuer_keys: IssuerKeys,
+        previews: Previews,
+        users_file: UsersFile,
     ) -> None:
         self._directory = directory
         self._guests = guests
+        self._issuer_keys = issuer_keys
         self._previews = previews
         self._users_file = users_file
         self.used: set[bytes] = set()  # digests whose use today is not yet in the directory
@@ -148,8 +158,13 @@ class Logins:
         if proof.kind == "signed":
             if issuer_of(proof.value) == OWN_ISSUER:
                 return self._minted_claims(proof.value)
-            maker, key = check_issued(proof.value, self._issuer(issuer_of(proof.value)))
-            maker_id = _key_id(key)
+            claims, key = check_issued(proof.value, self._issuer(issuer_of(proof.value)))
+            if isinstance(claims, Job):
+                raise PermissionDenied(
+                    "a token that gets its rights from bindings cannot mint",
+                    next_step="pass on the job's own token",
+                )
+            maker, maker_id = claims, _key_id(key)
         return Minted(
             iss=OWN_ISSUER, sub=identity.user, exp=0, reach=(), maker=maker, maker_id=maker_id
         )
@@ -169,7 +184,11 @@ class Logins:
         if directory.is_due:
             await directory.confirm()
         try:
-            return self._replicated(proofs[-1])
+            try:
+                return self._replicated(proofs[-1])
+            except UnknownKey:
+                await self._issuer_keys.after_unknown_key(issuer_of(proofs[-1].value))
+                return self._replicated(proofs[-1])
         except Unauthenticated as error:
             if directory.is_cut_off and is_ours:
                 raise Unavailable(
@@ -218,36 +237,48 @@ class Logins:
                 return _Judged(identity, used_ms=row.used_ms)
         raise _unknown(proof.kind)
 
-    def _issuer(self, name: str) -> bytes:
+    def _issuer(self, iss: str) -> bytes:
         """An unknown issuer has no keys, so strangers do not learn which issuers exist."""
-        return next(iter(self._directory.rows(access_lookups.issuer, name)), b"")
+        if "://" in iss:
+            return issuers_by_url(self._directory).get(iss, b"")
+        record = b"".join(self._directory.rows(access_lookups.issuer, iss))
+        return b"" if access_pb2.Issuer.FromString(record).url else record
 
-    def _issued(self, proof: Proof, claims: Issued, key_id: str) -> _Judged:
+    def _issued(self, proof: Proof, claims: Issued | Job, key_id: str) -> _Judged:
         issuer = access_pb2.Issuer.FromString(self._issuer(claims.iss))
-        revoked = self._directory.rows(access_lookups.revocations, claims.iss, claims.sub)
+        revoked = self._directory.rows(access_lookups.revocations, issuer.name, claims.sub)
         is_revoked = any(claims.iat * 1000 <= revoked_ms for revoked_ms in revoked)
         if is_revoked or key_id not in map(_key_id, issuer.public_keys):
             raise Unauthenticated(
                 "the token was revoked", next_step="get a new token, with a later claim 'iat'"
             )
         if issuer.audience not in ((claims.aud,) if isinstance(claims.aud, str) else claims.aud):
-            raise Unauthenticated(f"the token's claim 'aud' must be {issuer.audience!r}")
+            # Any stranger has a valid token of a public issuer.
+            wanted = (
+                "the audience that its issuer has here" if issuer.url else repr(issuer.audience)
+            )
+            raise Unauthenticated(f"the token's claim 'aud' must be {wanted}")
         if claims.iat and claims.exp - claims.iat > issuer.life_max_s + _GRACE_MS / 1000:
             raise Unauthenticated(f"this issuer's tokens may live {issuer.life_max_s:g} s at most")
-        if not (claims.repositories or claims.repository_ids):
-            raise Unauthenticated("the token has no claim 'repositories' or 'repository_ids'")
-        most = Reach.model_validate(
-            {"repositories": tuple(issuer.below), "operations": tuple(issuer.operations)}
-        )
         identity = Identity(
-            f"{claims.iss}:{claims.sub}",
-            limits=(most.limit(), claims.limit()),
+            f"{issuer.name}:{claims.sub}",
+            limits=self._limits(issuer, claims),
             expires_ms=int(claims.exp * 1000) + _GRACE_MS,
             is_replicated=True,
             proof=proof,
         )
         begins_s = max(claims.nbf, claims.iat, claims.exp - issuer.life_max_s)
         return _Judged(identity, int(begins_s * 1000) - _GRACE_MS)
+
+    def _limits(self, issuer: access_pb2.Issuer, claims: Issued | Job) -> tuple[Limit, ...]:
+        if isinstance(claims, Job):
+            return (bound_limit(self._directory, issuer.name, dict(claims)),)
+        if not (claims.repositories or claims.repository_ids):
+            raise Unauthenticated("the token has no claim 'repositories' or 'repository_ids'")
+        most = Reach.model_validate(
+            {"repositories": tuple(issuer.below), "operations": tuple(issuer.operations)}
+        )
+        return most.limit(), claims.limit()
 
     def _minted_claims(self, token: bytes) -> Minted:
         return check_minted(token, tuple(self._directory.rows(access_lookups.signing_key)))

@@ -12,7 +12,7 @@ from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.guard import Guard
-from quorepo.rpc.edge.access.logins import HEADER_CHARACTERS_MAX, Logins
+from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.ref_patterns import checked_patterns, is_all_hidden, may_overlap
 from quorepo.rpc.edge.access.signed_tokens import Minted, Reach, sign
 from quorepo.rpc.edge.core_client.rejections import MembersTooOld
@@ -25,7 +25,8 @@ from quorepo.v1 import access_pb2
 _TTL_S = 3600
 _TTL_S_MAX = 100 * 366 * 86_400
 _NAME_CHARACTERS_MAX = 255
-_TOKEN_CHARACTERS_MAX = HEADER_CHARACTERS_MAX * 3 // 4 - 100  # in base64, beside a user name
+# In base64 and beside a user name, it must fit the header that a node before 0.6.0 takes.
+_TOKEN_CHARACTERS_MAX = 4096 * 3 // 4 - 100
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

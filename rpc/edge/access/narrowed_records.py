@@ -12,11 +12,14 @@ def narrowed_issuer(then: bytes, later: bytes) -> bytes:
     """The issuer with what both records allow; empty if that is nothing."""
     old, new = access_pb2.Issuer.FromString(then), access_pb2.Issuer.FromString(later)
     old.public_keys[:] = [key for key in old.public_keys if key in new.public_keys]
+    old.discovers &= new.discovers
     old.operations[:] = [one for one in old.operations if one in new.operations]
     old.below[:] = dict.fromkeys(_within(old.below, new.below) + _within(new.below, old.below))
     old.life_max_s = min(old.life_max_s, new.life_max_s)
-    is_left = old.public_keys and old.operations and old.below and old.audience == new.audience
-    return old.SerializeToString() if is_left else b""
+    has_keys = old.public_keys or old.discovers
+    opens = old.url or (old.operations and old.below)
+    is_same = (old.url, old.audience) == (new.url, new.audience)
+    return old.SerializeToString() if has_keys and opens and is_same else b""
 
 
 def _within(paths: Sequence[str], others: Sequence[str]) -> list[str]:

@@ -28,7 +28,7 @@ class RefRule:
     scope: str = ""  # empty: it comes from the caller's token
     pattern: str = ""  # empty for an inverted rule
     is_inverted: bool = False  # it holds for the refs that do not match
-    is_minted: bool = False  # a minted token's limit, which also holds for the refs of a fork
+    is_minted: bool = False  # of a minted token or a binding: it also holds for a fork's refs
     has_pushers: bool = False
     may_push: bool = True
     no_force: bool = False
@@ -69,14 +69,14 @@ def has_quota(rule: rule_pb2.Rule) -> bool:
 def rules_for(directory: Directory, identity: Identity, place: Place) -> tuple[RefRule, ...]:
     """The rules by what this node knows now."""
     if not directory.is_in_use:
-        return tuple(_of_token(identity))
+        return tuple(_of_token(identity, place))
     names = subjects_of(directory, identity.account)
     maker = identity.minted_by or identity.user
     if not identity.account and ":" in maker:
         # A callback's user is PATH/:NAME, and a path may hold a colon.
         source, colon, _sub = maker.partition("/:" if identity.voucher else ":")
         names = (maker, f"{source}{colon}*")
-    return (*directory.remembered(_stored, directory, names, place), *_of_token(identity))
+    return (*directory.remembered(_stored, directory, names, place), *_of_token(identity, place))
 
 
 def _stored(directory: Directory, names: tuple[str, ...], place: Place) -> list[RefRule]:
@@ -102,18 +102,18 @@ def _stored(directory: Directory, names: tuple[str, ...], place: Place) -> list[
     return rules
 
 
-def _of_token(identity: Identity) -> Iterator[RefRule]:
+def _of_token(identity: Identity, place: Place) -> Iterator[RefRule]:
     for limit in identity.limits:
-        if limit.refs is None:
+        if (limited := limit.refs_at(place)) is None:
             continue
         # A short name opens only branches, because a tag of the same name would hide the branch.
-        patterns = [ref.pattern for ref in limit.refs]
+        patterns = [ref.pattern for ref in limited]
         allowed = compile_patterns(*patterns, with_tags=False)
         name = "the token's claim 'refs'"
-        if limit.is_minted:
+        if is_minted := limit.is_minted or bool(limit.parts):
             name = f"the token's limit to {', '.join(map(repr, patterns))[:200]}"
-        yield RefRule(name, allowed, is_inverted=True, is_minted=limit.is_minted, may_push=False)
-        for pattern, no_force, no_delete in limit.refs:
+        yield RefRule(name, allowed, is_inverted=True, is_minted=is_minted, may_push=False)
+        for pattern, no_force, no_delete in limited:
             if no_force or no_delete:
                 refs = compile_patterns(pattern, with_tags=True)
                 name = f"the token's rule {pattern!r}"

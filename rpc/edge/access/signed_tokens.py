@@ -95,8 +95,10 @@ class Reach(BaseModel):
         )
 
 
-class Issued(Reach):
-    """The claims of an issuer's token."""
+class Standard(BaseModel):
+    """The claims that every issuer's token has."""
+
+    model_config = ConfigDict(frozen=True)
 
     iss: str
     sub: _Text
@@ -104,6 +106,27 @@ class Issued(Reach):
     exp: _Time
     iat: _Time = 0
     nbf: _Time = 0
+
+
+class Issued(Standard, Reach):
+    """The claims of a token that names its own rights."""
+
+
+class Job(Standard):
+    """The claims of a token whose issuer has a URL. Only bindings give them a meaning."""
+
+    model_config = ConfigDict(extra="allow")
+
+
+class UnknownKey(Unauthenticated):
+    """None of the issuer's stored keys has signed a token."""
+
+
+def checked_operations(operations: Sequence[str]) -> tuple[str, ...]:
+    """Raises InvalidArgument."""
+    if unknown := sorted(set(operations) - set(OPERATIONS)):
+        raise InvalidArgument(f"operation {unknown[0][:80]!r} is none of {', '.join(OPERATIONS)}")
+    return tuple(operations)
 
 
 class Minted(BaseModel):
@@ -135,7 +158,7 @@ def issuer_of(token: bytes) -> str:
 
 
 @functools.lru_cache(maxsize=_VERIFIED_MAX)
-def check_issued(token: bytes, record: bytes) -> tuple[Issued, str]:
+def check_issued(token: bytes, record: bytes) -> tuple[Issued | Job, str]:
     """The claims of a token that the issuer of this record signed, and the key that verified it.
 
     The token has passed `issuer_of`. Raises Unauthenticated.
@@ -146,12 +169,13 @@ def check_issued(token: bytes, record: bytes) -> tuple[Issued, str]:
             f"the token's algorithm {str(named)[:32]!a} is none of {', '.join(_ISSUED_ALGORITHMS)}"
         )
     issuer = access_pb2.Issuer.FromString(record)
+    kind: type[Issued | Job] = Job if issuer.url else Issued
     for pem in issuer.public_keys:
         # The key decides the algorithm, never the token.
         key, algorithms = public_key(pem)
-        if (claims := _verified(token, key, algorithms, Issued)) is not None:
+        if (claims := _verified(token, key, algorithms, kind)) is not None:
             return claims, pem
-    raise Unauthenticated("no registered key has signed this token")
+    raise UnknownKey("no registered key has signed this token")
 
 
 @functools.lru_cache(maxsize=_VERIFIED_MAX)

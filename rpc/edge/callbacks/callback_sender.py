@@ -110,7 +110,7 @@ class Sender:
                             content = await self._post(callback, body)
                     answer = expected.model_validate_json(content, context=callback)
                 except (_Unusable, aiohttp.ClientError, OSError, ValueError) as error:
-                    why = _reason(error, callback, expected)
+                    why = _reason(error, callback.timeout_s, expected)
                     metrics.callbacks.labels(kind, "failed").inc()
                     told = fields(path=path, kind=kind, why=why, cause=_cause(error))
                     log.warning("callback failed", extra=told)
@@ -140,29 +140,47 @@ class Sender:
         finally:
             turns.release()
 
+    async def get(self, url: str, timeout_s: float, bytes_max: int) -> bytes:
+        """A document, under the same checks. Raises Unavailable, whose message is the reason."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await self._request(urlsplit(url), {}, None, timeout_s, bytes_max)
+        except (_Unusable, aiohttp.ClientError, OSError, ValueError) as error:
+            raise Unavailable(_reason(error, timeout_s, Answer)) from None
+
     async def _post(self, callback: Callback, body: bytes) -> bytes:
+        signature = hmac.new(callback.secret.encode(), body, "sha256").hexdigest()
+        headers = {"Content-Type": "application/json", "Quorepo-Signature": f"sha256={signature}"}
         url = urlsplit(callback.url)
+        return await self._request(url, headers, body, callback.timeout_s, _ANSWER_BYTES_MAX)
+
+    async def _request(
+        self,
+        url: SplitResult,
+        more_headers: Mapping[str, str],
+        body: bytes | None,
+        timeout_s: float,
+        bytes_max: int,
+    ) -> bytes:
         loop = asyncio.get_running_loop()
         *others, last = await loop.run_in_executor(self._threads, self._prepare, url)
-        signature = hmac.new(callback.secret.encode(), body, "sha256").hexdigest()
         headers = {
             "Host": url.netloc,
             "User-Agent": "quorepo",
-            "Content-Type": "application/json",
             "Accept-Encoding": "identity",
-            "Quorepo-Signature": f"sha256={signature}",
+            **more_headers,
         }
         # A silent address must leave time for the next address.
-        timeout = aiohttp.ClientTimeout(sock_connect=callback.timeout_s / (len(others) + 1))
+        timeout = aiohttp.ClientTimeout(sock_connect=timeout_s / (len(others) + 1))
         async with aiohttp.ClientSession(
             headers=headers, timeout=timeout, auto_decompress=False
         ) as session:
             for address in others:
                 try:
-                    return await self._post_to(session, url, address, body)
+                    return await self._request_to(session, url, address, body, bytes_max)
                 except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
                     log.debug("callback's address is not reached", extra=fields(error=str(error)))
-            return await self._post_to(session, url, last, body)
+            return await self._request_to(session, url, last, body, bytes_max)
 
     def _prepare(self, url: SplitResult) -> list[str]:
         """Loads the CAs, and gives the allowed addresses of a URL as HOST:PORT. Blocks."""
@@ -185,13 +203,19 @@ class Sender:
         hosts = [address[0] for *_, address in found]
         return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host in hosts]
 
-    async def _post_to(
-        self, session: aiohttp.ClientSession, url: SplitResult, address: str, body: bytes
+    async def _request_to(
+        self,
+        session: aiohttp.ClientSession,
+        url: SplitResult,
+        address: str,
+        body: bytes | None,
+        bytes_max: int,
     ) -> bytes:
         """Connects to the address that was judged; the name serves only the certificate."""
-        async with session.post(
+        async with session.request(
+            "GET" if body is None else "POST",
             url._replace(netloc=address).geturl(),
-            data=io.BytesIO(body),
+            data=None if body is None else io.BytesIO(body),
             allow_redirects=False,
             ssl=self._tls or True,
             server_hostname=url.hostname if url.scheme == "https" else None,
@@ -201,16 +225,16 @@ class Sender:
             content = bytearray()
             async for piece in response.content.iter_any():
                 content += piece
-                if len(content) > _ANSWER_BYTES_MAX:
-                    raise _Unusable(f"its answer has more than {_ANSWER_BYTES_MAX} bytes")
+                if len(content) > bytes_max:
+                    raise _Unusable(f"its answer has more than {bytes_max} bytes")
             return bytes(content)
 
 
-def _reason(error: Exception, callback: Callback, expected: type[Answer]) -> str:
+def _reason(error: Exception, timeout_s: float, expected: type[Answer]) -> str:
     if isinstance(error, _Unusable):
         return str(error)
     if isinstance(error, TimeoutError):
-        return f"it did not answer within {callback.timeout_s:g} s"
+        return f"it did not answer within {timeout_s:g} s"
     if isinstance(error, ValidationError):
         where = error.errors()[0]["loc"]
         if not where:

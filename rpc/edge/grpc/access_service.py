@@ -9,20 +9,24 @@ from typing import Protocol
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_lookups import GrantRow
+from quorepo.cluster.state.access_schema import BINDING
 from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.internal.v1.access_pb2 import AccessResult, ChangeAccess
 from quorepo.rpc.edge.access.access_changes import AccessChanges, new_key
+from quorepo.rpc.edge.access.bindings import checked_binding, stored_bindings
 from quorepo.rpc.edge.access.grants import grants_on, role_on
 from quorepo.rpc.edge.access.guard import Guard
-from quorepo.rpc.edge.access.minting import Minter, checked_ttl_s
+from quorepo.rpc.edge.access.issuer_keys import IssuerKeys, issuers_by_url
+from quorepo.rpc.edge.access.minting import Minter
 from quorepo.rpc.edge.access.remaining_grants import reaching
-from quorepo.rpc.edge.access.signed_tokens import OPERATIONS, OWN_ISSUER, public_key
+from quorepo.rpc.edge.access.signed_tokens import OWN_ISSUER
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, request_uuid, telling_request_id
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.grpc.issuer_checks import checked_issuer
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.origin import Origins
@@ -33,7 +37,6 @@ from quorepo.rpc.edge.request.rights import (
     Role,
     checked_name,
     highest,
-    normalize_scope,
 )
 from quorepo.storage.errors import (
     AlreadyExists,
@@ -45,7 +48,7 @@ from quorepo.storage.errors import (
 from quorepo.v1 import access_pb2, access_pb2_grpc
 
 _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
-_ISSUED_LIFE_S = 86_400
+_BINDINGS_MAX = 5000  # of one issuer; each new token is compared with all
 _REMAINING_MAX = 100
 
 
@@ -131,6 +134,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         core: Core,
         directory: Directory,
         guard: Guard,
+        issuer_keys: IssuerKeys,
         minter: Minter,
         reads: Reads,
         users_file: UsersFile,
@@ -139,6 +143,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         self._core = core
         self._directory = directory
         self._guard = guard
+        self._issuer_keys = issuer_keys
         self._minter = minter
         self._reads = reads
         self._users_file = users_file
@@ -268,21 +273,76 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
     ) -> access_pb2.AddIssuerResponse:
         """Stores the issuer with its defaults filled in."""
         await self._guard.authorize("admin")
-        issuer = _checked_issuer(request.issuer)
+        issuer = checked_issuer(request)
         if issuer.name in (OWN_ISSUER, "node") or issuer.name in self._users_file.users.roles:
             raise AlreadyExists(f"the name {issuer.name!r} is taken", next_step="use another name")
+        await self._reads.confirm()  # also, a node that is still joining has no cluster id
+        self._check_url(issuer, request.replace)
+        if issuer.discovers:
+            issuer.public_keys[:] = await self._issuer_keys.published(issuer.url)
         if not issuer.audience:
-            await self._reads.confirm()  # a node that is still joining has no cluster id
             status = await self._core.status(CORE_TIMEOUT_S, this_node_only=True)
             issuer.audience = f"{OWN_ISSUER}:{status.cluster_id}"
         stored = entries.SetIssuer(
             name=issuer.name,
             record=issuer.SerializeToString(),
             replace=request.replace,
-            summary=f"{', '.join(issuer.operations)} below {', '.join(issuer.below)}",
+            summary=issuer.url or f"{', '.join(issuer.operations)} below {', '.join(issuer.below)}",
         )
         change = await self._commit(request, context, ChangeAccess(set_issuer=stored))
         return access_pb2.AddIssuerResponse(issuer=issuer, change=change)
+
+    def _check_url(self, issuer: access_pb2.Issuer, replaces: bool) -> None:
+        if record := issuers_by_url(self._directory).get(issuer.url):
+            if (other := access_pb2.Issuer.FromString(record).name) != issuer.name:
+                raise AlreadyExists(
+                    f"issuer {other!r} has this URL", next_step="add a binding to that issuer"
+                )
+        elif replaces and any(old.url != issuer.url for old in self._stored(issuer.name)):
+            raise InvalidArgument(
+                f"the URL of issuer {issuer.name!r} cannot change, because bindings rely on it",
+                next_step="add an issuer of another name, or remove this one first",
+            )
+
+    def _stored(self, name: str) -> list[access_pb2.Issuer]:
+        records = self._directory.rows(access_lookups.issuer, name)
+        return [access_pb2.Issuer.FromString(record) for record in records]
+
+    async def SetBinding(
+        self, request: access_pb2.SetBindingRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """Stores the binding with its defaults filled in."""
+        await self._guard.authorize("admin")
+        name = checked_name(request.issuer_name, "an issuer")
+        binding = checked_binding(request.binding)
+        await self._reads.confirm()
+        if any(not issuer.url for issuer in self._stored(name)):
+            raise InvalidArgument(f"issuer {name!r} has no URL: its tokens name their own rights")
+        others = {each.name for each in stored_bindings(self._directory, name)} - {binding.name}
+        if len(others) >= _BINDINGS_MAX:
+            raise InvalidArgument(
+                f"issuer {name!r} has {_BINDINGS_MAX} bindings", next_step="join some with a list"
+            )
+        claims = (f"{c.claim}={'|'.join([*c.values, *c.globs])}" for c in binding.conditions)
+        policy = entries.SetPolicy(
+            kind=BINDING,
+            scope="/",
+            name=f"{name}/{binding.name}",
+            record=binding.SerializeToString(),
+            summary=f"{', '.join(binding.operations)} on {', '.join(binding.repositories)} "
+            f"for {', '.join(claims)}",
+        )
+        return await self._commit(request, context, ChangeAccess(set_policy=policy))
+
+    async def RemoveBinding(
+        self, request: access_pb2.RemoveBindingRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """Fails if there is no such binding, so that a mistyped name is noticed."""
+        await self._guard.authorize("admin")
+        issuer = checked_name(request.issuer_name, "an issuer")
+        name = f"{issuer}/{checked_name(request.binding_name, 'a binding')}"
+        policy = entries.SetPolicy(kind=BINDING, scope="/", name=name)
+        return await self._commit(request, context, ChangeAccess(set_policy=policy))
 
     async def ListIssuers(
         self, request: access_pb2.ListIssuersRequest, context: Context
@@ -291,7 +351,10 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         await self._guard.authorize("admin")
         await self._reads.confirm()
         records = await self._directory.many_rows(access_lookups.issuers)
-        return access_pb2.ListIssuersResponse(issuers=map(access_pb2.Issuer.FromString, records))
+        answer = access_pb2.ListIssuersResponse(issuers=map(access_pb2.Issuer.FromString, records))
+        for issuer in answer.issuers:
+            issuer.bindings.extend(stored_bindings(self._directory, issuer.name))
+        return answer
 
     async def RevokeIssued(
         self, request: access_pb2.RevokeIssuedRequest, context: Context
@@ -341,20 +404,3 @@ def role_of(value: int) -> Role:
         if role_message(role) == value:
             return role
     raise InvalidArgument(f"role must be one of {', '.join(ROLES)}")
-
-
-def _checked_issuer(given: access_pb2.Issuer) -> access_pb2.Issuer:
-    if not given.public_keys or not given.below:
-        raise InvalidArgument("an issuer needs a public key, and a path that its tokens stay below")
-    for pem in given.public_keys:
-        public_key(pem)
-    if unknown := sorted(set(given.operations) - set(OPERATIONS)):
-        raise InvalidArgument(f"operation {unknown[0][:80]!r} is none of {', '.join(OPERATIONS)}")
-    return access_pb2.Issuer(
-        name=checked_name(given.name, "an issuer"),
-        public_keys=given.public_keys,
-        below=[normalize_scope(path).removesuffix("/") + "/" for path in given.below],
-        operations=given.operations or OPERATIONS,
-        audience=given.audience,
-        life_max_s=checked_ttl_s(given.life_max_s, _ISSUED_LIFE_S),
-    )

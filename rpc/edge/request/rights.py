@@ -62,14 +62,29 @@ class Limit(NamedTuple):
     repository_ids: frozenset[str] = frozenset()
     refs: tuple[RefLimit, ...] | None = None  # None: all refs
     is_minted: bool = False  # the cluster signed it, not an issuer
+    parts: tuple[Limit, ...] = ()  # a CI job's bindings: one of them must allow the whole action
+    missed: tuple[tuple[str, Limit], ...] = ()  # bindings that the job does not match, and why
 
     def allows(self, action: Action, place: Place) -> bool:
         """Whether the action on the place is within this limit."""
+        if self.parts:
+            return any(part.allows(action, place) for part in self.parts)
         return action in self.actions and (
             place.repository_id in self.repository_ids
             or place.path in self.paths
             or not self.paths.isdisjoint(_folders(place.path))
         )
+
+    def refs_at(self, place: Place) -> tuple[RefLimit, ...] | None:
+        """The refs that may change there; None: all. A binding that only creates repositories
+        does not widen the refs of one that writes."""
+        if not self.parts:
+            return self.refs
+        parts = [part for part in self.parts if part.allows("write", place)]
+        parts = parts or [part for part in self.parts if part.allows("create", place)]
+        if any(part.refs is None for part in parts):
+            return None
+        return tuple(dict.fromkeys(ref for part in parts for ref in part.refs or ()))
 
 
 class Proof(NamedTuple):

@@ -33,6 +33,15 @@ def _issuer(demo: Demo, path: str) -> dict[str, Any]:
     return {"issuer_name": _made(demo, path, "AccessService/AddIssuer")["issuer"]["name"]}
 
 
+def _binding(demo: Demo, path: str) -> dict[str, Any]:
+    """The issuer comes with its key, so nobody asks its URL."""
+    name, key = unique("issuer"), _key(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+    issuer = {"name": name, "url": f"{demo.nodes['n1'].http}/{name}", "public_keys": [key]}
+    call_at(demo, "n1", "AccessService/AddIssuer", issuer=issuer)
+    binding = {"conditions": [{"claim": "sub", "values": ["job"]}], "repositories": [path]}
+    return {"issuer_name": name, "binding": {"name": "ci", **binding}}
+
+
 def _token() -> dict[str, Any]:
     """A call can be repeated only if its caller made the token."""
     return {"token": {"sha256": os.urandom(32)}}
@@ -89,6 +98,11 @@ FIELDS: dict[str, Callable[[Demo, str], dict[str, Any]]] = {
             "public_keys": [_key(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)],
             "below": [f"{path}/"],
         }
+    },
+    "AccessService/SetBinding": _binding,
+    "AccessService/RemoveBinding": lambda demo, path: {
+        "issuer_name": _made(demo, path, "AccessService/SetBinding")["issuer_name"],
+        "binding_name": "ci",
     },
     "AccessService/RevokeIssued": _issuer,
     "AccessService/RemoveIssuer": _issuer,

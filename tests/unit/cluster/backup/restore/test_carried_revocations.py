@@ -119,6 +119,29 @@ def test_issuers_keys_and_secrets(lost, node):
     assert node.rows("SELECT record FROM policies") == [(kept,)]
 
 
+def test_bindings_and_published_keys_that_went_since_stay_away(lost, node):
+    def issuer(*keys):
+        made = access_pb2.Issuer(url="https://ci.example", discovers=True, public_keys=keys)
+        return made.SerializeToString()
+
+    def bind(name, record):
+        lost.access(set_policy={"kind": "binding", "scope": "/", "name": name, "record": record})
+
+    for name in ("ci", "gone"):
+        lost.access(set_issuer={"name": name, "record": issuer("withdrawn")})
+    for name in ("ci/kept", "ci/removed", "ci/changed", "gone/one"):
+        bind(name, b"wide")
+    moment = lost.save()
+    bind("ci/removed", b"")
+    bind("ci/changed", b"narrow")
+    lost.access(set_issuer={"name": "ci", "record": issuer("new"), "replace": True})
+    lost.access(set_issuer={"name": "gone"})
+    lost.save()
+    node.restore("--at", moment)
+    assert node.rows("SELECT name FROM policies") == [("ci/kept",)]
+    assert node.rows("SELECT * FROM issuers") == [("ci", issuer())]
+
+
 def test_a_past_that_was_closed_since_stays_closed(lost, node):
     def set_past(path, is_open):
         change = past_change(Place(path, id_of(path)), is_open=is_open, to_anyone=False)

@@ -1,0 +1,166 @@
+"""Bindings: which claims of a CI job's token give which repositories, operations and refs.
+
+Must not know who signed the claims, or the time.
+"""
+
+from __future__ import annotations
+
+import fnmatch
+import json
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.access_schema import BINDING
+from quorepo.rpc.edge.access.ref_patterns import checked_patterns
+from quorepo.rpc.edge.access.signed_tokens import Reach, checked_operations
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.rights import Limit, RefLimit, checked_name, normalize_scope
+from quorepo.storage.errors import InvalidArgument, Unauthenticated
+from quorepo.v1 import access_pb2
+
+_BINDING_BYTES_MAX = 8192
+# Any customer of GitHub or GitLab can get a token with any value of these claims.
+_OF_ANYBODY = frozenset(
+    {
+        *("iss", "aud", "exp", "iat", "nbf", "jti", "sha", "run_number", "run_attempt"),
+        *("ref", "ref_type", "ref_path", "ref_protected", "base_ref", "head_ref"),
+        *("environment", "environment_protected", "deployment_tier", "runner_environment"),
+        *("event_name", "workflow", "pipeline_source"),
+        *("repository_visibility", "project_visibility"),
+    }
+)
+_STARTS_OF_ALL = ("repo:", "project_path:", "system:serviceaccount:")  # of the claim `sub`
+
+
+class _Bound(NamedTuple):
+    """A binding, ready for many tokens."""
+
+    tests: tuple[tuple[str, Callable[[str], object]], ...]  # by claim; all must pass
+    limit: Limit
+
+    def unmatched(self, claims: Mapping[str, Any]) -> list[str]:
+        return [name for name, test in self.tests if not any(map(test, _texts(claims, name)))]
+
+
+def stored_bindings(directory: Directory, issuer: str) -> list[access_pb2.Binding]:
+    """The bindings of an issuer, by name."""
+    rows = directory.rows(access_lookups.policies_on, BINDING, ("/",))
+    own = sorted(row for row in rows if row.name.startswith(f"{issuer}/"))
+    return [access_pb2.Binding.FromString(row.record) for row in own]
+
+
+def bound_limit(directory: Directory, issuer: str, claims: Mapping[str, Any]) -> Limit:
+    """What the bindings that match these claims give together. Raises Unauthenticated.
+
+    A refusal names claims and never their values, because any stranger has a valid token.
+    """
+    bindings = directory.remembered(_prepared, directory, issuer)
+    judged = [(bound.unmatched(claims), bound.limit) for bound in bindings]
+    if not judged:
+        raise Unauthenticated(
+            "the token's issuer has no binding, so its tokens open nothing",
+            next_step="ask an admin for one: quorepo access issuer bind",
+        )
+    parts = tuple(limit for unmatched, limit in judged if not unmatched)
+    missed = sorted((each for each in judged if each[0]), key=lambda each: len(each[0]))
+    if not parts:
+        raise Unauthenticated(
+            f"no binding takes this token: {_in_words(missed[0][0])}",
+            next_step="ask an admin to compare its claims with: quorepo access issuer bindings",
+        )
+    return Limit(
+        frozenset(action for part in parts for action in part.actions),
+        frozenset(path for part in parts for path in part.paths),
+        parts=parts,
+        # A hint needs only the nearest bindings, and each token's limit is remembered.
+        missed=tuple((_in_words(unmatched), limit) for unmatched, limit in missed[:20]),
+    )
+
+
+def checked_binding(given: access_pb2.Binding) -> access_pb2.Binding:
+    """The binding with its defaults filled in. Raises InvalidArgument."""
+    if given.ByteSize() > _BINDING_BYTES_MAX:
+        raise InvalidArgument(
+            f"the binding has more than {_BINDING_BYTES_MAX} bytes", next_step="make it several"
+        )
+    for each in given.conditions:
+        texts = [*each.values, *each.globs]
+        if not (
+            each.claim and texts and all(texts) and "".join([each.claim, *texts]).isprintable()
+        ):
+            raise InvalidArgument(
+                f"the condition on {each.claim[:80]!a} needs a claim, and printable values or "
+                "globs that are not empty"
+            )
+    if not any(map(_names_an_owner, given.conditions)):
+        raise InvalidArgument(
+            "this binding would match the jobs of everybody who uses the issuer",
+            next_step="add a claim that only your jobs have, such as repository_owner_id, "
+            "project_id or sub; a glob must begin with your name",
+        )
+    if not given.repositories:
+        raise InvalidArgument("a binding needs a repository, or a path with a slash at its end")
+    operations = checked_operations(given.operations) or ("read",)
+    if given.refs and {"write", "create"}.isdisjoint(operations):
+        raise InvalidArgument(
+            "ref patterns limit what a job changes, and this binding changes no refs",
+            next_step="add the operation write, or leave the patterns out",
+        )
+    return access_pb2.Binding(
+        name=checked_name(given.name, "a binding"),
+        conditions=[
+            access_pb2.ClaimCondition(claim=each.claim, values=each.values, globs=each.globs)
+            for each in given.conditions
+        ],
+        repositories=map(normalize_scope, given.repositories),
+        operations=operations,
+        refs=checked_patterns(given.refs),
+    )
+
+
+def _names_an_owner(condition: access_pb2.ClaimCondition) -> bool:
+    starts = (re.split(r"[*?]", glob.removeprefix("*@"))[0] for glob in condition.globs)
+    return condition.claim not in _OF_ANYBODY and not any(
+        common.startswith(start) for start in starts for common in _STARTS_OF_ALL
+    )
+
+
+def _prepared(directory: Directory, issuer: str) -> list[_Bound]:
+    return [
+        _Bound(tuple((each.claim, _test(each)) for each in binding.conditions), _limit(binding))
+        for binding in stored_bindings(directory, issuer)
+    ]
+
+
+def _test(condition: access_pb2.ClaimCondition) -> Callable[[str], object]:
+    values = frozenset(condition.values)
+    globs = [glob.replace("[", "[[]") for glob in condition.globs]  # as in `dependabot[bot]`
+    return lambda text: text in values or any(fnmatch.fnmatchcase(text, glob) for glob in globs)
+
+
+def _limit(binding: access_pb2.Binding) -> Limit:
+    reach = {"repositories": tuple(binding.repositories), "operations": tuple(binding.operations)}
+    refs = tuple(map(RefLimit, binding.refs)) or None
+    return Reach.model_validate(reach).limit()._replace(refs=refs)
+
+
+def _texts(claims: Mapping[str, Any], name: str) -> Iterator[str]:
+    """The values of a claim as text. A key may hold the marks that also lead into an object, as in
+    `kubernetes.io/namespace`."""
+    if name in claims:
+        for value in claims[name] if isinstance(claims[name], list) else [claims[name]]:
+            if isinstance(value, str | int):  # a bool too
+                yield value if isinstance(value, str) else json.dumps(value)
+        return
+    for mark in re.finditer(r"[./]", name):
+        if isinstance(inner := claims.get(name[: mark.start()]), dict):
+            yield from _texts(inner, name[mark.end() :])
+
+
+def _in_words(unmatched: Sequence[str]) -> str:
+    names = list(dict.fromkeys(map(repr, unmatched)))
+    if len(names) == 1:
+        return f"its claim {names[0]} does not match"
+    return f"its claims {', '.join(names)} do not match"

@@ -1,0 +1,173 @@
+"""Keeps the stored keys of issuers with a URL as they publish them.
+
+Every node asks, and proposes only a difference. Must not know what a token opens.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import hashlib
+import logging
+import time
+
+from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.outside_schema import OUTSIDE_LEVEL
+from quorepo.internal.v1.access_pb2 import SetIssuer
+from quorepo.rpc.config.sections import NodeSection
+from quorepo.rpc.edge.access.key_sets import discovered_keys
+from quorepo.rpc.edge.callbacks.callback_sender import Sender
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.core_client.rejections import check_result
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY
+from quorepo.rpc.edge.request.origin import Clock, Origin
+from quorepo.storage.errors import InvalidArgument, NotFound, QuorepoError, Unavailable
+from quorepo.storage.logs import fields
+from quorepo.v1 import access_pb2
+
+log = logging.getLogger(__name__)
+
+_INTERVAL_S = 60.0  # so long a withdrawn key may still work
+_FAILING_S = 3600.0
+# Anybody can send a token with an unknown key. Such tokens get a few refreshes at once, and then
+# one in each pause.
+_BURST, _PAUSE_S = 3, 10.0
+
+
+@dataclasses.dataclass(slots=True)
+class _Attempts:
+    """This node's refreshes of one issuer."""
+
+    running: asyncio.Task[None] | None = None
+    paid_until: float = 0.0  # each refresh for a token moves it on by a pause
+    failing_since: float | None = None
+
+
+def issuers_by_url(directory: Directory) -> dict[str, bytes]:
+    """The records of the issuers that have a URL."""
+    return directory.remembered(_by_url, directory)
+
+
+def _by_url(directory: Directory) -> dict[str, bytes]:
+    records = directory.rows(access_lookups.issuers)
+    return {url: each for each in records if (url := access_pb2.Issuer.FromString(each).url)}
+
+
+class IssuerKeys:
+    """Lives in the edge's event loop."""
+
+    def __init__(
+        self,
+        core: Core,
+        directory: Directory,
+        sender: Sender,
+        clock: Clock,
+        metrics: EdgeMetrics,
+        node: NodeSection,
+    ) -> None:
+        self._core = core
+        self._directory = directory
+        self._sender = sender
+        self._clock = clock
+        self._metrics = metrics
+        self._node = node
+        self._attempts: dict[str, _Attempts] = {}  # by URL
+
+    async def published(self, url: str) -> list[str]:
+        """The keys of an issuer that is being added. Raises InvalidArgument."""
+        keys = await discovered_keys(self._sender, url)
+        if url in self._attempts:
+            self._attempts[url].failing_since = None
+        return keys
+
+    async def after_unknown_key(self, url: str) -> None:
+        """Waits for a refresh, unless tokens have caused too many."""
+        if url not in self._followed():
+            return
+        attempts, now = self._attempts.setdefault(url, _Attempts()), time.monotonic()
+        if attempts.running is None:
+            if attempts.paid_until - now > (_BURST - 1) * _PAUSE_S:
+                self._metrics.issuer_refreshes.labels("held_back").inc()
+                return
+            attempts.paid_until = max(attempts.paid_until, now) + _PAUSE_S
+        await asyncio.shield(self._started(url))  # other logins wait for the same refresh
+
+    async def follow(self) -> None:
+        """Runs for ever."""
+        while True:
+            await asyncio.sleep(_INTERVAL_S)
+            await self.refresh_all()
+
+    async def refresh_all(self) -> None:
+        """One round."""
+        try:
+            # In a thread first, because most clusters have no such issuer, and a disk may hang.
+            records = await self._directory.many_rows(access_lookups.issuers)
+        except Unavailable as error:
+            log.debug("issuers are not known yet", extra=fields(error=str(error)))
+            return
+        urls = {each.url for each in map(access_pb2.Issuer.FromString, records) if each.discovers}
+        self._attempts = {url: each for url, each in self._attempts.items() if url in urls}
+        await asyncio.gather(*map(self._started, urls))
+
+    def failing(self) -> list[str]:
+        """The URLs of the issuers whose keys this node has not got for a long time."""
+        long_ago = time.monotonic() - _FAILING_S
+        return sorted(
+            url
+            for url, each in self._attempts.items()
+            if each.failing_since is not None and each.failing_since <= long_ago
+        )
+
+    def _followed(self) -> dict[str, bytes]:
+        found = issuers_by_url(self._directory).items()
+        return {url: each for url, each in found if access_pb2.Issuer.FromString(each).discovers}
+
+    def _started(self, url: str) -> asyncio.Task[None]:
+        attempts = self._attempts.setdefault(url, _Attempts())
+        if attempts.running is None:
+            attempts.running = asyncio.create_task(self._attempt(url, attempts))
+        return attempts.running
+
+    async def _attempt(self, url: str, attempts: _Attempts) -> None:
+        try:
+            result = await self._refresh(url)
+            attempts.failing_since = None
+        except QuorepoError as error:
+            result = "failed"
+            if attempts.failing_since is None:
+                attempts.failing_since = time.monotonic()
+            level = logging.WARNING if isinstance(error, InvalidArgument) else logging.INFO
+            log.log(level, "issuer's keys not refreshed", extra=fields(url=url, why=error.message))
+        finally:
+            attempts.running = None
+        self._metrics.issuer_refreshes.labels(result).inc()
+
+    async def _refresh(self, url: str) -> str:
+        await self._directory.confirm()
+        # Read before the issuer is asked, so that a slow answer cannot replace a newer one.
+        if (record := self._followed().get(url)) is None:
+            return "overtaken"
+        issuer = access_pb2.Issuer.FromString(record)
+        keys = await discovered_keys(self._sender, url)
+        if keys == list(issuer.public_keys):
+            return "unchanged"
+        new, old = set(keys), set(issuer.public_keys)
+        issuer.public_keys[:] = keys
+        command = Origin.new(f"node:{self._node.name}", clock_ms=self._clock.now_ms).command()
+        command.level = OUTSIDE_LEVEL
+        change = SetIssuer(
+            name=issuer.name,
+            record=issuer.SerializeToString(),
+            summary=f"{len(new - old)} new, {len(old - new)} withdrawn",
+            refreshes=hashlib.sha256(record).digest(),
+        )
+        command.change_access.set_issuer.CopyFrom(change)
+        try:
+            check_result(await self._core.propose(GROUP_DIRECTORY, command, PROPOSE_TIMEOUT_S))
+        except NotFound:
+            return "overtaken"
+        log.info("issuer's keys changed", extra=fields(url=url, keys=change.summary))
+        return "changed"

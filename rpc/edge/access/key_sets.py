@@ -1,0 +1,86 @@
+"""An issuer's public keys from its JWKS (RFC 7517), which OpenID Connect's discovery names.
+
+The answers are not trusted, and an error never quotes them. Must not know where keys are stored.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from typing import Any
+from urllib.parse import urlsplit
+
+import jwt
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from quorepo.rpc.edge.access.signed_tokens import public_key
+from quorepo.rpc.edge.callbacks.callback_sender import Sender
+from quorepo.storage.errors import InvalidArgument, Unavailable
+
+_TIMEOUT_S = 4.0  # for each of the two requests; a login may wait for them
+_ANSWER_BYTES_MAX = 1024 * 1024
+_KEYS_MAX = 100
+_PUBLIC_MEMBERS = ("kty", "crv", "n", "e", "x", "y")
+
+
+async def discovered_keys(sender: Sender, url: str) -> list[str]:
+    """The keys that the issuer publishes now, as PEM. Raises InvalidArgument."""
+    what = "the issuer's discovery document"
+    found = _object(await _get(sender, f"{url.rstrip('/')}/.well-known/openid-configuration", what))
+    if found.get("issuer") != url:
+        raise InvalidArgument(
+            f"{what} does not name exactly {url!r} as its 'issuer'",
+            next_step="use the claim 'iss' of its tokens as the URL, letter for letter",
+        )
+    where = found.get("jwks_uri")
+    if not (
+        isinstance(where, str) and where.startswith(("https://", f"{urlsplit(url).scheme}://"))
+    ):
+        raise InvalidArgument(f"{what} has no https:// URL as its 'jwks_uri'")
+    return keys_of(await _get(sender, where, "the issuer's JWKS"))
+
+
+def keys_of(jwks: bytes) -> list[str]:
+    """The usable keys of a JWKS as PEM, sorted so that their order is no change.
+
+    Raises: InvalidArgument if there is none.
+    """
+    listed = _object(jwks).get("keys")
+    keys = [key for key in listed if isinstance(key, dict)] if isinstance(listed, list) else []
+    if len(keys) > _KEYS_MAX:
+        raise InvalidArgument(f"the JWKS has more than {_KEYS_MAX} keys")
+    if any("d" in key for key in keys):
+        raise InvalidArgument("the JWKS holds a private key")
+    if usable := sorted({pem for key in keys if (pem := _pem(key))}):
+        return usable
+    raise InvalidArgument("the JWKS has no signing key for RS256, ES256 or EdDSA")
+
+
+def _pem(jwk: dict[str, Any]) -> str:
+    """Empty for a key of another kind or use, which the RFC tells a reader to pass over."""
+    with contextlib.suppress(jwt.PyJWTError, InvalidArgument, ValueError, TypeError, KeyError):
+        if jwk.get("use", "sig") == "sig" and jwk.get("kty") in ("RSA", "EC", "OKP"):
+            key = jwt.PyJWK({name: jwk[name] for name in _PUBLIC_MEMBERS if name in jwk}).key
+            pem: str = key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+            if jwk.get("alg") in (None, *public_key(pem)[1]):
+                return pem
+    return ""
+
+
+async def _get(sender: Sender, url: str, what: str) -> bytes:
+    try:
+        return await sender.get(url, _TIMEOUT_S, _ANSWER_BYTES_MAX)
+    except Unavailable as error:
+        raise InvalidArgument(
+            f"cannot get {what}: {error.message}",
+            next_step="check the URL; if the issuer wants a credential, give its JWKS as a file",
+        ) from None
+
+
+def _object(content: bytes) -> dict[str, Any]:
+    """Empty for anything but a JSON object; the caller then names the member that it misses."""
+    try:
+        found = json.loads(content)
+    except (ValueError, RecursionError):
+        return {}
+    return found if isinstance(found, dict) else {}

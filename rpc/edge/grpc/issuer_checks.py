@@ -1,0 +1,63 @@
+"""The issuer that a request describes, checked and with its defaults. Uses no network."""
+
+from __future__ import annotations
+
+from urllib.parse import urlsplit
+
+from quorepo.rpc.edge.access.key_sets import keys_of
+from quorepo.rpc.edge.access.minting import checked_ttl_s
+from quorepo.rpc.edge.access.signed_tokens import OPERATIONS, checked_operations, public_key
+from quorepo.rpc.edge.request.rights import checked_name, normalize_scope
+from quorepo.storage.errors import InvalidArgument
+from quorepo.v1 import access_pb2
+
+_ISSUED_LIFE_S = 86_400
+_URL_CHARACTERS_MAX = 1000
+
+
+def checked_issuer(request: access_pb2.AddIssuerRequest) -> access_pb2.Issuer:
+    """An issuer that `discovers` has no keys yet. Raises InvalidArgument."""
+    given = request.issuer
+    if given.bindings:
+        raise InvalidArgument("bindings are set one by one, with SetBinding")
+    if not given.url and (request.jwks or given.discovers):
+        raise InvalidArgument("only an issuer with a URL takes its keys from a JWKS")
+    if not given.url and not (given.public_keys and given.below):
+        raise InvalidArgument("an issuer needs a public key, and a path that its tokens stay below")
+    for pem in given.public_keys:
+        public_key(pem)
+    issuer = access_pb2.Issuer(
+        name=checked_name(given.name, "an issuer"),
+        public_keys=given.public_keys,
+        audience=given.audience,
+        life_max_s=checked_ttl_s(given.life_max_s, _ISSUED_LIFE_S),
+    )
+    if not given.url:
+        issuer.below[:] = [normalize_scope(path).removesuffix("/") + "/" for path in given.below]
+        issuer.operations[:] = checked_operations(given.operations) or OPERATIONS
+        return issuer
+    if given.below or given.operations:
+        raise InvalidArgument(
+            "an issuer with a URL takes no paths or operations: its bindings give them",
+            next_step="add it without them, then run quorepo access issuer bind",
+        )
+    issuer.url = _checked_url(given.url)
+    if request.jwks:
+        issuer.public_keys.extend(keys_of(request.jwks.encode()))
+    issuer.discovers = given.discovers or not issuer.public_keys
+    return issuer
+
+
+def _checked_url(url: str) -> str:
+    is_plain = url.isascii() and url.isprintable() and set(url).isdisjoint(" @?#\\")
+    try:
+        parts = urlsplit(url)
+        is_whole = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
+    except ValueError:
+        is_whole = False
+    if not (is_plain and is_whole and len(url) <= _URL_CHARACTERS_MAX):
+        raise InvalidArgument(  # not quoted, because it may hold a password
+            "the issuer's URL must be https://HOST[:PORT][/PATH], without a user or a query",
+            next_step="use the claim 'iss' of its tokens",
+        )
+    return url

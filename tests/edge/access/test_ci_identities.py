@@ -1,0 +1,277 @@
+"""A CI job's OIDC token opens what its bindings give, with the keys that its issuer publishes."""
+
+import json
+import re
+import shlex
+from pathlib import Path
+
+import jwt
+import pytest
+from support import cli
+from support.access import create, listed, mint, outcome, reading
+from support.edge import TOKEN
+from support.git import refs_of
+from support.grpc_api import serving_api
+from support.levels import raise_level
+from support.lfs_http import Lfs
+from support.oidc import AUDIENCE, DISCOVERY, GITHUB, GITLAB, KUBERNETES, serving_provider
+
+import quorepo
+from quorepo import errors
+from quorepo.rpc.edge.access import issuer_keys
+from quorepo.v1 import repository_pb2
+
+OURS = {"repository_id": "74"}
+PAGE = Path(__file__).parents[3] / "docs" / "ci-identities.md"
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    callbacks = {"allow_http": True, "allow_private": True}
+    with serving_api(tmp_path_factory.mktemp("node") / "data", callbacks=callbacks) as api:
+        raise_level(api.under_test)
+        yield api
+
+
+@pytest.fixture
+def app(api, team):
+    create(api, f"{team}/app")
+    return f"{team}/app"
+
+
+@pytest.fixture
+def provider():
+    with serving_provider() as provider:
+        yield provider
+
+
+@pytest.fixture
+def ci(client, provider, app):
+    """An issuer whose repository 74 reads `app`."""
+    client.access.add_oidc_issuer(provider.name, provider.url, audience=AUDIENCE)
+    client.access.bind(provider.name, "read", claims=OURS, repositories=app)
+    yield provider
+    if stored(client, provider):
+        client.access.remove_issuer(provider.name)
+
+
+def stored(client, provider):
+    return next((each for each in client.access.issuers() if each.name == provider.name), None)
+
+
+def refusal(api, path, token):
+    request = repository_pb2.GetRepositoryRequest(path=path)
+    refused = api.refused(api.repositories.GetRepository, request, token)
+    assert refused.code == "UNAUTHENTICATED"
+    return refused.text
+
+
+def refresh(api):
+    api.under_test.do(api.under_test.edge.issuer_keys.refresh_all())
+
+
+@pytest.mark.parametrize(
+    ("name", "shape"), [("github", GITHUB), ("gitlab", GITLAB), ("k8s", KUBERNETES)]
+)
+def test_the_recipes_of_the_manual_let_a_job_in(
+    api, endpoint, provider, team, app, work, tmp_path, monkeypatch, name, shape
+):
+    monkeypatch.chdir(tmp_path)
+    Path("jwks.json").write_text(json.dumps(provider.documents["/jwks"]))
+    text = PAGE.read_text().replace("\\\n", "").replace("team/", f"{team}/")
+    run, url = cli.runner(tmp_path, endpoint), api.under_test.url
+    work.commit("first")
+    work.git("push", url(app), "main")
+    add, *binds = re.findall(rf"^quorepo (access issuer (?:add|bind) {name} .*)", text, re.M)
+    assert run(*shlex.split(re.sub(r"https://\S+", provider.url, add))).exit_code == 0
+    token = provider.token(shape)
+    assert "no binding" in refusal(api, app, token)
+    for line in binds:
+        assert run(*shlex.split(line)).exit_code == 0
+    assert "refs/heads/main" in refs_of(url(app, token))
+    assert bool(provider.asked) == (name != "k8s")
+    assert f"{team}/" in run("access", "issuer", "bindings", "-o", "json").stdout
+    assert name in run("access", "issuer", "bindings").stdout
+    if name != "k8s":
+        work.git("push", url(app, token), "main:deploy/one")
+        Lfs(api.under_test.address, app, token).upload(b"built")
+        actors = [c.actor for c in api.under_test.core.commands if c.HasField("transaction")]
+        assert actors[-1] == f"{name}:{shape['sub']}"
+    assert run("access", "issuer", "unbind", name, shlex.split(binds[0])[4]).exit_code == 0
+
+
+def test_bindings_add_up_without_mixing(api, client, ci, team, app, work):
+    site, other = f"{team}/site", f"{team}/other"
+    for path in (site, other):
+        create(api, path)
+    writes = {"claims": OURS, "operations": ["write"]}
+    client.access.bind(ci.name, "site", repositories=site, refs="pages", **writes)
+    client.access.bind(ci.name, "site2", repositories=site, refs="preview/*", **writes)
+    client.access.bind(ci.name, "all", repositories=other, **writes)
+    client.access.bind(ci.name, "new", claims=OURS, repositories=f"{team}/", operations=["create"])
+    client.access.bind(ci.name, "tag", repositories=app, globs={"ref": "refs/tags/*"}, **writes)
+    work.commit("first")
+
+    def push(path, branch):
+        url = api.under_test.url(path, ci.token())
+        return work.git("push", url, f"main:refs/heads/{branch}", check=False)
+
+    tried = [(site, "pages"), (site, "preview/1"), (site, "main"), (other, "main")]
+    assert [push(*each).returncode == 0 for each in tried] == [True, True, False, True]
+    assert "its claim 'ref' does not match" in push(app, "pages").stderr
+    assert listed(api, ci.token()) == [app, other, site]
+
+
+@pytest.mark.parametrize(
+    ("claims", "globs", "opens"),
+    [
+        ({"repository_id": ["1", "74"]}, {}, True),
+        ({"repository_id": "7"}, {}, False),
+        ({"repository": "acme/*"}, {}, False),
+        ({}, {"sub": "repo:acme/*", "actor": "dependabot[bot]"}, True),
+        ({}, {"repository": "acme/a?"}, False),
+        ({"number": "7", "flag": "true", "groups": "b", "a.b/c.d": "e"}, {}, True),
+        (OURS, {"absent": "*"}, False),
+        (OURS, {"nothing": "*"}, False),
+    ],
+)
+def test_conditions(api, client, ci, app, claims, globs, opens):
+    client.access.bind(ci.name, "read", claims=claims, globs=globs, repositories=app)
+    more = {"number": 7, "flag": True, "groups": ["a", "b"], "a.b": {"c": {"d": "e"}}}
+    assert (reading(api, app, ci.token(nothing=None, **more)) == "OK") == opens
+
+
+def test_a_stranger_learns_the_claim_but_no_value(api, ci, app):
+    text = refusal(api, app, ci.token(repository_id="1"))
+    assert ("claim 'repository_id' does not match" in text, "74" in text) == (True, False)
+    text = refusal(api, app, ci.token(aud="another"))
+    assert ("'aud'" in text, AUDIENCE in text) == (True, False)
+    assert "86400 s at most" in refusal(api, app, ci.token(life_s=365 * 86_400))
+
+
+def test_a_token_gives_itself_nothing(api, ci, team, app):
+    create(api, other := f"{team}/other")
+    own = {"repositories": ["/"], "operations": ["write", "create"], "refs": 1}
+    assert reading(api, app, ci.token(**own)) == "OK"
+    assert reading(api, other, ci.token(**own)) == "NOT_FOUND"
+    assert "no registered key" in refusal(api, app, ci.token(iss=ci.name))
+    assert outcome(mint, api, app, ci.token()) == "PERMISSION_DENIED"
+    claims = jwt.decode(ci.token(), options={"verify_signature": False})
+    assert "algorithm 'HS256'" in refusal(api, app, jwt.encode(claims, "secret" * 6, "HS256"))
+
+
+@pytest.mark.parametrize(
+    "conditions",
+    [
+        {},
+        {"claims": {"iss": "x", "aud": "y"}},
+        {"claims": {"ref": "refs/heads/main"}},
+        {"globs": {"sub": "*"}},
+        {"globs": {"sub": "repo:*:ref:refs/heads/main"}},
+        {"globs": {"repository": ["acme/*", "*/*"]}},
+    ],
+)
+def test_a_binding_for_everybody_is_refused(client, ci, app, conditions):
+    with pytest.raises(errors.InvalidArgument, match="everybody"):
+        client.access.bind(ci.name, "wide", repositories=app, **conditions)
+
+
+def test_removals_and_revocations_end_tokens(api, client, ci, app):
+    edge, token = api.under_test.edge, ci.token()
+    running = api.under_test.do(edge.logins.by_header(f"Bearer {token}"))
+
+    async def review():
+        edge.guard.again(running)
+
+    client.access.unbind(ci.name, "read")
+    with pytest.raises(Exception, match="no binding"):
+        api.under_test.do(review())
+    client.access.bind(ci.name, "read", claims=OURS, repositories=app)
+    client.access.add_oidc_issuer(ci.name, ci.url, audience=AUDIENCE, replace=True)
+    client.access.revoke_issued(ci.name, sub=GITHUB["sub"])
+    assert "revoked" in refusal(api, app, token)
+    assert reading(api, app, ci.token(sub="another")) == "OK"
+    client.access.remove_issuer(ci.name)
+    with pytest.raises(errors.NotFound):
+        client.access.bind(ci.name, "read", claims=OURS, repositories=app)
+    client.access.add_oidc_issuer(ci.name, ci.url, audience=AUDIENCE)
+    assert stored(client, ci).bindings == ()
+
+
+def test_a_new_key_works_at_once_and_a_withdrawn_key_ends(api, ci, app):
+    first = ci.token()
+    ci.rotate()
+    assert reading(api, app, second := ci.token()) == "OK"
+    assert "no registered key" in refusal(api, app, first)
+    ci.rotate()
+    refresh(api)
+    assert "no registered key" in refusal(api, app, second)
+
+
+def test_unknown_keys_flood_neither_the_issuer_nor_the_log(api, ci, app, monkeypatch):
+    monkeypatch.setattr(issuer_keys, "_PAUSE_S", 3600)
+    published, entries = ci.documents["/jwks"], len(api.under_test.core.commands)
+    ci.rotate()
+    ci.documents["/jwks"], ci.asked = published, []
+    for number in range(30):
+        ci.kid = str(number)
+        assert "no registered key" in refusal(api, app, ci.token())
+    assert (ci.asked.count("/jwks"), len(api.under_test.core.commands)) == (3, entries)
+
+
+def test_a_broken_issuer_deletes_no_key(api, ci, app, monkeypatch):
+    monkeypatch.setattr(issuer_keys, "_FAILING_S", 0)
+    keys, good = api.under_test.edge.issuer_keys, ci.documents["/jwks"]
+    odd = [1, {"kty": "RSA", "n": 1, "e": []}, {"kty": "EC", "crv": []}, {"kty": {}}]
+    for broken in (None, [], {"keys": []}, {"keys": odd}):
+        ci.documents["/jwks"] = broken
+        refresh(api)
+        assert (reading(api, app, ci.token()), ci.url in keys.failing()) == ("OK", True)
+    ci.documents["/jwks"] = good
+    refresh(api)
+    assert ci.url not in keys.failing()
+
+
+def test_a_refresh_undoes_no_change_of_its_issuer(api, client, ci):
+    fixed = json.dumps(ci.documents["/jwks"])
+    ci.rotate()
+    ci.on_jwks = lambda: client.access.add_oidc_issuer(ci.name, ci.url, jwks=fixed, replace=True)
+    refresh(api)
+    assert not stored(client, ci).discovers
+    ci.on_jwks = lambda: None
+    client.access.add_oidc_issuer(ci.name, ci.url, replace=True)
+    ci.rotate()
+    ci.on_jwks = lambda: client.access.remove_issuer(ci.name)
+    refresh(api)
+    assert stored(client, ci) is None
+
+
+def test_a_wrong_issuer_is_refused_with_its_cause(client, ci):
+    add = client.access.add_oidc_issuer
+    with pytest.raises(errors.AlreadyExists, match="has this URL"):
+        add("second", ci.url)
+    with pytest.raises(errors.InvalidArgument, match="cannot change"):
+        add(ci.name, f"{ci.url}/", replace=True)
+    with pytest.raises(errors.InvalidArgument, match="without a user"):
+        add("second", ci.url.replace("//", "//ann:secret@"))
+    with pytest.raises(errors.InvalidArgument, match="private key"):
+        add(ci.name, ci.url, jwks='{"keys": [{"d": "x"}]}', replace=True)
+    ci.documents[DISCOVERY]["issuer"] += "/another"
+    with pytest.raises(errors.InvalidArgument, match="as its 'issuer'"):
+        add(ci.name, ci.url, replace=True)
+
+
+def test_the_defaults_ask_no_private_address_and_need_the_level(tmp_path, provider):
+    with serving_api(tmp_path / "data") as api:
+        endpoint = str(api.under_test.edge.config.listen.grpc)
+        with quorepo.Client(endpoint, token=TOKEN) as client:
+            add, jwks = client.access.add_oidc_issuer, json.dumps(provider.documents["/jwks"])
+            with pytest.raises(errors.InvalidArgument, match=r"callbacks\.allow_http"):
+                add("ci", provider.url)
+            with pytest.raises(errors.InvalidArgument, match=r"callbacks\.allow_private"):
+                add("ci", provider.url.replace("http:", "https:"))
+            add("ci", provider.url, jwks=jwks)
+        assert [c.level for c in api.under_test.core.commands if c.HasField("change_access")] == [
+            10
+        ]
+    assert provider.asked == []
