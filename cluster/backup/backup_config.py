@@ -9,7 +9,31 @@ from quorepo.cluster.config_section import AbsolutePath, Section
 from quorepo.storage.errors import InvalidArgument
 
 
-class BackupSection(Section):
+class StoreSection(Section):
+    """A section that names a store."""
+
+    url: str = ""
+    key_file: AbsolutePath | None = None
+
+    def check_key(self) -> None:
+        """Raises ConfigError if the key_file cannot be used."""
+        if self.url and self.key_file:
+            from quorepo.cluster.backup.archive.sealing import read_keys
+
+            read_keys(self.key_file)
+
+    @field_validator("url")
+    @classmethod
+    def _names_a_store(cls, url: str) -> str:
+        try:
+            if url:
+                StoreUrl.parse(url)
+        except InvalidArgument as error:
+            raise ValueError(str(error)) from None
+        return url
+
+
+class BackupSection(StoreSection):
     """The continuous backup. Give every node the same values."""
 
     url: str = Field(
@@ -64,20 +88,3 @@ class BackupSection(Section):
         description="A node that has not reached the archive for this many seconds refuses writes, "
         "and `quorepo cluster take-over` waits as long. 0: writes go on without the archive.",
     )
-
-    def check_key(self) -> None:
-        """Raises ConfigError if the backup cannot use its key_file."""
-        if self.url and self.key_file:
-            from quorepo.cluster.backup.archive.sealing import read_keys
-
-            read_keys(self.key_file)
-
-    @field_validator("url")
-    @classmethod
-    def _names_a_store(cls, url: str) -> str:
-        try:
-            if url:
-                StoreUrl.parse(url)
-        except InvalidArgument as error:
-            raise ValueError(str(error)) from None
-        return url

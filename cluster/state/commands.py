@@ -58,8 +58,12 @@ CommandKind = Literal[
     "lock_lfs_path",
     "unlock_lfs_path",
     "set_end",
+    "enable_tier",
+    "stored",
+    "release",
 ]
 _EVERY_GROUP_KINDS = ("begin_timeline", "cut_history")
+_TIER_KINDS = ("enable_tier", "stored", "release")
 _JOIN_KINDS = ("add_join_token", "use_join_token", "revoke_join_token")
 _MEMBERSHIP_KINDS = ("begin_membership_change", "end_membership_change", "set_node_draining")
 _DIRECTORY_KINDS = (
@@ -154,7 +158,7 @@ def malformed(command: log_pb2.Command, group: int) -> str | None:
         return f"{kind} does not belong to group {group}"
     if kind == "shared_entry" and (problem := _members_problem(command)):
         return problem
-    if kind not in _DIRECTORY_KINDS:
+    if kind not in _DIRECTORY_KINDS and kind not in _TIER_KINDS:
         return _repository_id_problem(command_scope(command))
     return None
 

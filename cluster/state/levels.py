@@ -28,6 +28,9 @@ SINCE: Mapping[str, int] = {
     "lock_lfs_path": 8,
     "unlock_lfs_path": 8,
     "set_end": 9,
+    "enable_tier": 10,
+    "stored": 10,
+    "release": 10,
 }
 
 _MARK = "+level."

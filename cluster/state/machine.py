@@ -50,6 +50,7 @@ from quorepo.cluster.state import (
     machine_packs,
     machine_repositories,
     machine_settings,
+    machine_tier,
     machine_timelines,
 )
 from quorepo.cluster.state.commands import (
@@ -344,6 +345,12 @@ def _dispatch(context: Context, kind: CommandKind, command: log_pb2.Command) -> 
             return machine_timelines.begin_timeline(context, command.begin_timeline)
         case "purge_repository":
             return machine_erasure.purge(context, command.purge_repository)
+        case "enable_tier":
+            return machine_tier.enable(context, command.enable_tier)
+        case "stored":
+            return machine_tier.note_stored(context, command.stored)
+        case "release":
+            return machine_tier.release(context, command.release)
         case "cut_history":
             return machine_erasure.cut_history(context, command.cut_history)
 

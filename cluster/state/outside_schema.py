@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import sqlite3
 
+from quorepo.cluster.state.tier_schema import TIER_STATEMENTS
 from quorepo.cluster.state.work_schema import add_work_tables
 
 OUTSIDE_FORMAT = 8
 OUTSIDE_LEVEL = 10
 
 _STATEMENTS = (
+    *TIER_STATEMENTS,
     f"PRAGMA user_version={OUTSIDE_FORMAT}",
 )  # fmt: skip
 

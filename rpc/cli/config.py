@@ -129,7 +129,8 @@ def _problems(config: str, files: bool) -> list[str]:
         first, *rest = str(error).splitlines()
         return [line.strip() for line in rest] or [first]
     found = []
-    checks: list[Any] = [lambda: load_users(loaded.auth.tokens_file), loaded.backup.check_key]
+    checks: list[Any] = [lambda: load_users(loaded.auth.tokens_file)]
+    checks += [loaded.backup.check_key, loaded.tier.check_key]
     if loaded.listen.ssh and (loaded.ssh.host_key_file or _exists(loaded.cluster.tls.ca_key_file)):
         checks.append(lambda: load_ssh_credentials(loaded))
     if loaded.cluster.peers or loaded.cluster.tls.certificate_file.exists():

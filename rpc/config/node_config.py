@@ -23,6 +23,7 @@ from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.config_section import Section
 from quorepo.cluster.peer.certificates import Credentials, load_credentials
 from quorepo.cluster.raft.interface import RaftConfig
+from quorepo.cluster.tier.tier_config import TierSection
 from quorepo.rpc.common.units import parse_bytes, parse_seconds, refuse_unclear_minutes
 from quorepo.rpc.config.cluster_config import ClusterSection
 from quorepo.rpc.config.config_environment import apply_environment, effective
@@ -86,6 +87,7 @@ class NodeConfig(Section):
     log: LogSection = Field(default_factory=lambda: LogSection())
     audit: AuditSection = Field(default_factory=lambda: AuditSection())
     backup: BackupSection = Field(default_factory=lambda: BackupSection())
+    tier: TierSection = Field(default_factory=lambda: TierSection())
 
     @model_validator(mode="after")
     def _parts_fit(self) -> NodeConfig:
@@ -110,6 +112,8 @@ class NodeConfig(Section):
             ("auth.tokens_file", self.auth.tokens_file),
             ("backup.key_file", self.backup.key_file),
             ("backup.url", StoreUrl.parse(self.backup.url).folder if self.backup.url else None),
+            ("tier.key_file", self.tier.key_file),
+            ("tier.url", StoreUrl.parse(self.tier.url).folder if self.tier.url else None),
             ("node.pid_file", self.node.pid_file),
         ):
             if path is not None and path.is_relative_to(self.node.data_dir):

@@ -82,6 +82,7 @@ def _serve(config_argument: str) -> int:
     for warning in warnings:
         log.warning(f"{warning.what}; {warning.next_step}")
     config.backup.check_key()
+    config.tier.check_key()
     enrol(config, path)
     load_peer_credentials(config)
     load_tokens(config.auth.tokens_file)

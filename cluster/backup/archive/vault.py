@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
+from typing import Self, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
@@ -34,7 +34,7 @@ class Archive:
         self._counting = threading.Lock()
 
     @classmethod
-    def open(cls, url: str, key_file: Path | None = None, *, create: bool = False) -> Archive:
+    def open(cls, url: str, key_file: Path | None = None, *, create: bool = False) -> Self:
         """Reads nothing from the store yet. `create` makes a missing folder."""
         return cls(Bucket(url, create=create), Sealer(read_keys(key_file) if key_file else ()))
 

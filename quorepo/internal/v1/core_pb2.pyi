@@ -75,6 +75,174 @@ OBSTACLE_NEEDED_AGAIN: Obstacle.ValueType  # 3
 Global___Obstacle: _TypeAlias = Obstacle  # noqa: Y015
 
 @_typing.final
+class LoadRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    REPOSITORY_ID_FIELD_NUMBER: _builtins.int
+    DIGESTS_FIELD_NUMBER: _builtins.int
+    LFS_OIDS_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    repository_id: _builtins.str
+    @_builtins.property
+    def digests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The packs of the caller's view, which may be older than the state. The core also loads the packs that the state has now."""
+
+    @_builtins.property
+    def lfs_oids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """if set, only these files are loaded and leased"""
+
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        repository_id: _builtins.str = ...,
+        digests: _abc.Iterable[_builtins.bytes] | None = ...,
+        lfs_oids: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digests", b"digests", "group", b"group", "lfs_oids", b"lfs_oids", "repository_id", b"repository_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LoadRequest: _TypeAlias = LoadRequest  # noqa: Y015
+
+@_typing.final
+class LoadResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    LOADED_BYTES_FIELD_NUMBER: _builtins.int
+    TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    lease_ms: _builtins.int
+    """not 0: everything is here, and stays for this long"""
+    loaded_bytes: _builtins.int
+    total_bytes: _builtins.int
+    """0: nothing had to be loaded"""
+    problem: _builtins.str
+    """why the load failed, for every user: it names no URL and no path"""
+    def __init__(
+        self,
+        *,
+        lease_ms: _builtins.int = ...,
+        loaded_bytes: _builtins.int = ...,
+        total_bytes: _builtins.int = ...,
+        problem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_ms", b"lease_ms", "loaded_bytes", b"loaded_bytes", "problem", b"problem", "total_bytes", b"total_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LoadResponse: _TypeAlias = LoadResponse  # noqa: Y015
+
+@_typing.final
+class RenewLeasesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    REPOSITORY_IDS_FIELD_NUMBER: _builtins.int
+    LFS_OIDS_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    @_builtins.property
+    def repository_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def lfs_oids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        repository_ids: _abc.Iterable[_builtins.str] | None = ...,
+        lfs_oids: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "lfs_oids", b"lfs_oids", "repository_ids", b"repository_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenewLeasesRequest: _TypeAlias = RenewLeasesRequest  # noqa: Y015
+
+@_typing.final
+class RenewLeasesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    LOST_REPOSITORY_IDS_FIELD_NUMBER: _builtins.int
+    LOST_LFS_OIDS_FIELD_NUMBER: _builtins.int
+    lease_ms: _builtins.int
+    @_builtins.property
+    def lost_repository_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These had no lease any more, and get none: load them again."""
+
+    @_builtins.property
+    def lost_lfs_oids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        lease_ms: _builtins.int = ...,
+        lost_repository_ids: _abc.Iterable[_builtins.str] | None = ...,
+        lost_lfs_oids: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_ms", b"lease_ms", "lost_lfs_oids", b"lost_lfs_oids", "lost_repository_ids", b"lost_repository_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenewLeasesResponse: _TypeAlias = RenewLeasesResponse  # noqa: Y015
+
+@_typing.final
+class CoreEvictRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    REPOSITORY_ID_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    repository_id: _builtins.str
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        repository_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "repository_id", b"repository_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CoreEvictRequest: _TypeAlias = CoreEvictRequest  # noqa: Y015
+
+@_typing.final
+class CoreEvictResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EVICTED_BYTES_FIELD_NUMBER: _builtins.int
+    KEPT_BYTES_FIELD_NUMBER: _builtins.int
+    WHY_KEPT_FIELD_NUMBER: _builtins.int
+    evicted_bytes: _builtins.int
+    kept_bytes: _builtins.int
+    why_kept: _builtins.str
+    def __init__(
+        self,
+        *,
+        evicted_bytes: _builtins.int = ...,
+        kept_bytes: _builtins.int = ...,
+        why_kept: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted_bytes", b"evicted_bytes", "kept_bytes", b"kept_bytes", "why_kept", b"why_kept"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CoreEvictResponse: _TypeAlias = CoreEvictResponse  # noqa: Y015
+
+@_typing.final
 class ProposeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -65,6 +65,21 @@ class CoreStub:
                 request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsUploadRequest.SerializeToString,
                 response_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsResponse.FromString,
                 _registered_method=True)
+        self.Load = channel.unary_unary(
+                '/quorepo.internal.v1.Core/Load',
+                request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.LoadRequest.SerializeToString,
+                response_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.LoadResponse.FromString,
+                _registered_method=True)
+        self.RenewLeases = channel.unary_unary(
+                '/quorepo.internal.v1.Core/RenewLeases',
+                request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.RenewLeasesRequest.SerializeToString,
+                response_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.RenewLeasesResponse.FromString,
+                _registered_method=True)
+        self.Evict = channel.unary_unary(
+                '/quorepo.internal.v1.Core/Evict',
+                request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.CoreEvictRequest.SerializeToString,
+                response_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.CoreEvictResponse.FromString,
+                _registered_method=True)
         self.GetStatus = channel.unary_unary(
                 '/quorepo.internal.v1.Core/GetStatus',
                 request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.CoreStatusRequest.SerializeToString,
@@ -159,6 +174,28 @@ class CoreServicer:
     def ReplicateLfsUpload(self, request, context):
         """Tells how far a large LFS file has arrived. The core streams it to the voters, and answers when
         they are close behind; for the whole file, when a majority has it, the leader included.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Load(self, request, context):
+        """Brings a repository's packs, or LFS files, onto this disk and leases them. It answers within about a second; the load
+        goes on without its caller, and the same request joins it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RenewLeases(self, request, context):
+        """Extends the leases of running requests.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Evict(self, request, context):
+        """Ends a repository's leases, cuts the log, and evicts its stored packs and LFS files. The edge has given up these leases.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -265,6 +302,21 @@ def add_CoreServicer_to_server(servicer, server):
                     servicer.ReplicateLfsUpload,
                     request_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsUploadRequest.FromString,
                     response_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsResponse.SerializeToString,
+            ),
+            'Load': grpc.unary_unary_rpc_method_handler(
+                    servicer.Load,
+                    request_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.LoadRequest.FromString,
+                    response_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.LoadResponse.SerializeToString,
+            ),
+            'RenewLeases': grpc.unary_unary_rpc_method_handler(
+                    servicer.RenewLeases,
+                    request_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.RenewLeasesRequest.FromString,
+                    response_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.RenewLeasesResponse.SerializeToString,
+            ),
+            'Evict': grpc.unary_unary_rpc_method_handler(
+                    servicer.Evict,
+                    request_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.CoreEvictRequest.FromString,
+                    response_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.CoreEvictResponse.SerializeToString,
             ),
             'GetStatus': grpc.unary_unary_rpc_method_handler(
                     servicer.GetStatus,
@@ -479,6 +531,87 @@ class Core:
             '/quorepo.internal.v1.Core/ReplicateLfsUpload',
             quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsUploadRequest.SerializeToString,
             quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Load(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.internal.v1.Core/Load',
+            quorepo_dot_internal_dot_v1_dot_core__pb2.LoadRequest.SerializeToString,
+            quorepo_dot_internal_dot_v1_dot_core__pb2.LoadResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RenewLeases(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.internal.v1.Core/RenewLeases',
+            quorepo_dot_internal_dot_v1_dot_core__pb2.RenewLeasesRequest.SerializeToString,
+            quorepo_dot_internal_dot_v1_dot_core__pb2.RenewLeasesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Evict(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.internal.v1.Core/Evict',
+            quorepo_dot_internal_dot_v1_dot_core__pb2.CoreEvictRequest.SerializeToString,
+            quorepo_dot_internal_dot_v1_dot_core__pb2.CoreEvictResponse.FromString,
             options,
             channel_credentials,
             insecure,

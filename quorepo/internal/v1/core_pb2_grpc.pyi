@@ -48,6 +48,14 @@ class CoreStub:
     """Tells how far a large LFS file has arrived. The core streams it to the voters, and answers when
     they are close behind; for the whole file, when a majority has it, the leader included.
     """
+    Load: _grpc.UnaryUnaryMultiCallable[_core_pb2.LoadRequest, _core_pb2.LoadResponse]
+    """Brings a repository's packs, or LFS files, onto this disk and leases them. It answers within about a second; the load
+    goes on without its caller, and the same request joins it.
+    """
+    RenewLeases: _grpc.UnaryUnaryMultiCallable[_core_pb2.RenewLeasesRequest, _core_pb2.RenewLeasesResponse]
+    """Extends the leases of running requests."""
+    Evict: _grpc.UnaryUnaryMultiCallable[_core_pb2.CoreEvictRequest, _core_pb2.CoreEvictResponse]
+    """Ends a repository's leases, cuts the log, and evicts its stored packs and LFS files. The edge has given up these leases."""
     GetStatus: _grpc.UnaryUnaryMultiCallable[_core_pb2.CoreStatusRequest, _core_pb2.CoreStatus]
     ReportAccess: _grpc.UnaryUnaryMultiCallable[_core_pb2.ReportAccessRequest, _core_pb2.ReportAccessResponse]
     """Tells which users the edge lets in. The core shows it in its status until the next report."""
@@ -87,6 +95,14 @@ class CoreAsyncStub(CoreStub):
     """Tells how far a large LFS file has arrived. The core streams it to the voters, and answers when
     they are close behind; for the whole file, when a majority has it, the leader included.
     """
+    Load: _aio.UnaryUnaryMultiCallable[_core_pb2.LoadRequest, _core_pb2.LoadResponse]  # type: ignore[assignment]
+    """Brings a repository's packs, or LFS files, onto this disk and leases them. It answers within about a second; the load
+    goes on without its caller, and the same request joins it.
+    """
+    RenewLeases: _aio.UnaryUnaryMultiCallable[_core_pb2.RenewLeasesRequest, _core_pb2.RenewLeasesResponse]  # type: ignore[assignment]
+    """Extends the leases of running requests."""
+    Evict: _aio.UnaryUnaryMultiCallable[_core_pb2.CoreEvictRequest, _core_pb2.CoreEvictResponse]  # type: ignore[assignment]
+    """Ends a repository's leases, cuts the log, and evicts its stored packs and LFS files. The edge has given up these leases."""
     GetStatus: _aio.UnaryUnaryMultiCallable[_core_pb2.CoreStatusRequest, _core_pb2.CoreStatus]  # type: ignore[assignment]
     ReportAccess: _aio.UnaryUnaryMultiCallable[_core_pb2.ReportAccessRequest, _core_pb2.ReportAccessResponse]  # type: ignore[assignment]
     """Tells which users the edge lets in. The core shows it in its status until the next report."""
@@ -159,6 +175,32 @@ class CoreServicer(metaclass=_abc_1.ABCMeta):
         """Tells how far a large LFS file has arrived. The core streams it to the voters, and answers when
         they are close behind; for the whole file, when a majority has it, the leader included.
         """
+
+    @_abc_1.abstractmethod
+    def Load(
+        self,
+        request: _core_pb2.LoadRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_core_pb2.LoadResponse, _abc.Awaitable[_core_pb2.LoadResponse]]:
+        """Brings a repository's packs, or LFS files, onto this disk and leases them. It answers within about a second; the load
+        goes on without its caller, and the same request joins it.
+        """
+
+    @_abc_1.abstractmethod
+    def RenewLeases(
+        self,
+        request: _core_pb2.RenewLeasesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_core_pb2.RenewLeasesResponse, _abc.Awaitable[_core_pb2.RenewLeasesResponse]]:
+        """Extends the leases of running requests."""
+
+    @_abc_1.abstractmethod
+    def Evict(
+        self,
+        request: _core_pb2.CoreEvictRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_core_pb2.CoreEvictResponse, _abc.Awaitable[_core_pb2.CoreEvictResponse]]:
+        """Ends a repository's leases, cuts the log, and evicts its stored packs and LFS files. The edge has given up these leases."""
 
     @_abc_1.abstractmethod
     def GetStatus(

@@ -165,6 +165,7 @@ class _RejectionReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Rejec
     REJECTION_REASON_NOT_DUE: _RejectionReason.ValueType  # 60
     REJECTION_REASON_LOCK_NOT_FOUND: _RejectionReason.ValueType  # 85
     REJECTION_REASON_LOCKS_FULL: _RejectionReason.ValueType  # 86
+    REJECTION_REASON_OTHER_TIER: _RejectionReason.ValueType  # 130
 
 class RejectionReason(_RejectionReason, metaclass=_RejectionReasonEnumTypeWrapper): ...
 
@@ -217,6 +218,7 @@ REJECTION_REASON_ACCESS_EXISTS: RejectionReason.ValueType  # 51
 REJECTION_REASON_NOT_DUE: RejectionReason.ValueType  # 60
 REJECTION_REASON_LOCK_NOT_FOUND: RejectionReason.ValueType  # 85
 REJECTION_REASON_LOCKS_FULL: RejectionReason.ValueType  # 86
+REJECTION_REASON_OTHER_TIER: RejectionReason.ValueType  # 130
 Global___RejectionReason: _TypeAlias = RejectionReason  # noqa: Y015
 
 class _RefStatus:
@@ -295,6 +297,9 @@ class Command(_message.Message):
     LOCK_LFS_PATH_FIELD_NUMBER: _builtins.int
     UNLOCK_LFS_PATH_FIELD_NUMBER: _builtins.int
     SET_END_FIELD_NUMBER: _builtins.int
+    ENABLE_TIER_FIELD_NUMBER: _builtins.int
+    STORED_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """format of this message, now 1"""
     request_id: _builtins.bytes
@@ -389,6 +394,18 @@ class Command(_message.Message):
     def set_end(self) -> Global___SetEnd:
         """level 9"""
 
+    @_builtins.property
+    def enable_tier(self) -> Global___EnableTier:
+        """level 10"""
+
+    @_builtins.property
+    def stored(self) -> Global___Stored:
+        """level 10"""
+
+    @_builtins.property
+    def release(self) -> Global___Release:
+        """level 10"""
+
     def __init__(
         self,
         *,
@@ -429,12 +446,15 @@ class Command(_message.Message):
         lock_lfs_path: Global___LockLfsPath | None = ...,
         unlock_lfs_path: Global___UnlockLfsPath | None = ...,
         set_end: Global___SetEnd | None = ...,
+        enable_tier: Global___EnableTier | None = ...,
+        stored: Global___Stored | None = ...,
+        release: Global___Release | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "end_membership_change", b"end_membership_change", "fork_repository", b"fork_repository", "kind", b"kind", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "fork_repository", b"fork_repository", "kind", b"kind", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "end_membership_change", b"end_membership_change", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_digest", b"request_digest", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_digest", b"request_digest", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["create_repository", "delete_repository", "transaction", "replace_packs", "prune", "set_head", "update_repository", "undelete_repository", "fork_repository", "bury_repository", "reserve_path", "release_path", "register_node", "add_join_token", "use_join_token", "revoke_join_token", "rename_path", "begin_membership_change", "end_membership_change", "set_node_draining", "raise_level", "change_access", "begin_timeline", "purge_repository", "cut_history", "shared_entry", "add_lfs_files", "lock_lfs_path", "unlock_lfs_path", "set_end"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["create_repository", "delete_repository", "transaction", "replace_packs", "prune", "set_head", "update_repository", "undelete_repository", "fork_repository", "bury_repository", "reserve_path", "release_path", "register_node", "add_join_token", "use_join_token", "revoke_join_token", "rename_path", "begin_membership_change", "end_membership_change", "set_node_draining", "raise_level", "change_access", "begin_timeline", "purge_repository", "cut_history", "shared_entry", "add_lfs_files", "lock_lfs_path", "unlock_lfs_path", "set_end", "enable_tier", "stored", "release"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -1670,6 +1690,89 @@ class CutHistory(_message.Message):
 Global___CutHistory: _TypeAlias = CutHistory  # noqa: Y015
 
 @_typing.final
+class EnableTier(_message.Message):
+    """---- the tier; see cluster/tier/DESIGN.md. A name is a pack's digest, or `L` and the oid of an LFS file."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TIER_ID_FIELD_NUMBER: _builtins.int
+    tier_id: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        tier_id: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["tier_id", b"tier_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EnableTier: _TypeAlias = EnableTier  # noqa: Y015
+
+@_typing.final
+class Stored(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TIER_ID_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    UNNEEDED_FIELD_NUMBER: _builtins.int
+    tier_id: _builtins.bytes
+    epoch: _builtins.int
+    """that was read before the copies were seen. In another epoch: REVERIFY"""
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def unneeded(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """leave the backlog, if only repositories that are gone for good have them"""
+
+    def __init__(
+        self,
+        *,
+        tier_id: _builtins.bytes = ...,
+        epoch: _builtins.int = ...,
+        names: _abc.Iterable[_builtins.bytes] | None = ...,
+        unneeded: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "names", b"names", "tier_id", b"tier_id", "unneeded", b"unneeded"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Stored: _TypeAlias = Stored  # noqa: Y015
+
+@_typing.final
+class Release(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TIER_ID_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    FILES_KEPT_MS_FIELD_NUMBER: _builtins.int
+    tier_id: _builtins.bytes
+    files_kept_ms: _builtins.int
+    """the retention of removed files and deleted repositories"""
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """those that are needed keep their rows"""
+
+    def __init__(
+        self,
+        *,
+        tier_id: _builtins.bytes = ...,
+        names: _abc.Iterable[_builtins.bytes] | None = ...,
+        files_kept_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["files_kept_ms", b"files_kept_ms", "names", b"names", "tier_id", b"tier_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Release: _TypeAlias = Release  # noqa: Y015
+
+@_typing.final
 class Result(_message.Message):
     """---- results: what apply says, stored by request id and given to the proposer"""
 
@@ -1687,6 +1790,7 @@ class Result(_message.Message):
     CUT_FIELD_NUMBER: _builtins.int
     LFS_LOCK_FIELD_NUMBER: _builtins.int
     SHARED_ENTRY_FIELD_NUMBER: _builtins.int
+    TIER_FIELD_NUMBER: _builtins.int
     ASKER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def rejection(self) -> Global___Rejection: ...
@@ -1713,6 +1817,8 @@ class Result(_message.Message):
     @_builtins.property
     def shared_entry(self) -> Global___SharedResult: ...
     @_builtins.property
+    def tier(self) -> Global___TierResult: ...
+    @_builtins.property
     def asker(self) -> Global___Asker:
         """if the command had a `request_digest`"""
 
@@ -1731,13 +1837,14 @@ class Result(_message.Message):
         cut: Global___CutResult | None = ...,
         lfs_lock: Global___LfsLockResult | None = ...,
         shared_entry: Global___SharedResult | None = ...,
+        tier: Global___TierResult | None = ...,
         asker: Global___Asker | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "asker", b"asker", "cut", b"cut", "done", b"done", "kind", b"kind", "level", b"level", "lfs_lock", b"lfs_lock", "membership", b"membership", "node", b"node", "path", b"path", "rejection", b"rejection", "repository", b"repository", "shared_entry", b"shared_entry", "transaction", b"transaction"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "asker", b"asker", "cut", b"cut", "done", b"done", "kind", b"kind", "level", b"level", "lfs_lock", b"lfs_lock", "membership", b"membership", "node", b"node", "path", b"path", "rejection", b"rejection", "repository", b"repository", "shared_entry", b"shared_entry", "tier", b"tier", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "asker", b"asker", "cut", b"cut", "done", b"done", "kind", b"kind", "level", b"level", "lfs_lock", b"lfs_lock", "membership", b"membership", "node", b"node", "path", b"path", "rejection", b"rejection", "repository", b"repository", "shared_entry", b"shared_entry", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "asker", b"asker", "cut", b"cut", "done", b"done", "kind", b"kind", "level", b"level", "lfs_lock", b"lfs_lock", "membership", b"membership", "node", b"node", "path", b"path", "rejection", b"rejection", "repository", b"repository", "shared_entry", b"shared_entry", "tier", b"tier", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["rejection", "repository", "transaction", "path", "node", "membership", "level", "access", "done", "cut", "lfs_lock", "shared_entry"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["rejection", "repository", "transaction", "path", "node", "membership", "level", "access", "done", "cut", "lfs_lock", "shared_entry", "tier"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -1781,6 +1888,30 @@ class Done(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Done: _TypeAlias = Done  # noqa: Y015
+
+@_typing.final
+class TierResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EPOCH_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
+    """after the command"""
+    files: _builtins.int
+    """that got or lost their row in `stored`"""
+    def __init__(
+        self,
+        *,
+        epoch: _builtins.int = ...,
+        files: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "files", b"files"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TierResult: _TypeAlias = TierResult  # noqa: Y015
 
 @_typing.final
 class SharedResult(_message.Message):

@@ -25,6 +25,9 @@ MODULES = [
     FOLDER / "recovery_schema.py",
     FOLDER / "repository_row.py",
     FOLDER / "shared_entries.py",
+    FOLDER / "outside_schema.py",
+    FOLDER / "tier_lookups.py",
+    FOLDER / "tier_schema.py",
     FOLDER / "work_schema.py",
 ]
 IMPORTS = {
@@ -63,6 +66,9 @@ QUOREPO_IMPORTS = {
     "quorepo.cluster.state.recovery_schema",
     "quorepo.cluster.state.repository_row",
     "quorepo.cluster.state.shared_entries",
+    "quorepo.cluster.state.outside_schema",
+    "quorepo.cluster.state.tier_lookups",
+    "quorepo.cluster.state.tier_schema",
     "quorepo.cluster.state.work_schema",
     "quorepo.internal.v1",
     "quorepo.storage.errors",

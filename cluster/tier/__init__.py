@@ -1,0 +1,1 @@
+"""The tier: cold packs in object storage. See DESIGN.md."""
