@@ -256,6 +256,12 @@ groups:
         annotations:
           summary: "auth.tokens_file differs between the nodes of {{ $labels.job }}: a token may work on some nodes only"
           action: "quorepo cluster health names the nodes; copy the right file to every node"
+      - alert: QuorepoIssuerKeysOld
+        expr: max by (job) (quorepo_health_problems{kind="issuer_keys_old"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A node of {{ $labels.job }} has not got an issuer's keys for an hour: CI jobs may fail after a rotation, and a withdrawn key may still work"
+          action: "quorepo cluster health names the node and the issuer; the log of that node has the cause"
       - alert: QuorepoAccessOutdated
         expr: quorepo_access_age_seconds > 300
         labels: {severity: warning}

@@ -139,6 +139,7 @@ class NodeStatus:
     file_users_only: bool = added(False)  # no majority for longer than auth.stale_max_s
     behind_s: float | None = added(None)  # how old a kept learner may be
     of_other_site: bool = added(False)  # removed by a take-over or recovery at the other site
+    failing_issuers: tuple[str, ...] = added(())  # their keys were not refreshed for an hour
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -309,17 +309,18 @@ class CallbacksSection(Section):
 
     allow_http: bool = Field(
         False,
-        description="Whether a callback may use http://, where its tokens can be read and its "
-        "answers altered on the way.",
+        description="Whether a callback or an issuer may use http://, where its tokens can be read "
+        "and its answers altered on the way.",
     )
     allow_private: bool = Field(
         False,
-        description="Whether a callback may have an address that is not public (loopback, "
-        "link-local, private networks). Every admin of a repository can then make this node send "
-        "a POST to what it reaches.",
+        description="Whether a callback or an issuer may have an address that is not public "
+        "(loopback, link-local, private networks). Every admin of a repository can then make this "
+        "node send a POST to what it reaches.",
     )
     ca_file: AbsolutePath | None = Field(
-        None, description="CA certificates (PEM) of callbacks, instead of this machine's."
+        None,
+        description="CA certificates (PEM) of callbacks and issuers, instead of this machine's.",
     )
     concurrent_max: int = Field(
         32,

@@ -67,7 +67,7 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                derivation            reads
                history_cuts          core, reads
     members    members               core, reads
-    health     node_reports          core, directory, stale_reads, users_file
+    health     node_reports          core, directory, issuer_keys, stale_reads, users_file
                own_status            core, derivation, directory, fetch_cache, imports, pack_switch,
                                      push_slots, stale_reads, workers
                readiness             core, node_reports, own_status, push_slots, stale_reads
@@ -465,7 +465,8 @@ class Edge:
         self.peers = PeerChannels(config)
         self.members = Members(self.core, self.reads)
         self.node_reports = NodeReports(
-            self.core, self.directory, self.stale_reads, self.users_file, config.node
+            self.core, self.directory, self.issuer_keys, self.stale_reads, self.users_file,
+            config.node,
         )
         self.own_status = OwnStatus(
             self.core, self.derivation, self.directory, self.fetch_cache, self.imports,

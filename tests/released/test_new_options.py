@@ -68,6 +68,8 @@ ROWS = {
         "new", write=True, refs="topic"
     ),
     "limited MintToken": lambda client: client.access.mint_token("app", write=True, refs="topic"),
+    "issuer with a URL": lambda c: c.access.add_oidc_issuer("ci", "https://127.0.0.1/ci"),
+    "binding": lambda c: c.access.bind("ci", "read", claims={"sub": "job"}, repositories="app"),
     "FetchRef": operation_pb2.FetchRefRequest(name=b"fetched", **FOREIGN),
     "foreign Merge": operation_pb2.MergeRequest(branch=b"main", author=PERSON, **FOREIGN),
     "foreign MergeCheck": operation_pb2.MergeCheckRequest(target=b"main", **FOREIGN),

@@ -40,6 +40,7 @@ _BURST, _PAUSE_S = 3, 10.0
 class _Attempts:
     """This node's refreshes of one issuer."""
 
+    name: str = ""
     running: asyncio.Task[None] | None = None
     paid_until: float = 0.0  # each refresh for a token moves it on by a pause
     failing_since: float | None = None
@@ -113,12 +114,12 @@ class IssuerKeys:
         await asyncio.gather(*map(self._started, urls))
 
     def failing(self) -> list[str]:
-        """The URLs of the issuers whose keys this node has not got for a long time."""
+        """The names of the issuers whose keys this node has not got for a long time."""
         long_ago = time.monotonic() - _FAILING_S
         return sorted(
-            url
-            for url, each in self._attempts.items()
-            if each.failing_since is not None and each.failing_since <= long_ago
+            each.name
+            for each in self._attempts.values()
+            if each.name and each.failing_since is not None and each.failing_since <= long_ago
         )
 
     def _followed(self) -> dict[str, bytes]:
@@ -133,7 +134,7 @@ class IssuerKeys:
 
     async def _attempt(self, url: str, attempts: _Attempts) -> None:
         try:
-            result = await self._refresh(url)
+            result = await self._refresh(url, attempts)
             attempts.failing_since = None
         except QuorepoError as error:
             result = "failed"
@@ -145,12 +146,13 @@ class IssuerKeys:
             attempts.running = None
         self._metrics.issuer_refreshes.labels(result).inc()
 
-    async def _refresh(self, url: str) -> str:
+    async def _refresh(self, url: str, attempts: _Attempts) -> str:
         await self._directory.confirm()
         # Read before the issuer is asked, so that a slow answer cannot replace a newer one.
         if (record := self._followed().get(url)) is None:
             return "overtaken"
         issuer = access_pb2.Issuer.FromString(record)
+        attempts.name = issuer.name
         keys = await discovered_keys(self._sender, url)
         if keys == list(issuer.public_keys):
             return "unchanged"

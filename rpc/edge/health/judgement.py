@@ -33,7 +33,7 @@ KINDS = (
     *("superseded", "no_lease"),
     *("next_failure", "node_silent", "node_not_ready", "disk_full", "disk_stalled", "clock_off"),
     *("packs_missing", "replica_behind", "learner_behind", "disconnected", "versions"),
-    *("users_files_differ", "users_file_unusable", "file_users_only"),
+    *("users_files_differ", "users_file_unusable", "file_users_only", "issuer_keys_old"),
     *("backup_behind", "backup_backlog", "backup_gap", "backup_failing", "backup_differs"),
     *("backup_unsound", "backup_unverified"),
     *("removed_member", "drained", "learner"),
@@ -315,6 +315,14 @@ def _of_users(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
                 f"auth.tokens_file of {node.name} is not usable: its former users stay in force, "
                 "and the node would not start",
                 f"on {node.name}: quorepo config validate; it says what to mend",
+            )
+        if node.failing_issuers:
+            yield Problem(
+                "issuer_keys_old",
+                "warning",
+                f"{node.name} has not got the keys of issuer {', '.join(node.failing_issuers)} for "
+                "an hour: it may refuse tokens of a new key, and accept those of a withdrawn one",
+                f'the log of {node.name} has the cause, in "issuer\'s keys not refreshed"',
             )
         if node.file_users_only:
             yield Problem(

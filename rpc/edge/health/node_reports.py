@@ -12,6 +12,7 @@ from collections.abc import Iterable
 
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.config.sections import NodeSection
+from quorepo.rpc.edge.access.issuer_keys import IssuerKeys
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.reads.directory import Directory
@@ -29,12 +30,14 @@ class NodeReports:
         self,
         core: Core,
         directory: Directory,
+        issuer_keys: IssuerKeys,
         stale_reads: StaleReads,
         users_file: UsersFile,
         node: NodeSection,
     ) -> None:
         self._core = core
         self._directory = directory
+        self._issuer_keys = issuer_keys
         self._stale_reads = stale_reads
         self._users_file = users_file
         self._node = node
@@ -60,6 +63,7 @@ class NodeReports:
                 node.users_file_variant = variants.index(report.users_digest) + 1
                 node.users_file_unusable = report.users_file_unusable
                 node.file_users_only = report.file_users_only
+                node.failing_issuers[:] = report.failing_issuers
 
     async def nodes_with_file_user(self, user: str) -> list[str]:
         """The nodes that answer and whose file lets a user in. Raises Unavailable.
@@ -84,5 +88,6 @@ class NodeReports:
             users_digest=self._users_file.users.digest,
             users_file_unusable=bool(self._users_file.problem),
             file_users_only=directory.is_stale and directory.is_in_use,
+            failing_issuers=self._issuer_keys.failing(),
             fresh_ms=self._stale_reads.learner_fresh_ms,
         )

@@ -5,6 +5,7 @@ import re
 import shlex
 from pathlib import Path
 
+import grpc
 import jwt
 import pytest
 from support import cli
@@ -18,8 +19,10 @@ from support.oidc import AUDIENCE, DISCOVERY, GITHUB, GITLAB, KUBERNETES, servin
 
 import quorepo
 from quorepo import errors
+from quorepo.internal.v1.core_pb2 import CoreStatus
 from quorepo.rpc.edge.access import issuer_keys
-from quorepo.v1 import repository_pb2
+from quorepo.rpc.edge.health.judgement import judge
+from quorepo.v1 import cluster_pb2, event_pb2, repository_pb2
 
 OURS = {"repository_id": "74"}
 PAGE = Path(__file__).parents[3] / "docs" / "ci-identities.md"
@@ -177,15 +180,13 @@ def test_a_binding_for_everybody_is_refused(client, ci, app, conditions):
 
 
 def test_removals_and_revocations_end_tokens(api, client, ci, app):
-    edge, token = api.under_test.edge, ci.token()
-    running = api.under_test.do(edge.logins.by_header(f"Bearer {token}"))
-
-    async def review():
-        edge.guard.again(running)
-
+    request, token = event_pb2.WatchRequest(repository=app, from_beginning=True), ci.token()
+    bearer = [("authorization", f"Bearer {token}")]
+    events = api.events.Watch(request, metadata=bearer, timeout=20)
+    next(events)
     client.access.unbind(ci.name, "read")
-    with pytest.raises(Exception, match="no binding"):
-        api.under_test.do(review())
+    with pytest.raises(grpc.RpcError, match="no binding"):
+        list(events)
     client.access.bind(ci.name, "read", claims=OURS, repositories=app)
     client.access.add_oidc_issuer(ci.name, ci.url, audience=AUDIENCE, replace=True)
     client.access.revoke_issued(ci.name, sub=GITHUB["sub"])
@@ -226,10 +227,14 @@ def test_a_broken_issuer_deletes_no_key(api, ci, app, monkeypatch):
     for broken in (None, [], {"keys": []}, {"keys": odd}):
         ci.documents["/jwks"] = broken
         refresh(api)
-        assert (reading(api, app, ci.token()), ci.url in keys.failing()) == ("OK", True)
+        assert (reading(api, app, ci.token()), ci.name in keys.failing()) == ("OK", True)
+    edge, status = api.under_test.edge, cluster_pb2.GetStatusResponse()
+    status.nodes.add(name=edge.config.node.name, reachable=True, member="voter")
+    edge.node_reports.add_reports(status.nodes, CoreStatus())
+    assert "issuer_keys_old" in {problem.kind for problem in judge(status).problems}
     ci.documents["/jwks"] = good
     refresh(api)
-    assert ci.url not in keys.failing()
+    assert ci.name not in keys.failing()
 
 
 def test_a_refresh_undoes_no_change_of_its_issuer(api, client, ci):

@@ -21,6 +21,7 @@ from support.demo import Demo
 from support.git import WorkTree
 from support.nodes.demo_access import PATH, bundle_url, download, git_status, new_user, push_app
 from support.nodes.membership import lead, restart_log, wipe
+from support.oidc import AUDIENCE, serving_provider
 from support.ssh import make_key, needs_openssh, ssh_command
 from support.waiting import PATIENCE_S, eventually
 
@@ -105,6 +106,20 @@ def frozen(demo, *names):
     finally:
         for pid in cores:
             os.kill(pid, signal.SIGCONT)
+
+
+def test_a_key_that_one_node_learned_works_on_all_while_the_issuer_is_down(demo):
+    with serving_provider() as ci, demo.client("n1") as client:
+        client.access.add_oidc_issuer(ci.name, ci.url, audience=AUDIENCE)
+        client.access.bind(ci.name, "read", claims={"repository_id": "74"}, repositories=PATH)
+        withdrawn = ci.token()
+        ci.rotate()
+        assert git_status(demo, "n2", ci.token()) == 200
+        ci.documents.clear()
+        for node in demo.nodes:
+            assert git_status(demo, node, ci.token()) == 200
+            assert git_status(demo, node, withdrawn) == 401
+        client.access.remove_issuer(ci.name)
 
 
 def test_each_node_asks_a_callback_and_shows_it_the_push(demo, tmp_path):
