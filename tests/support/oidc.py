@@ -62,7 +62,7 @@ class Provider:
 
 
 @contextlib.contextmanager
-def serving_provider():
+def serving_provider(tls=None):
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
             path = self.path.removeprefix(folder)
@@ -79,7 +79,10 @@ def serving_provider():
 
     folder = f"/{unique('id')}"  # a port may come twice, and a URL belongs to one issuer
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        provider = Provider(f"http://127.0.0.1:{server.server_port}{folder}")
+        if tls is not None:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
+        scheme = "https" if tls else "http"
+        provider = Provider(f"{scheme}://127.0.0.1:{server.server_port}{folder}")
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         try:

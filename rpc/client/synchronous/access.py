@@ -189,7 +189,10 @@ class Access:
             raise InvalidArgument.unsent("the issuer's URL or its JWKS is empty")
         issuer = pb.Issuer(name=name, url=url, audience=audience, life_max_s=lifetime_s(life_max_s))
         request = pb.AddIssuerRequest(
-            request_id=codecs.request_uuid(request_id), issuer=issuer, replace=replace, jwks=jwks
+            request_id=codecs.request_uuid(request_id),
+            issuer=issuer,
+            replace=replace,
+            jwks=jwks or "",
         )
         try:
             answer: pb.AddIssuerResponse = self._calls.unary(request)

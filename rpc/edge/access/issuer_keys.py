@@ -6,6 +6,7 @@ Every node asks, and proposes only a difference. Must not know what a token open
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import dataclasses
 import hashlib
 import logging
@@ -129,7 +130,9 @@ class IssuerKeys:
     def _started(self, url: str) -> asyncio.Task[None]:
         attempts = self._attempts.setdefault(url, _Attempts())
         if attempts.running is None:
-            attempts.running = asyncio.create_task(self._attempt(url, attempts))
+            # The refresh is the node's own work, and no part of the request that caused it.
+            work = self._attempt(url, attempts)
+            attempts.running = asyncio.create_task(work, context=contextvars.Context())
         return attempts.running
 
     async def _attempt(self, url: str, attempts: _Attempts) -> None:

@@ -241,7 +241,7 @@ class Logins:
         """An unknown issuer has no keys, so strangers do not learn which issuers exist."""
         if "://" in iss:
             return issuers_by_url(self._directory).get(iss, b"")
-        record = b"".join(self._directory.rows(access_lookups.issuer, iss))
+        record = next(iter(self._directory.rows(access_lookups.issuer, iss)), b"")
         return b"" if access_pb2.Issuer.FromString(record).url else record
 
     def _issued(self, proof: Proof, claims: Issued | Job, key_id: str) -> _Judged:

@@ -3,6 +3,8 @@
 import json
 import re
 import shlex
+import ssl
+from datetime import timedelta
 from pathlib import Path
 
 import grpc
@@ -16,9 +18,11 @@ from support.grpc_api import serving_api
 from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.oidc import AUDIENCE, DISCOVERY, GITHUB, GITLAB, KUBERNETES, serving_provider
+from support.peer_certificates import authority, now
 
 import quorepo
 from quorepo import errors
+from quorepo.cluster.peer.authority import issue_listener_certificate
 from quorepo.internal.v1.core_pb2 import CoreStatus
 from quorepo.rpc.edge.access import issuer_keys
 from quorepo.rpc.edge.health.judgement import judge
@@ -264,6 +268,22 @@ def test_a_wrong_issuer_is_refused_with_its_cause(client, ci):
     ci.documents[DISCOVERY]["issuer"] += "/another"
     with pytest.raises(errors.InvalidArgument, match="as its 'issuer'"):
         add(ci.name, ci.url, replace=True)
+
+
+def test_an_issuer_may_have_a_private_ca_but_no_keys_over_plain_http(tmp_path):
+    issued = issue_listener_certificate(authority(), ["127.0.0.1"], now(), timedelta(days=1))
+    (tmp_path / "ca.pem").write_bytes(authority().certificate_pem)
+    (tmp_path / "own.pem").write_bytes(issued.certificate_pem + issued.key_pem)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "own.pem")
+    callbacks = {"allow_http": True, "allow_private": True, "ca_file": tmp_path / "ca.pem"}
+    with serving_api(tmp_path / "data", callbacks=callbacks) as api, serving_provider(tls) as ci:
+        endpoint = str(api.under_test.edge.config.listen.grpc)
+        with quorepo.Client(endpoint, token=TOKEN) as client:
+            assert len(client.access.add_oidc_issuer("ci", ci.url).issuer.public_keys) == 1
+            ci.documents[DISCOVERY]["jwks_uri"] = f"{ci.url}/jwks".replace("https:", "http:")
+            with pytest.raises(errors.InvalidArgument, match="no https:// URL"):
+                client.access.add_oidc_issuer("ci", ci.url, replace=True)
 
 
 def test_the_defaults_ask_no_private_address_and_need_the_level(tmp_path, provider):

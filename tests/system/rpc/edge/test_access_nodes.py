@@ -109,7 +109,8 @@ def frozen(demo, *names):
 
 
 def test_a_key_that_one_node_learned_works_on_all_while_the_issuer_is_down(demo):
-    with serving_provider() as ci, demo.client("n1") as client:
+    client = quorepo.Client(demo.nodes["n1"].grpc, token=demo.token)
+    with serving_provider() as ci, client:
         client.access.add_oidc_issuer(ci.name, ci.url, audience=AUDIENCE)
         client.access.bind(ci.name, "read", claims={"repository_id": "74"}, repositories=PATH)
         withdrawn = ci.token()
