@@ -13,6 +13,7 @@
     │   ├── StorageFull          no room on the disk of the node that was asked
     │   ├── CorruptPack          a pushed pack is damaged, hostile or incomplete
     │   ├── DamagedPack          a stored pack on this node is damaged or gone
+    │   │   └── AbsentPack       gone; with a tier, evicted
     │   └── Unavailable          try again later: no leader, busy, shutting down
     ├── AppliedBefore            it happened when the same request was first sent
     ├── OutcomeUnknown           it may have happened; ask again with the same request id
@@ -161,6 +162,10 @@ class DamagedPack(Rejected):
     grpc_code = "DATA_LOSS"
     http_status = 500
     reason = "DAMAGED_PACK"
+
+
+class AbsentPack(DamagedPack):
+    """The pack's file is not on this disk. With a tier that is no damage."""
 
 
 class Unavailable(Rejected):

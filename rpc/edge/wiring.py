@@ -181,6 +181,7 @@ from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.history import HistoryReads
+from quorepo.rpc.edge.reads.loads import Loads
 from quorepo.rpc.edge.reads.past import Past
 from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
@@ -294,9 +295,10 @@ class Edge:
             config.node.data_dir, config.storage.reserve_bytes, config.storage.reserve_inodes
         )
         on_refusal = self.metrics.busy_refusals.labels("workers.queue_max").inc
+        self.loads = Loads(self.core, config.node.data_dir, expects_tier=bool(config.tier.url))
         self.workers = WorkerPool(
             count, config.limits, queue_max, self.metrics.worker_wait_seconds.observe, user_served,
-            on_refusal, cpu_account, lambda: Phase("queue"),
+            on_refusal, cpu_account, lambda: Phase("queue"), self.loads.held,
         )
         self.questions = QuestionWorkers(self.workers, count, queue_max, config.limits, on_refusal)
 
@@ -304,7 +306,8 @@ class Edge:
         layouts = {group: GroupLayout(config.node.data_dir, group) for group in _GROUPS}
         self.pack_cache = PackCache(config.limits.open_packs_max)
         self.reads = Reads(
-            self.core, self.tasks, layouts, self.pack_cache, config.git.hidden_prefixes, changes
+            self.core, self.loads, self.tasks, layouts, self.pack_cache,
+            config.git.hidden_prefixes, changes,
         )
         self.directory = Directory(self.core, self.reads, self.clock, config.auth, config.node)
         self.stale_reads = StaleReads(
@@ -772,6 +775,7 @@ async def open_edge(
         stack.callback(edge.directory.close)
         await edge.workers.start()
         vital = [edge.guard.watch(), edge.directory.watch(), edge.trail.keep_writing()]
+        vital.append(edge.loads.keep_renewing(edge.reads.has_tier))
         await stack.enter_async_context(_running(vital, on_fatal))
         stack.push_async_callback(edge.imports.close)
         yield edge

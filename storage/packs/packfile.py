@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from quorepo.storage.errors import DamagedPack
+from quorepo.storage.errors import AbsentPack, DamagedPack
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.index_tables import Contents, PackIndex
 from quorepo.storage.packs.read_budget import give_up
@@ -360,7 +360,7 @@ class PackFile:
             except FileNotFoundError:
                 continue
         self._on_damage()
-        raise DamagedPack(
+        raise AbsentPack(
             f"pack file {path.name!r} is not on this node",
             next_step="the repository may have been deleted; otherwise ask another node",
             pack=self.digest.hex(),

@@ -220,13 +220,17 @@ class WorkerPool:
         on_refusal: Callable[[], None] = lambda: None,
         account: Callable[[], Callable[[float], None] | None] = lambda: None,
         waiting: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
+        around: Callable[
+            [PackSetDescription], contextlib.AbstractAsyncContextManager[object]
+        ] = contextlib.nullcontext,
     ) -> None:
         """Up to `size` processes; at most `queue_max` jobs wait for one of them, besides those of
         `admitted` work. `on_wait` hears how many seconds each job waited, and `on_refusal` of each
         job too many. `caller` names the user of the running task. The user with the fewest workers
         is next, and no user gets all of three or more workers. `account` gives the function
         that counts the CPU seconds of the running task's job.
-        A job that finds no free worker waits in a block of `waiting`.
+        A job that finds no free worker waits in a block of `waiting`. Each job, with its wait, runs
+        in a block of `around`, which makes sure that its packs are on the disk.
         """
         if size < 1 or queue_max < 0:
             raise ValueError(f"a pool of {size} workers with a queue of {queue_max}")
@@ -236,6 +240,7 @@ class WorkerPool:
         self._on_wait = on_wait
         self._caller = caller
         self._waiting = waiting
+        self.around = around
         self._account = account
         self._idle: list[_Worker] = []
         self._busy: set[_Worker] = set()
@@ -303,6 +308,16 @@ class WorkerPool:
         waiting included; CorruptPack when an ingest needed more memory than a worker may have.
         Cancelling kills the worker, and whatever happens only this job ends.
         """
+        async with self.around(repository):
+            return await self._run(job, repository, timeout_s, on_progress)
+
+    async def _run(
+        self,
+        job: Job[_T],
+        repository: PackSetDescription,
+        timeout_s: float,
+        on_progress: Callable[[str], None] | None,
+    ) -> _T:
         started_s = asyncio.get_running_loop().time()
         deadline_s = started_s + timeout_s
         affinity = repository.repository_id

@@ -3,6 +3,7 @@
 import pytest
 from support.access import unique
 from support.edge import TOKEN, edge_config, running_edge
+from support.fake_tier import EVICTS, FakeTier
 from support.grpc_api import push_history, serving_api
 
 import quorepo
@@ -13,6 +14,12 @@ def server(tmp_path_factory):
     """An edge that serves HTTP only."""
     with running_edge(edge_config(tmp_path_factory.mktemp("node") / "data")) as server:
         yield server
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _loads_packs_if_it_evicts():
+    yield
+    assert FakeTier.loaded_in_all or not EVICTS, "this run was to evict, but nothing was loaded"
 
 
 @pytest.fixture(autouse=True)

@@ -18,6 +18,7 @@ from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.visits import Visit
 from quorepo.rpc.edge.wiring import Edge, open_edge
 from support.fake_core import FakeCore
+from support.fake_tier import EVICTS, evict_after_every_request
 from support.waiting import eventually
 
 TOKEN = "a-token-for-tests-only"
@@ -139,6 +140,8 @@ def running_edge(config: NodeConfig) -> Iterator[EdgeUnderTest]:
         edge = await stack.enter_async_context(
             open_edge(config, core, FileUsers({"admin": TOKEN}, keys))
         )
+        if EVICTS:
+            evict_after_every_request(edge, core.tier)
         http = await start_server(edge.git_application(), config.listen.http)
         stack.push_async_callback(http.cleanup)
         if config.listen.ssh:

@@ -22,6 +22,7 @@ from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import store_lfs_files
 from quorepo.storage.errors import CorruptPack, OutcomeUnknown, Rejected, Unavailable
 from quorepo.storage.limits import StorageLimits
+from support.fake_tier import FakeTier
 
 
 class _OnDisk(DurablePacks):
@@ -85,6 +86,9 @@ class FakeCore:
         for layout in self._layouts.values():
             layout.create()
         self._stores = {g: StateStore.open(layout) for g, layout in self._layouts.items()}
+        self.tier = FakeTier(data_dir)
+        self.load, self.renew_leases = self.tier.load, self.tier.renew_leases
+        self.evict = self.tier.evict
         self.checked = _Outcomes()
         self._checks = ReplacementChecks(
             self._layouts, _OnDisk(self._layouts), StorageLimits(), self.checked
@@ -145,7 +149,8 @@ class FakeCore:
             kind=kind,
             data=data,
         )
-        (result,) = store.apply_batch([entry], DiskActions(self._layouts[group]))
+        actions = DiskActions(self._layouts[group], on_lost=self.tier.has_pack)
+        (result,) = store.apply_batch([entry], actions)
         self.entries.append(entry)
         return result
 

@@ -110,8 +110,10 @@ class Preview:
         await asyncio.to_thread(shutil.rmtree, self._folder)
 
     def _make(self) -> RepositoryView:
-        self._folder.mkdir(mode=0o700)
         real, reads = self._real, self._previews.reads
+        if real is not None:
+            real.require_lease()
+        self._folder.mkdir(mode=0o700)
         if real is None:
             group, now_ms = GROUP_STORAGE, self._previews.clock.now_ms()
             row = RepositoryRow(

@@ -87,6 +87,19 @@ class Core(Protocol):
     async def replicate_lfs(self, request: LfsRequest, timeout_s: float) -> None:
         """Copies LFS files to a majority; see `CoreClient.replicate_lfs`."""
 
+    async def load(self, request: core_pb2.LoadRequest, timeout_s: float) -> core_pb2.LoadResponse:
+        """Begins or joins a load, and tells how far it is; see core.proto."""
+
+    async def renew_leases(
+        self, request: core_pb2.RenewLeasesRequest, timeout_s: float
+    ) -> core_pb2.RenewLeasesResponse:
+        """Extends leases; see core.proto."""
+
+    async def evict(
+        self, request: core_pb2.CoreEvictRequest, timeout_s: float
+    ) -> core_pb2.CoreEvictResponse:
+        """Frees a repository's stored files on this node; see core.proto."""
+
     async def status(
         self,
         timeout_s: float = 5.0,
@@ -288,6 +301,28 @@ class CoreClient:
             raise StorageFull(response.refusal.reason, next_step=response.refusal.next_step)
         if response.HasField("refusal"):
             raise _not_applied(response.refusal)
+
+    async def load(self, request: core_pb2.LoadRequest, timeout_s: float) -> core_pb2.LoadResponse:
+        """Begins or joins a load, and tells how far it is. Raises Unavailable without a core."""
+        return await self._until_answered(
+            lambda deadline: self._stub.Load(request, timeout=deadline.left_s()), timeout_s
+        )
+
+    async def renew_leases(
+        self, request: core_pb2.RenewLeasesRequest, timeout_s: float
+    ) -> core_pb2.RenewLeasesResponse:
+        """Extends leases, and names those that were lost. Raises Unavailable without a core."""
+        return await self._until_answered(
+            lambda deadline: self._stub.RenewLeases(request, timeout=deadline.left_s()), timeout_s
+        )
+
+    async def evict(
+        self, request: core_pb2.CoreEvictRequest, timeout_s: float
+    ) -> core_pb2.CoreEvictResponse:
+        """Frees a repository's stored files on this node. Raises Unavailable without a core."""
+        return await self._until_answered(
+            lambda deadline: self._stub.Evict(request, timeout=deadline.left_s()), timeout_s
+        )
 
     async def status(
         self,

@@ -355,6 +355,8 @@ class _Fetch:
         if not request.wants and not request.haves:
             await self._reply.write(fetch_preamble(request, Negotiation()))
             return 0
+        if request.sideband_all:  # other clients have no band before the pack
+            await self._load()
         with self._phase("negotiate"):
             seen, negotiation = await self._negotiate()
         preamble = await self._off_loop(lambda: fetch_preamble(request, negotiation))
@@ -369,11 +371,27 @@ class _Fetch:
             # the packs are unchanged, the cached answer itself may be damaged.
             view = await self._fetches.reads.open(self._view.address, consistency="local")
             self._view = view
+            self._fetches.reads.loads.give_up(view.group, view.repository_id)
             seen = await self._fetches.reads.in_thread(lambda: view_digest(view))
             return await self._send(seen, negotiation)
 
+    async def _load(self) -> None:
+        """Loads the packs, with progress. A cached answer names their files, too."""
+        loads, request = self._fetches.reads.loads, self._request
+        if not loads.is_on or loads.is_leased(repository := self._view.describe()):
+            return
+
+        def preamble() -> bytes:
+            self._answering |= bool(self._preamble)
+            return self._take_preamble()
+
+        keepalive = KEEPALIVE if request.side_band else b""
+        async with Liveness(self._reply, keepalive, before=preamble) as alive:
+            await loads.need(repository, lambda text: alive.say(progress_frames(request, text)))
+
     async def _send(self, seen: bytes, negotiation: Negotiation) -> int:
         """Raises DamagedPack when nothing but the preamble was written yet, if that."""
+        await self._load()
         request, cache = self._request, self._fetches.fetch_cache
         key = await self._off_loop(lambda: answer_key(seen, request, negotiation))
         answer = cache.get(key)
@@ -486,6 +504,9 @@ class _Fetch:
         def find(request: FetchRequest) -> Negotiation | Negotiate:
             refs = view.git_view()
             tips = [*refs.tips(), *former]
+            is_plain = not (request.haves or request.deepens or request.client_shallow)
+            if self._fetches.reads.loads.is_on and is_plain and set(request.wants).issubset(tips):
+                return Negotiation()  # without packs, so that their load can show progress
             found = negotiate_at_once(view.packs, request, tips)
             return found or Negotiate(request, tips, excluded_tips(request, refs))
 

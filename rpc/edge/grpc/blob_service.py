@@ -240,11 +240,12 @@ class _Batch:
         """The next few, small ones with their content."""
         found: list[_Response.Blob] = []
         left = _BATCH_BYTES
-        while self.position < len(self._items) and len(found) < _BATCH_ITEMS and left > 0:
-            blob = self._blob(self.position, self._items[self.position])
-            left -= len(blob.data)
-            found.append(blob)
-            self.position += 1
+        for index in range(self.position, min(len(self._items), self.position + _BATCH_ITEMS)):
+            found.append(self._blob(index, self._items[index]))
+            left -= len(found[-1].data)
+            if left <= 0:
+                break
+        self.position += len(found)  # only now: a load makes this method begin again
         return found
 
     def _blob(self, index: int, item: _Item) -> _Response.Blob:

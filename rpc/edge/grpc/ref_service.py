@@ -141,13 +141,14 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
             containing = await self._containing(context, view, name, request.prefix)
         by_date = request.order == ref_pb2.REF_ORDER_COMMITTER_DATE
 
-        def chosen(history: History) -> Page:
+        def chosen() -> Page:
             rows = rows_under(view, request.prefix)
             if containing is not None:
                 rows = [row for row in rows if (row[2] or row[1]) in containing]
             if target:
                 rows = [row for row in rows if target in row[1:]]
             if by_date:
+                history = self._history.history(view)
                 left, revisions = left_by_date(
                     history, view, rows, after, first, request.descending
                 )
@@ -158,9 +159,9 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
             last = left[count - 1][0] if len(left) > count else b""
             return Page(ref_pb2.ListRefsResponse(refs=refs[:count]), last, revisions)
 
-        def read(history: History) -> ref_pb2.ListRefsResponse:
+        def read() -> ref_pb2.ListRefsResponse:
             if by_date or containing is not None or target:
-                response, last, revisions = chosen(history)
+                response, last, revisions = chosen()
             else:
                 response, last, revisions = page_by_name(view, request, after, size)
             if last:
@@ -170,7 +171,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
             response.revision.CopyFrom(revision_message(view))
             return response
 
-        return await self._history.read(view, read)
+        return await self._reads.in_thread(read)
 
     async def GetRef(
         self, request: ref_pb2.GetRefRequest, context: Context

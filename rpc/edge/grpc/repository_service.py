@@ -522,7 +522,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         )
 
         def read() -> repository_pb2.GetRepositorySizeResponse:
-            packs = view.packs.packs
+            packs = view.pack_rows
             return repository_pb2.GetRepositorySizeResponse(
                 pack_bytes=sum(pack.pack_bytes for pack in packs),
                 objects=sum(pack.object_count for pack in packs),

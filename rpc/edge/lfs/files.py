@@ -211,6 +211,8 @@ class LfsFiles:
 
     async def _opened(self, view: RepositoryView, oid: bytes) -> OpenFile | None:
         reader, layout = self.reads.reader(view.group), self.reads.layout(view.group)
+        if self.reads.loads.is_on and await self.sizes(view, [oid]):
+            await self.reads.loads.need_lfs(layout, view.repository_id, [oid])
 
         def look() -> OpenFile | None:
             rows = reader.read(lambda each: lfs_files_among(each, view.repository_id, [oid]))

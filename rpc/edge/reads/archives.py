@@ -63,7 +63,8 @@ class Archive:
 async def lfs_contents(
     history: HistoryReads, reads: Reads, view: RepositoryView, tree: bytes, timeout_s: float
 ) -> LfsContents:
-    """The repository's LFS files that a tree points to. Raises as `HistoryReads.ask`."""
+    """The repository's LFS files that a tree points to, loaded for the running task. Raises as
+    `HistoryReads.ask`."""
     question = questions.Blobs(tree, folder=b"", after=b"", limit=_ALL, lfs_only=True)
     found = await history.ask(
         view, questions.Blobs, lambda _: question, lambda _, page: page, timeout_s
@@ -72,6 +73,8 @@ async def lfs_contents(
     rows = await reads.in_group(
         view.group, lambda state: lfs_files_among(state, view.repository_id, oids)
     )
+    reads.loads.hold_lfs(view.group, list(rows))
+    await reads.loads.need_lfs(reads.layout(view.group), view.repository_id, list(rows))
     sizes = {oid.hex(): row.size for oid, row in rows.items()}
     return LfsContents(reads.layout(view.group).data_dir, view.group, sizes)
 

@@ -63,7 +63,8 @@ class QuestionWorkers:
                 if user == ANYONE:
                     await stack.enter_async_context(self._strangers.place(user))
                 if await stack.enter_async_context(self._places.place(user)):
-                    workers = WorkerPool(1, self._limits, 1, account=cpu_account)
+                    around = workers.around
+                    workers = WorkerPool(1, self._limits, 1, account=cpu_account, around=around)
                     stack.push_async_callback(workers.close)
                     self._own_pools.add(workers)
                     stack.callback(self._own_pools.discard, workers)

@@ -19,10 +19,12 @@ from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.nonblocking_reader import NonblockingReader
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, RepositorySnapshot
-from quorepo.internal.v1 import log_pb2
+from quorepo.cluster.state.tier_lookups import tier_of
+from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.edge.core_client.client import BehindFullDisk, Core
 from quorepo.rpc.edge.core_client.rejections import foreign_request
 from quorepo.rpc.edge.reads.forks import Forks
+from quorepo.rpc.edge.reads.loads import Loads, NeedsLoad
 from quorepo.rpc.edge.reads.nonblocking_reads import NonblockingReads
 from quorepo.rpc.edge.reads.ref_tables import PeeledCache, RefTables, StoredTable, to_peel
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -32,7 +34,13 @@ from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.request.visits import current_visit, note_repository
 from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import NotFound, QuorepoError, RepositoryNotFound, Unavailable
+from quorepo.storage.errors import (
+    AbsentPack,
+    NotFound,
+    QuorepoError,
+    RepositoryNotFound,
+    Unavailable,
+)
 from quorepo.storage.git.small_fetch import open_graph
 from quorepo.storage.moments import Moment, split_address
 from quorepo.storage.names import AT
@@ -50,6 +58,7 @@ _PEELED_MAX = 262_144  # entries, about 100 bytes each
 _VIEW_COST_MAX = 1_000_000  # refs and packs of all cached views together
 _HELD_OPEN = 4  # times limits.open_packs_max: packs that cached views hold open together
 _READER_THREADS = 4
+_LOADS_MAX = 5  # for one read, which may open two repositories
 _APART_CACHE_BYTES_MAX = 8 * 1024 * 1024
 # What the event loop reads to renew a view: mostly a fifth of a millisecond. Only after packs
 # were replaced does it read all their rows.
@@ -67,6 +76,7 @@ class Reads:
     def __init__(
         self,
         core: Core,
+        loads: Loads,
         tasks: Tasks,
         layouts: Mapping[int, GroupLayout],
         pack_cache: PackCache,
@@ -78,6 +88,7 @@ class Reads:
         `NonblockingReads`.
         """
         self._core = core
+        self.loads = loads
         self._tasks = tasks
         self.changes = changes
         self.groups = sorted(layouts)
@@ -112,14 +123,26 @@ class Reads:
 
     async def let_removed_packs_go(self) -> None:
         """Runs for ever and closes deleted packs, because only closing frees their disk space."""
-
-        def look() -> None:
-            if removed := self._pack_cache.let_removed_go():
-                self._views.let_go(removed)
-
         while True:
             await asyncio.sleep(REMOVED_PACKS_S)
-            await self.in_thread(look)
+            await self.in_thread(self.close_removed_packs)
+
+    def close_removed_packs(self) -> None:
+        """Closes the packs whose files were deleted or evicted. Blocks."""
+        if removed := self._pack_cache.let_removed_go():
+            self._views.let_go(removed)
+
+    async def evict(
+        self, group: int, repository_id: str, timeout_s: float
+    ) -> core_pb2.CoreEvictResponse:
+        """`Loads.evict`, and closes the packs. Workers close theirs within `REMOVED_PACKS_S`."""
+        response = await self.loads.evict(group, repository_id, timeout_s)
+        await self.in_thread(self.close_removed_packs)
+        return response
+
+    async def has_tier(self) -> bool:
+        """Whether this node's state has a tier. Raises Unavailable if there is no state yet."""
+        return await self.quickly(GROUP_STORAGE, lambda state: tier_of(state) is not None)
 
     def layout(self, group: int) -> GroupLayout:
         """Where a group's files lie on this node."""
@@ -135,6 +158,9 @@ class Reads:
 
         Raises DamagedPack.
         """
+        parts = (view.foreign.own, view.foreign.source) if view.foreign else (view,)
+        if self.loads.is_on and not all(self.loads.is_leased(part.describe()) for part in parts):
+            return False
         if len(view.pack_rows) - view.held_packs <= _NEW_PACKS_AT_ONCE_MAX:
             sizes = [row.pack_bytes + row.index_bytes for row in view.pack_rows]
             if (open_graph if with_graph else open_newest)(view.packs, sizes):
@@ -143,6 +169,15 @@ class Reads:
             view.is_being_opened = True
             self._tasks.spawn(self.in_thread(lambda: _open_packs(view)), "open packs")
         return False
+
+    def stored_here(self, view: RepositoryView, oids: Collection[bytes]) -> list[bytes]:
+        """The objects among `oids` that the view has, without a load or a lease; none if its packs
+        are evicted. Blocks."""
+        repository = view.describe()
+        if not self.loads.is_here(repository):
+            return []
+        packs = repository.open(self._pack_cache)
+        return [oid for oid in oids if oid in packs]
 
     async def confirm(self, timeout_s: float = READ_INDEX_TIMEOUT_S) -> None:
         """Waits until this node's state is at least as new as every write acknowledged so far.
@@ -197,7 +232,7 @@ class Reads:
             RepositorySnapshot(row, [], packs, generation=0, applied_index=0),
             self._layouts[path_row.group],
             self._pack_cache,
-            self._peeled,
+            self.loads,
             self._tables[path_row.group],
             self._hidden,
         )
@@ -212,7 +247,7 @@ class Reads:
         """A view of files outside the store, which shares no cache with other views."""
         packs, peeled = PackCache(cache_bytes_max=_APART_CACHE_BYTES_MAX), PeeledCache(_PEELED_MAX)
         tables = RefTables(self._readers[path.group], layout, packs, peeled)
-        view = RepositoryView(path, snapshot, layout, packs, peeled, tables, self._hidden)
+        view = RepositoryView(path, snapshot, layout, packs, self.loads, tables, self._hidden)
         view.is_apart = True
         return view
 
@@ -225,8 +260,19 @@ class Reads:
         return max(reader.log_time_ms() for reader in self._readers.values())
 
     async def in_thread(self, function: Callable[[], _T]) -> _T:
-        """Runs a blocking read of SQLite or of packs off the event loop."""
-        return await asyncio.get_running_loop().run_in_executor(self._threads, function)
+        """Runs a blocking read of SQLite or of packs off the event loop. If `function` asks a view
+        for packs that have no lease, they are loaded and it runs again. Raises Unavailable then."""
+        for _ in range(_LOADS_MAX):
+            try:
+                return await asyncio.get_running_loop().run_in_executor(self._threads, function)
+            except NeedsLoad as need:
+                repository = need.repository
+            except AbsentPack as error:
+                if self.loads.is_on:
+                    raise self.loads.evicted(error) from error
+                raise
+            await self.loads.need(repository)
+        raise Unavailable("the packs were evicted after each load", next_step="try again")
 
     async def open(self, path: str, *, consistency: Consistency = "linearizable") -> RepositoryView:
         """The repository at a normalized path, or as `find` says.
@@ -445,7 +491,7 @@ class Reads:
             found,
             self._layouts[path_row.group],
             self._pack_cache,
-            self._peeled,
+            self.loads,
             self._tables[path_row.group],
             self._hidden,
             self._views.get(path_row.repository_id),

@@ -74,6 +74,8 @@ async def are_forced(
         else:
             marks.append(None)
             moves[number] = change.old, change.new
+    if not moves:
+        return marks
     question = Forced(list(moves.values()))
     # The log leads back from a mistake, so it must not fail for the sake of its marks.
     with contextlib.suppress(DamagedPack, DeadlineExceeded, LimitExceeded, Unavailable):

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-import logging
 import threading
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -17,18 +16,11 @@ from pathlib import Path
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import KnownPacks, PackRow, RepositoryChanges, RepositoryRow
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import DamagedPack, NotFound
+from quorepo.storage.git.peeled_file import BRANCHES, Peeled, peel_without_load
 from quorepo.storage.git.ref_table import RefTable
 from quorepo.storage.git.ref_table_file import RefsOrigin, read_ref_table, write_ref_table
-from quorepo.storage.logs import fields
-from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs.pack_set import PackCache, PackSet
-from quorepo.storage.packs.packfile import TAG
+from quorepo.storage.packs.pack_set import PackCache, PackSetDescription, describe
 
-log = logging.getLogger(__name__)
-
-_BRANCHES = b"refs/heads/"
-_PEEL_DEPTH_MAX = 64
 # With fewer refs reading all of them takes no longer than finding out what changed.
 _PATCHED_REFS_MIN = 500
 _CHANGES_MAX = 10_000
@@ -65,7 +57,7 @@ class StoredTable:
 
 def to_peel(found: RepositoryChanges) -> set[bytes]:
     """The new values that may be tags. Verification lets a branch point only to a commit."""
-    return {oid for name, oid in found.refs.items() if oid and not name.startswith(_BRANCHES)}
+    return {oid for name, oid in found.refs.items() if oid and not name.startswith(BRANCHES)}
 
 
 class RefTables:
@@ -97,20 +89,29 @@ class RefTables:
         )
         if found is None:
             return None
-        try:
-            peeled = self._peel_new(found)
-        except (DamagedPack, NotFound) as error:
-            # Only a reader that needs this value gets the error.
-            log.warning("tag can't be read", extra=fields(repository=repository_id, error=error))
+        if (peeled := self._peel_new(found)) is None:
             return None
         return found.repository, found.packs, self.saved(known.patched(found, peeled))
 
-    def _peel_new(self, found: RepositoryChanges) -> dict[bytes, bytes | None]:
+    def _peel_new(self, found: RepositoryChanges) -> Peeled | None:
+        """None: that needs a load, and the caller is not authorized yet."""
         if not (oids := to_peel(found)):
             return {}
         row, digests = found.repository, [pack.digest for pack in found.packs]
-        packs = self._pack_cache.open(self._layout, row.repository_id, digests, row.object_format)
-        return {oid: self._peeled.peel(packs, oid) for oid in oids}
+        repository = describe(self._layout, row.repository_id, digests, row.object_format)
+        peeled = self.peel_without_load(repository, oids, row.forked_from)
+        return peeled if len(peeled) == len(oids) else None
+
+    def peel_without_load(
+        self, repository: PackSetDescription, oids: set[bytes], source_id: str | None
+    ) -> Peeled:
+        """The values that this node knows without a load or a lease; other ids are left out."""
+        found = self._peeled.known(oids)
+        if left := oids - found.keys():
+            more = peel_without_load(repository, left, self._pack_cache, source_id or "")
+            self._peeled.remember(more)
+            found |= more
+        return found
 
     def saved(self, stored: StoredTable) -> StoredTable:
         """Writes the table to its file when that is worth it."""
@@ -129,22 +130,6 @@ class RefTables:
         return self._layout.repository(repository_id) / "refs-table"
 
 
-def table_of(
-    rows: Iterable[tuple[bytes, bytes]],
-    packs: PackSet,
-    peeled: PeeledCache,
-    object_format: ObjectFormat,
-) -> RefTable:
-    """The table of all rows of a repository, in the order of their names. Reads packs."""
-    values = {}
-    refs = []
-    for name, oid in rows:
-        if oid not in values:
-            values[oid] = peeled.peel(packs, oid)
-        refs.append((name, oid, values[oid]))
-    return RefTable.of(refs, object_format)
-
-
 class PeeledCache:
     """What tags point to, by object id; the same in every repository that has the object."""
 
@@ -153,27 +138,17 @@ class PeeledCache:
         self._entries: collections.OrderedDict[bytes, bytes | None] = collections.OrderedDict()
         self._lock = threading.Lock()
 
-    def peel(self, packs: PackSet, oid: bytes) -> bytes | None:
-        """What an annotated tag leads to; None when `oid` is no tag. Raises NotFound."""
+    def known(self, oids: Iterable[bytes]) -> Peeled:
+        """Those of the values that are remembered."""
         with self._lock:
-            if oid in self._entries:
+            found = {oid: self._entries[oid] for oid in oids if oid in self._entries}
+            for oid in found:
                 self._entries.move_to_end(oid)
-                return self._entries[oid]
-        value = _peel(packs, oid)
+        return found
+
+    def remember(self, values: Peeled) -> None:
+        """Keeps these values, and forgets the oldest."""
         with self._lock:
-            self._entries[oid] = value
+            self._entries.update(values)
             while len(self._entries) > self._entries_max:
                 self._entries.popitem(last=False)
-        return value
-
-
-def _peel(packs: PackSet, oid: bytes) -> bytes | None:
-    """Source: git's peel_object(): tags of tags are followed to the end."""
-    current = oid
-    for _depth in range(_PEEL_DEPTH_MAX):
-        if packs.object_type(current) != TAG:
-            return None if current == oid else current
-        _type, content = packs.get(current)
-        first_line = content.split(b"\n", 1)[0]
-        current = bytes.fromhex(first_line.removeprefix(b"object ").decode("ascii"))
-    return None

@@ -23,9 +23,11 @@ from quorepo.cluster.state.rows import (
 )
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import is_hidden
-from quorepo.rpc.edge.reads.ref_tables import PeeledCache, RefTables, StoredTable, table_of
+from quorepo.rpc.edge.reads.loads import Loads, NeedsLoad
+from quorepo.rpc.edge.reads.ref_tables import RefTables, StoredTable
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.git.advertise import RefsView
+from quorepo.storage.git.peeled_file import BRANCHES, Peeled, peel
 from quorepo.storage.git.ref_table import RefMap, RefTable
 from quorepo.storage.git.ref_table_file import RefsOrigin
 from quorepo.storage.moments import Moment
@@ -66,7 +68,7 @@ class RepositoryView:
         snapshot: RepositorySnapshot | tuple[RepositoryRow, list[PackRow], StoredTable],
         layout: GroupLayout,
         pack_cache: PackCache,
-        peeled: PeeledCache,
+        loads: Loads,
         tables: RefTables,
         hidden_prefixes: tuple[bytes, ...] = (),
         before: RepositoryView | None = None,
@@ -93,7 +95,8 @@ class RepositoryView:
         self._digests = _digests_of(self.pack_rows, before)
         self.layout = layout
         self._pack_cache = pack_cache
-        self._peeled = peeled
+        self._loads = loads
+        self._own_packs = describe(layout, self.repository_id, self._digests, self.object_format)
         self._tables = tables
         self._hidden = hidden_prefixes
         self._lock = threading.Lock()
@@ -147,7 +150,8 @@ class RepositoryView:
 
     @property
     def packs(self) -> PackSet:
-        """All objects at this revision. Opens pack indexes: call it off the event loop."""
+        """All objects at this revision. Opens pack indexes, and raises as `require_lease`."""
+        self.require_lease()
         packs = self._packs
         if packs is not None:  # who has the lock may hold it for long
             return packs
@@ -162,6 +166,13 @@ class RepositoryView:
                 self._packs_before = None
                 self._on_open(self)
             return packs
+
+    def require_lease(self) -> None:
+        """Raises NeedsLoad unless the packs are here and stay; `Reads.in_thread` then loads them.
+        Below `at_once` it raises TooMuchWork instead."""
+        if not self._loads.is_leased(self._own_packs):
+            give_up()
+            raise NeedsLoad(self._own_packs)
 
     @property
     def held_packs(self) -> int:
@@ -191,7 +202,7 @@ class RepositoryView:
         return describe(self.layout, self.repository_id, self._digests, self.object_format, source)
 
     def refs_view(self) -> RefsView:
-        """All refs, tags peeled. Reads packs: call it off the event loop."""
+        """All refs, tags peeled. May read packs: call it off the event loop."""
         if self._refs_view is None:
             table = self._table()
             self._refs_view = RefsView(
@@ -228,17 +239,27 @@ class RepositoryView:
     def _table(self) -> RefTable:
         if self.stored is not None:
             return self.stored.table
-        packs = self.packs
+        give_up()
+        peeled = self._peel(self.refs)
         with self._lock:
             if self.stored is None:
                 row = self.row
-                table = table_of(self.refs.items(), packs, self._peeled, self.object_format)
+                rows = [(name, oid, peeled.get(oid)) for name, oid in self.refs.items()]
+                table = RefTable.of(rows, self.object_format)
                 origin = RefsOrigin(
                     row.repository_id, row.incarnation, row.counter, self._generation
                 )
                 self.stored = self._tables.saved(StoredTable(origin, table, len(table)))
                 self.refs = RefMap(table)
             return self.stored.table
+
+    def _peel(self, refs: Mapping[bytes, bytes | None]) -> Peeled:
+        """Of the values that may be tags. Needs the packs only if nothing on this node tells."""
+        oids = {oid for name, oid in refs.items() if oid and not name.startswith(BRANCHES)}
+        if oids:
+            oids -= {oid for name, oid in refs.items() if name.startswith(BRANCHES)}
+        found = self._tables.peel_without_load(self._own_packs, oids, self.row.forked_from)
+        return found | {oid: peel(self.packs, oid) for oid in oids - found.keys()}
 
     def encoded(self, key: str, encode: Callable[[RefsView], bytes]) -> bytes:
         """`encode(git_view)`, remembered under `key` for the life of this view."""
@@ -273,9 +294,9 @@ class RepositoryView:
             checksum=b"",  # the history does not keep it
             read_only=1,
         )
-        packs, peel = self.packs, self._peeled.peel
+        peeled = self._peel(values)
         table = self._table().patched(
-            {name: (oid, peel(packs, oid)) if oid else None for name, oid in values.items()}
+            {name: (oid, peeled.get(oid)) if oid else None for name, oid in values.items()}
         )
         origin = RefsOrigin(row.repository_id, incarnation, counter, self._generation)
         return Then(row, StoredTable(origin, table, 0))

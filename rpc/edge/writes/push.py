@@ -175,8 +175,9 @@ class Pushes:
         found = self.reads.reader(view.group).read(
             lambda db: former_tips(db, view.repository_id, view.row.counter)
         )
-        tips = (oid for name, oid in found if view.resolve(name) not in (None, oid))
-        return [oid for oid in dict.fromkeys(tips) if not view.row.prune_epoch or oid in view.packs]
+        tips = dict.fromkeys(oid for name, oid in found if view.resolve(name) not in (None, oid))
+        # Only the packs tell which tips a prune has left, and a poller must load nothing.
+        return self.reads.stored_here(view, tips) if view.row.prune_epoch else list(tips)
 
     async def receive_pack(
         self,

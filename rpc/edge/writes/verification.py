@@ -163,6 +163,8 @@ class Verification:
         """
         fsck = self._verifier.fsck.policy(target.path).overrides
         reads, view, fork = self._verifier.reads, target.view, None
+        if view is not None and reads.loads.is_on:
+            await reads.loads.need(view.describe(), self._on_progress)
         if view is not None and view.row.forked_from:
             fork = await reads.in_thread(lambda: reads.forks.values(view))
         job = Ingest(upload, self._tips, fsck, each_ref=refused is not None, fork=fork, held=held)

@@ -10,6 +10,7 @@ from support.edge import EdgeUnderTest, edge_config, running_edge
 from support.git import WorkTree, git
 
 from quorepo.rpc.edge.reads import ref_tables
+from quorepo.storage.git import peeled_file
 from quorepo.storage.packs.pack_set import PackSet
 
 
@@ -63,7 +64,7 @@ def test_a_tag_is_peeled_once_and_not_for_every_revision(
     server: EdgeUnderTest, work: WorkTree, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Where there are few refs, all of them are looked at after every push."""
-    peel = ref_tables._peel
+    peel = peeled_file.peel
     peeled: list[str] = []
 
     def counted(packs: PackSet, oid: bytes) -> bytes | None:
@@ -71,7 +72,7 @@ def test_a_tag_is_peeled_once_and_not_for_every_revision(
         return peel(packs, oid)
 
     monkeypatch.setattr(ref_tables, "_PATCHED_REFS_MIN", 500)
-    monkeypatch.setattr(ref_tables, "_peel", counted)
+    monkeypatch.setattr(peeled_file, "peel", counted)
     work.commit("first")
     for number in range(4):
         work.git("tag", "--annotate", "--message=t", f"v{number}")
@@ -79,7 +80,7 @@ def test_a_tag_is_peeled_once_and_not_for_every_revision(
     work.git("push", "--quiet", server.url(path), "main", "v0", "v1", "v2")
     assert "refs/tags/v2^{}" in listed(server, path, 2)
     server.settle()
-    assert set(peeled) == {work.head(), *tags[:3]}
+    assert set(peeled) == set(tags[:3])
     peeled.clear()
     work.git("push", "--quiet", server.url(path), "v3")
     assert "refs/tags/v3^{}" in listed(server, path, 2)

@@ -8,7 +8,7 @@ import random
 from pathlib import Path
 
 import pytest
-from support.git import WorkTree, refs_of
+from support.git import WorkTree
 from support.grpc_api import serving_api
 from support.upkeep import push_many
 
@@ -43,7 +43,7 @@ def test_packs_of_repositories_that_were_used_long_ago_close(
         for number in range(60):
             url = api.under_test.url(f"{path}-{number}")
             work.git("push", "--quiet", url, "HEAD:refs/heads/main")
-            refs_of(url)
+            assert api.under_test.do(edge.reads.open(f"{path}-{number}")).packs.packs
         gc.collect()
         # Eight are kept by the cache of packs, and four times as many by pictures.
         assert 1 <= edge.pack_cache.open_packs <= 40

@@ -1,0 +1,260 @@
+"""Has the core load evicted packs and LFS files before they are read, and keeps their leases.
+
+Two places ask for packs, so their callers need not: `RepositoryView.packs` raises `NeedsLoad`,
+which `Reads.in_thread` answers, and the pool of workers runs each job within `held`. Only a request
+that opens packs thus loads or leases them. Must not know any protocol, nor where packs come from.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
+from pathlib import Path
+from typing import Any
+
+from quorepo.internal.v1 import core_pb2
+from quorepo.rpc.edge.core_client.client import Core
+from quorepo.rpc.edge.request.phases import Phase
+from quorepo.rpc.edge.shared_calls import SharedCalls, Tell
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.errors import AbsentPack, DamagedPack, Unavailable
+from quorepo.storage.logs import fields
+from quorepo.storage.packs.pack_set import PackSetDescription
+
+log = logging.getLogger(__name__)
+
+_RENEWAL_S = 10.0
+_MARGIN_S = 2 * _RENEWAL_S  # a lease that is still used here lasts until its next renewal
+_TIER_LOOK_S = 1.0
+_CALL_TIMEOUT_S = 10.0
+_WARM_TIMEOUT_S = 1.0  # for the lease of files that are here
+_NEXT_STEP = "try again; if it persists, tell the operator: quorepo tier status"
+
+
+class NeedsLoad(Exception):
+    """The packs have no lease: run the read in `Reads.in_thread`."""
+
+    def __init__(self, repository: PackSetDescription) -> None:
+        super().__init__()
+        self.repository = repository
+
+
+class EvictedPack(Unavailable, DamagedPack):
+    """A pack left this disk under a request. Clients see Unavailable; code that looks again after
+    a pack was replaced does so here too."""
+
+
+@dataclasses.dataclass(slots=True)
+class _Lease:
+    until: float = 0.0  # by `time.monotonic`
+    here: set[bytes] = dataclasses.field(default_factory=set)  # digests
+    checked: tuple[bytes, ...] = ()  # the packs of the last reader; all of them are in `here`
+    is_used: bool = False  # since the last renewal
+    jobs: int = 0
+
+
+def _silence(_text: str) -> None:
+    """For a caller that cannot show progress."""
+
+
+class Loads:
+    """One per edge. `is_leased` and `is_here` may be called in any thread."""
+
+    def __init__(self, core: Core, data_dir: Path, *, expects_tier: bool) -> None:
+        """With `expects_tier` leases are taken before the state has a tier, so that none is
+        missing at the first eviction."""
+        self.is_on = expects_tier  # packs may be absent
+        self._core = core
+        self._data_dir = data_dir
+        self._leases: dict[tuple[int, str], _Lease] = {}  # by group and repository id
+        self._lfs_readers: dict[asyncio.Task[Any], tuple[int, Collection[bytes]]] = {}
+        self._loading: SharedCalls[None] = SharedCalls()
+
+    def is_leased(self, repository: PackSetDescription) -> bool:
+        """Whether these packs may be opened now. Counts as a use of their lease."""
+        if not (self.is_on and repository.packs and repository.data_dir == self._data_dir):
+            return True  # a preview has links of its own
+        lease = self._leases.get((repository.group, repository.repository_id))
+        if lease is None or lease.until <= time.monotonic():
+            return False
+        if repository.packs is not lease.checked:
+            # A push brings its pack. A snapshot may bring only the row of a stored pack.
+            new = set(repository.packs) - lease.here
+            if not _exist(_pack_files(repository, new)):
+                return False
+            lease.here |= new
+            lease.checked = repository.packs
+        lease.is_used = True
+        return True
+
+    def is_here(self, repository: PackSetDescription) -> bool:
+        """Whether no pack is evicted. Looks at the disk, and is no use."""
+        return not self.is_on or _exist(_pack_files(repository, repository.packs))
+
+    async def need(self, repository: PackSetDescription, tell: Tell = _silence) -> None:
+        """Returns when the packs are here and leased; call it only after authorization. `tell`
+        gets lines of progress for git. Raises Unavailable."""
+        if repository.source is not None:
+            await self.need(repository.source, tell)
+        if self.is_leased(repository):
+            return
+        key = repository.group, repository.repository_id
+        request = core_pb2.LoadRequest(group=key[0], repository_id=key[1], digests=repository.packs)
+
+        async def load(tell_all: Tell) -> None:
+            until = await self._load(request, _pack_files(repository, repository.packs), tell_all)
+            lease = self._leases.setdefault(key, _Lease())
+            if lease.until <= time.monotonic():
+                lease.here, lease.checked = set(), ()
+            lease.here.update(repository.packs)
+            lease.until = max(lease.until, until)
+
+        with Phase("load"):  # the core goes on when the last waiter leaves
+            await self._loading.run((key, repository.packs), load, tell)
+
+    @contextlib.asynccontextmanager
+    async def held(self, repository: PackSetDescription) -> AsyncIterator[None]:
+        """`need` for another process: the leases are renewed until the block ends."""
+        if not self.is_on:
+            yield
+            return
+        await self.need(repository)
+        keys = [(one.group, one.repository_id) for one in (repository, repository.source) if one]
+        leases = [self._leases[key] for key in keys if key in self._leases]
+        for lease in leases:
+            lease.jobs += 1
+        try:
+            yield
+        except AbsentPack as error:
+            raise self.evicted(error) from error
+        finally:
+            for lease in leases:
+                lease.jobs -= 1
+
+    async def need_lfs(
+        self, layout: GroupLayout, repository_id: str, oids: Collection[bytes]
+    ) -> None:
+        """Loads LFS files that the repository has, and no pack. Open them at once, or call
+        `hold_lfs`. Raises Unavailable."""
+        if not (self.is_on and oids):
+            return
+        request = core_pb2.LoadRequest(
+            group=layout.group, repository_id=repository_id, lfs_oids=oids
+        )
+        with Phase("load"):
+            await self._load(request, map(layout.lfs_path, oids), _silence)
+
+    def hold_lfs(self, group: int, oids: Collection[bytes]) -> None:
+        """Renews the leases of these files until the running task ends."""
+        if self.is_on and oids and (task := asyncio.current_task()) is not None:
+            self._lfs_readers[task] = group, oids
+            task.add_done_callback(lambda ended: self._lfs_readers.pop(ended, None))
+
+    def give_up(self, group: int, repository_id: str) -> None:
+        """The next reader asks the core again."""
+        if (lease := self._leases.get((group, repository_id))) is not None:
+            lease.until = 0.0
+
+    async def evict(
+        self, group: int, repository_id: str, timeout_s: float
+    ) -> core_pb2.CoreEvictResponse:
+        """Gives up an idle lease, and has the core evict. Raises Unavailable."""
+        self.is_on = True
+        lease = self._leases.get((group, repository_id))
+        if lease is not None and lease.jobs:
+            return core_pb2.CoreEvictResponse(why_kept="a request is reading it")
+        self.give_up(group, repository_id)
+        request = core_pb2.CoreEvictRequest(group=group, repository_id=repository_id)
+        try:
+            return await self._core.evict(request, timeout_s)
+        finally:  # the core may have ended a lease that a request got meanwhile
+            self.give_up(group, repository_id)
+
+    def evicted(self, error: AbsentPack) -> EvictedPack:
+        """Gives up the leases that promised this pack, and returns the error for the client."""
+        digest = bytes.fromhex(error.metadata["pack"])
+        for lease in self._leases.values():
+            if digest in lease.here:
+                lease.until = 0.0
+        return EvictedPack("a pack left this node during the request", next_step=_NEXT_STEP)
+
+    async def keep_renewing(self, has_tier: Callable[[], Awaitable[bool]]) -> None:
+        """Runs for ever. `await has_tier()` asks the state; a tier is never disabled."""
+        while True:
+            try:
+                self.is_on = self.is_on or await has_tier()
+                await self.renew()
+            except Unavailable as error:
+                log.debug("leases are not renewed", extra=fields(error=str(error)))
+            await asyncio.sleep(_RENEWAL_S if self.is_on else _TIER_LOOK_S)
+
+    async def renew(self) -> None:
+        """Extends the leases that are in use, in one call for each group. Raises Unavailable."""
+        now = time.monotonic()
+        requests: dict[int, core_pb2.RenewLeasesRequest] = {}
+
+        def request_of(group: int) -> core_pb2.RenewLeasesRequest:
+            return requests.setdefault(group, core_pb2.RenewLeasesRequest(group=group))
+
+        for (group, repository_id), lease in list(self._leases.items()):
+            if lease.jobs or (lease.is_used and lease.until > now):
+                request_of(group).repository_ids.append(repository_id)
+            elif lease.until <= now:
+                del self._leases[group, repository_id]
+            lease.is_used = False
+        for group, oids in self._lfs_readers.values():
+            request_of(group).lfs_oids.extend(oids)
+        for group, request in requests.items():
+            response = await self._core.renew_leases(request, _CALL_TIMEOUT_S)
+            for repository_id in response.lost_repository_ids:
+                self.give_up(group, repository_id)
+            for repository_id in request.repository_ids:
+                renewed = self._leases.get((group, repository_id))
+                if renewed is not None and renewed.until > now:
+                    renewed.until = _end(now, response.lease_ms)
+
+    async def _load(
+        self, request: core_pb2.LoadRequest, files: Iterable[Path], tell: Tell
+    ) -> float:
+        """Waits for the core's load. Returns until when the files may be opened."""
+        is_warm = _exist(files)
+        while True:
+            asked = time.monotonic()
+            try:
+                timeout_s = _WARM_TIMEOUT_S if is_warm else _CALL_TIMEOUT_S
+                response = await self._core.load(request, timeout_s)
+            except Unavailable:
+                if is_warm:  # a core that starts evicts nothing for a minute
+                    return time.monotonic() + _RENEWAL_S
+                raise
+            if response.problem:
+                raise Unavailable(
+                    f"cold storage is unavailable: {response.problem}", next_step=_NEXT_STEP
+                )
+            if response.lease_ms:
+                return _end(asked, response.lease_ms)
+            is_warm = False
+            tell(_progress(response))
+
+
+def _end(asked: float, lease_ms: int) -> float:
+    lease_s = lease_ms / 1000
+    return asked + max(lease_s - _MARGIN_S, lease_s / 2)
+
+
+def _progress(response: core_pb2.LoadResponse) -> str:
+    percent = 100 * response.loaded_bytes // max(1, response.total_bytes)
+    return f"Loading from cold storage: {percent}% of {response.total_bytes / 2**20:.1f} MiB\r"
+
+
+def _pack_files(repository: PackSetDescription, digests: Iterable[bytes]) -> Iterable[Path]:
+    layout = repository.layout
+    return (layout.pack_paths(repository.repository_id, digest)[0] for digest in digests)
+
+
+def _exist(files: Iterable[Path]) -> bool:
+    return all(file.exists() for file in files)

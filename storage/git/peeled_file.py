@@ -1,0 +1,96 @@
+"""What the tags of a repository lead to, for the time in which its packs are evicted.
+
+Eviction writes the file `peeled`, so that a listing of refs loads nothing. An object's id decides
+its peeled value, so the file is never out of date, and a fork may read its source's file. The file
+may be deleted at any time; that costs one load.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import uuid
+from collections.abc import Iterable
+from pathlib import Path
+
+from quorepo.storage.errors import DamagedPack, NotFound
+from quorepo.storage.packs.pack_set import PackCache, PackSet, PackSetDescription
+from quorepo.storage.packs.packfile import TAG
+
+BRANCHES = b"refs/heads/"  # verification lets a branch point only to a commit
+
+# By object id: what an annotated tag leads to, or None for another object.
+Peeled = dict[bytes, bytes | None]
+
+_DEPTH_MAX = 64
+_DIGEST_BYTES = 32
+_CACHE_BYTES_MAX = 1024 * 1024
+
+
+def peel(packs: PackSet, oid: bytes) -> bytes | None:
+    """Follows tags of tags to the end, as git does. None: `oid` is no tag. Raises NotFound."""
+    if packs.object_type(oid) != TAG:
+        return None
+    for _depth in range(_DEPTH_MAX - 1):
+        target, kind, _rest = packs.get(oid)[1].split(b"\n", 2)
+        oid = bytes.fromhex(target.removeprefix(b"object ").decode("ascii"))
+        if kind != b"type tag":  # verification has compared this with the object
+            return oid
+    return None
+
+
+def peel_without_load(
+    repository: PackSetDescription, oids: set[bytes], cache: PackCache, source_id: str = ""
+) -> Peeled:
+    """The values that this disk tells: the packs that are here, then the files of the repository
+    and of a fork's source. Other ids are left out."""
+    layout, repository_id = repository.layout, repository.repository_id
+    here = [each for each in repository.packs if layout.pack_paths(repository_id, each)[0].exists()]
+    if len(here) < len(repository.packs):  # the shared cache knows only whole lists of packs
+        cache = PackCache(cache_bytes_max=_CACHE_BYTES_MAX)
+    packs = cache.open(layout, repository_id, here, repository.object_format)
+    found: Peeled = {}
+    with contextlib.suppress(DamagedPack):  # evicted just now; a reader of real damage reports it
+        for oid in oids:
+            with contextlib.suppress(NotFound):
+                found[oid] = peel(packs, oid)
+    for owner in filter(None, (repository_id, source_id)):
+        if len(found) < len(oids):
+            kept = _read(_path(repository, owner), repository.object_format.hash_bytes)
+            found |= {oid: kept[oid] for oid in oids & kept.keys()}
+    return found
+
+
+def keep_peeled(repository: PackSetDescription, refs: Iterable[tuple[bytes, bytes]]) -> None:
+    """Writes the file for these (name, id), before the packs are evicted. Raises OSError."""
+    oids = {oid for name, oid in refs if not name.startswith(BRANCHES)}
+    found = peel_without_load(repository, oids, PackCache(cache_bytes_max=_CACHE_BYTES_MAX))
+    if not found:
+        return
+    body = b"".join(oid + (peeled or oid) for oid, peeled in found.items())
+    path = _path(repository, repository.repository_id)
+    new = path.with_name(f"{path.name}.{uuid.uuid4().hex}.tmp")
+    try:
+        new.write_bytes(hashlib.sha256(body).digest() + body)  # not synced: the digest tells
+        new.chmod(0o600)
+        os.replace(new, path)
+    finally:
+        new.unlink(missing_ok=True)
+
+
+def _path(repository: PackSetDescription, repository_id: str) -> Path:
+    return repository.layout.repository(repository_id) / "peeled"
+
+
+def _read(path: Path, hash_bytes: int) -> Peeled:
+    try:
+        content = path.read_bytes()
+    except FileNotFoundError:
+        return {}
+    body = content[_DIGEST_BYTES:]
+    if hashlib.sha256(body).digest() != content[:_DIGEST_BYTES]:
+        return {}
+    ids = [body[start : start + hash_bytes] for start in range(0, len(body), hash_bytes)]
+    pairs = zip(ids[::2], ids[1::2], strict=True)
+    return {oid: None if peeled == oid else peeled for oid, peeled in pairs}

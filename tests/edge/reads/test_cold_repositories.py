@@ -1,0 +1,164 @@
+"""Listings of an evicted repository load nothing, and every reader of objects loads it first."""
+
+import concurrent.futures
+import subprocess
+
+import pytest
+from support.edge import edge_config, running_edge
+from support.git import ENVIRONMENT, clone, git, refs_of
+from support.levels import raise_level
+from support.lfs_http import Lfs
+from support.lfs_pointers import pointer
+
+from quorepo.v1 import commit_pb2, ref_pb2, repository_pb2
+
+
+@pytest.fixture(scope="module")
+def server(api):
+    raise_level(api.under_test)
+    return api.under_test
+
+
+@pytest.fixture
+def tier(server):
+    yield server.core.tier
+    server.core.tier.problem, server.core.tier.is_slow = "", False
+
+
+@pytest.fixture
+def cold(server, pushed):
+    """The path of a repository with an annotated tag, evicted before anybody read it."""
+    evict(server, pushed)
+    return pushed
+
+
+def id_of(server, path):
+    return server.do(server.edge.reads.path_row(path)).repository_id
+
+
+def evict(server, path):
+    server.settle()
+    server.do(server.edge.reads.evict(1, id_of(server, path), 10.0))
+    assert not list(server.core.tier.layout.repository(id_of(server, path)).glob("objects/*/pack*"))
+    server.core.tier.requests.clear()
+
+
+def tagged(work, name):
+    """A tag of a tag that this edge has never peeled."""
+    work.git("tag", "--annotate", f"--message={name}", "outer", "v1")
+    work.git("update-ref", "refs/pull/1/head", "main~")
+
+
+def test_pollers_load_nothing(api, server, tier, client, work, pushed):
+    tagged(work, pushed)
+    work.git("push", server.url(pushed), "outer", "refs/pull/1/head")
+    evict(server, pushed)
+    client.repositories.fork(pushed, f"{pushed}-fork")
+    for path in (f"{pushed}-fork", pushed):
+        for version in (0, 1, 2):
+            listed = git("-c", f"protocol.version={version}", "ls-remote", server.url(path))
+            assert listed.stdout == git("ls-remote", str(work.path)).stdout
+        work.git("fetch", server.url(path), "main")
+        work.git("push", server.url(path), "main")
+    refs = api.call(api.refs.ListRefs, ref_pb2.ListRefsRequest(repository=pushed)).refs
+    assert refs[-1].peeled_oid == work.git("rev-parse", "v1^{}").stdout.strip()
+    api.call(api.refs.GetRef, ref_pb2.GetRefRequest(repository=pushed, name=b"refs/tags/v1"))
+    api.call(api.refs.ListRefLog, ref_pb2.ListRefLogRequest(repository=pushed))
+    api.call(api.repositories.ListRepositories, repository_pb2.ListRepositoriesRequest())
+    size = repository_pb2.GetRepositorySizeRequest(path=pushed)
+    assert api.call(api.repositories.GetRepositorySize, size).objects > 5
+    client.repositories.rename(pushed, f"{pushed}-renamed")
+    client.repositories.undelete(client.repositories.delete(f"{pushed}-renamed").repository_id)
+    assert "refs/tags/outer^{}" in refs_of(server.url(f"{pushed}-renamed"))
+    assert tier.requests == []
+
+
+def test_a_node_that_never_had_the_packs_loads_them_once_for_its_tags(tmp_path, work):
+    work.commit("one")
+    work.git("tag", "--annotate", "--message=t", "v1")
+    with running_edge(edge_config(tmp_path / "data")) as server:
+        work.git("push", server.url("a/b"), "main", "v1")
+        evict(server, "a/b")
+        (server.core.tier.layout.repository(id_of(server, "a/b")) / "peeled").unlink()
+    for loads in (1, 0):
+        with running_edge(edge_config(tmp_path / "data")) as server:
+            server.edge.loads.is_on = True
+            assert refs_of(server.url("a/b"))["refs/tags/v1^{}"] == work.head()
+            assert len(server.core.tier.requests) == loads
+            evict(server, "a/b")
+
+
+@pytest.mark.parametrize("version", [0, 2])
+def test_a_clone_shows_the_progress_of_its_load(server, tier, cold, tmp_path, version):
+    tier.is_slow = True
+    command = ["git", "-c", f"protocol.version={version}", "clone", "--progress", server.url(cold)]
+    with subprocess.Popen(
+        command, cwd=tmp_path, env=ENVIRONMENT, stderr=subprocess.PIPE, text=True
+    ) as process:
+        line = next((line for line in process.stderr if "Loading" in line), "")
+        tier.is_slow = False
+        assert process.wait() == 0, process.stderr.read()
+    assert "Loading from cold storage: 25% of 4.0 MiB" in line
+
+
+def test_a_lease_spares_the_core_and_only_used_leases_are_renewed(
+    server, tier, work, cold, tmp_path
+):
+    with concurrent.futures.ThreadPoolExecutor() as threads:
+        list(threads.map(lambda name: clone(server.url(cold), tmp_path / name), "abc"))
+    for message in ("third", "fourth"):
+        work.commit(message)
+        work.git("push", server.url(cold), "main")
+    assert [len(request.digests) for request in tier.requests] == [1]
+    server.do(server.edge.loads.renew())
+    assert id_of(server, cold) in tier.renewals[-1].repository_ids
+    tier.renewals.clear()
+    refs_of(server.url(cold))
+    server.do(server.edge.loads.renew())
+    assert tier.renewals == []
+
+
+def test_a_failed_load_is_unavailable_with_its_cause(api, server, tier, work, cold, tmp_path):
+    tier.problem = "the store does not answer"
+    work.commit("third")
+    for failed in (
+        git("clone", server.url(cold), str(tmp_path / "a"), check=False),
+        git("-c", "protocol.version=0", "clone", server.url(cold), f"{tmp_path}/b", check=False),
+        work.git("push", server.url(cold), "main", check=False),
+    ):
+        assert failed.returncode
+        assert "cold storage is unavailable: the store does not answer" in failed.stderr
+    request = commit_pb2.GetCommitRequest(repository=cold, commit=b"main")
+    refused = api.refused(api.commits.GetCommit, request)
+    assert (refused.code, tier.problem in refused.text) == ("UNAVAILABLE", True)
+    tier.problem = ""
+    api.call(api.commits.GetCommit, request)
+
+
+def test_a_lost_lease_is_no_damage(api, server, tier, cold, tmp_path):
+    def lose_lease():
+        view = server.do(server.edge.reads.open(cold))
+        server.do(server.edge.loads.need(view.describe()))
+        tier.take_away(view.repository_id)
+        server.edge.reads.close_removed_packs()
+
+    lose_lease()
+    request = commit_pb2.GetCommitRequest(repository=cold, commit=b"main")
+    assert api.refused(api.commits.GetCommit, request).code == "UNAVAILABLE"
+    api.call(api.commits.GetCommit, request)
+    for name in ("built", "cached"):
+        lose_lease()
+        clone(server.url(cold), tmp_path / name)
+
+
+def test_lfs_files_are_loaded_singly(server, tier, work, path):
+    work.commit("files", {"a.bin": pointer(b"a"), "b.bin": pointer(b"b")})
+    work.git("push", server.url(path), "main")
+    lfs = Lfs(server.address, path)
+    lfs.upload(b"a")
+    lfs.upload(b"b")
+    evict(server, path)
+    assert lfs.codes("upload", b"a") == ["nothing"]
+    assert tier.requests == []
+    assert lfs.download(b"a") == b"a"
+    assert [len(request.lfs_oids) for request in tier.requests] == [1]
