@@ -15,7 +15,7 @@ import itertools
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -191,9 +191,12 @@ class DiskActions:
                 self._failure = error
                 raise
 
-    def forget(self) -> None:
-        """Forgets which repository folders exist, because other code has moved folders."""
-        self._ensured.clear()
+    def forget(self, *repository_ids: str) -> None:
+        """Forgets that these folders exist, or all, because other code has moved folders."""
+        if repository_ids:
+            self._ensured.difference_update(repository_ids)
+        else:
+            self._ensured.clear()
 
     def _ensure(self, repository_id: str, object_format: ObjectFormat) -> None:
         if repository_id not in self._ensured:
@@ -266,6 +269,7 @@ class ApplyThread:
         self._paused: set[int] = set()
         self._in_hand: int | None = None  # the group whose batch is being applied
         self._stopping = False
+        self._folders = threading.Lock()  # held by whoever changes the folders of repositories
         self._thread = threading.Thread(target=self._run, name="apply", daemon=True)
 
     def start(self, on_applied: AppliedCallback) -> None:
@@ -281,8 +285,9 @@ class ApplyThread:
         store.sync_files = self._actions[group].sync
         store.on_difference = functools.partial(self.on_difference, group)
         store.on_lfs_files = functools.partial(self._look_for, group)
-        self._actions[group].forget()
-        self._actions[group].tidy(store)
+        with self._folders:
+            self._actions[group].forget()
+            self._actions[group].tidy(store)
         self.on_change()
 
     def stop(self) -> None:
@@ -302,6 +307,13 @@ class ApplyThread:
                 self._wake.wait()
         # The log, which holds these packs too, goes with the old state.
         self._actions[group].sync()
+
+    @contextlib.contextmanager
+    def between_batches(self, group: int, repository_id: str) -> Iterator[None]:
+        """Lets another thread change or remove a repository's folder. The log waits meanwhile."""
+        with self._folders:
+            self._actions[group].forget(repository_id)
+            yield
 
     def _stored(self, group: int, pack: log_pb2.PackAddition) -> None:
         self._held.add(group, pack.digest)
@@ -370,7 +382,8 @@ class ApplyThread:
     def _apply(self, group: int, batch: Sequence[Entry]) -> None:
         started = time.perf_counter()
         self._actions[group].batch = batch
-        results = self._stores[group].apply_batch(batch, self._actions[group])
+        with self._folders:
+            results = self._stores[group].apply_batch(batch, self._actions[group])
         self._actions[group].batch = ()  # it may hold megabytes of packs
         self.on_change()
         if self._lost and self._held.on_lost is not None:

@@ -61,6 +61,9 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.cluster.replica_upkeep import ReplicaUpkeep
 from quorepo.cluster.state.member_levels import Levels, refuse_older_program
+from quorepo.cluster.tier.cached_disk import CachedDisk
+from quorepo.cluster.tier.eviction import Evictor
+from quorepo.cluster.tier.loading import Loader
 from quorepo.cluster.wrong_disk import read_wrong_disk
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve, keep_spare
@@ -284,6 +287,33 @@ class _Core:
         stack.push_async_callback(lfs.close)
         self._background.spawn(self._register(driver), "register")
         self._begin_work(handshake, upkeep, host, boot)
+        self._open_tier(stack, disk, apply, packs, upkeep)
+
+    def _open_tier(
+        self,
+        stack: contextlib.AsyncExitStack,
+        disk: NodeDisk,
+        apply: ApplyThread,
+        packs: PackExchange,
+        upkeep: ReplicaUpkeep,
+    ) -> None:
+        settings = self._settings
+        cached = CachedDisk(
+            group=GROUP_STORAGE,
+            disk=disk,
+            apply=apply,
+            stores=settings.tier_stores,
+            free_bytes_min=settings.free_bytes_min,
+            metrics=self._metrics,
+            on_fatal=_end_process,
+        )
+        stack.callback(cached.close)
+        assert upkeep.sweeper is not None
+        lock, cluster_id = upkeep.locks[GROUP_STORAGE], self._formation.identity.cluster_id
+        evictor = self._service.evictor = Evictor(cached, upkeep.sweeper, lock, cluster_id)
+        loader = self._service.loader = Loader(cached, evictor, packs, self._pack_sources)
+        stack.push_async_callback(loader.close)
+        self._background.spawn(evictor.run(), "evict")
 
     def _raise_fence(self, fence_record: FenceRecord) -> None:
         fence = Fence(self._settings.data_dir, fence_record, self._settings.fence)

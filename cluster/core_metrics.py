@@ -195,6 +195,15 @@ class ClusterMetrics:
     def _declare_disk(self, new: _Declarations) -> None:
         self.swept_files = new.counter(
             "swept_files_total", "Files removed after their retention, by what they were.", "kind")
+        self.tier_loads = new.counter(
+            "tier_loads_total", "Loads of a repository or of LFS files, by outcome.", "outcome")
+        self.tier_load_seconds = new.counter("tier_load_seconds_total", "Seconds that loads took.")
+        self.tier_loaded_bytes = new.counter(
+            "tier_loaded_bytes_total", "Bytes that loads brought, by their source.", "source")
+        self.tier_evictions = new.counter(
+            "tier_evictions_total", "Repositories and LFS files that this node evicted.")
+        self.tier_evicted_bytes = new.counter(
+            "tier_evicted_bytes_total", "Their bytes. A fork may keep the same file.")
         self.repositories = new.gauge("repositories", "Repositories that are not deleted.")
         self.stored_pack_bytes = new.gauge(
             "stored_pack_bytes", "Packs of all repositories, and their indexes.")

@@ -32,6 +32,8 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import ELECTIONS_KEPT, GroupStatus, Outcome, PackNeed
 from quorepo.cluster.state.commands import check_command
 from quorepo.cluster.state.store import StateStore
+from quorepo.cluster.tier.eviction import Evictor
+from quorepo.cluster.tier.loading import Loader
 from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
 from quorepo.storage.errors import (
     CorruptPack,
@@ -125,6 +127,8 @@ class CoreService(core_pb2_grpc.CoreServicer):
         self._reported = core_pb2.ReportAccessRequest()
         self.admission: Admission | None = None
         self.lfs: LfsCopies | None = None
+        self.loader: Loader | None = None
+        self.evictor: Evictor | None = None
         self.feed: ArchiveFeed | None = None  # only with a backup.url
 
     def serve(
@@ -318,6 +322,29 @@ class CoreService(core_pb2_grpc.CoreServicer):
                 no_room=isinstance(error, StorageFull),
             )
         return core_pb2.ReplicateLfsResponse()
+
+    async def Load(self, request: core_pb2.LoadRequest, context: Context) -> core_pb2.LoadResponse:
+        if self.loader is None:
+            return core_pb2.LoadResponse(problem=self._not_serving(request.group))
+        return await self.loader.answer(request)
+
+    async def RenewLeases(
+        self, request: core_pb2.RenewLeasesRequest, context: Context
+    ) -> core_pb2.RenewLeasesResponse:
+        if self.loader is None:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, self._not_serving(request.group))
+        return self.loader.renew(request)
+
+    async def Evict(
+        self, request: core_pb2.CoreEvictRequest, context: Context
+    ) -> core_pb2.CoreEvictResponse:
+        if self.evictor is None:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, self._not_serving(request.group))
+        try:
+            # An eviction that has dropped its packs from `DurablePacks` must come to its end.
+            return await asyncio.shield(self.evictor.evict_now(request.repository_id))
+        except QuorepoError as error:
+            await _refuse(context, grpc.StatusCode.UNAVAILABLE, error)
 
     async def GetStatus(
         self, request: core_pb2.CoreStatusRequest, context: Context

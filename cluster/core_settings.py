@@ -13,6 +13,7 @@ from quorepo.cluster.members.formation import FormationPlan
 from quorepo.cluster.packs.sweep import Retention
 from quorepo.cluster.peer.certificates import Credentials
 from quorepo.cluster.raft.interface import RaftConfig
+from quorepo.cluster.tier.cached_disk import Stores
 from quorepo.storage.limits import StorageLimits
 
 
@@ -36,6 +37,8 @@ class CoreSettings:
     version: str
     raft: RaftConfig
     backup: FeedSettings | None = None
+    tier_stores: Stores | None = None  # only with a tier.url
+    free_bytes_min: int | None = None  # tier.free_bytes_min
     reserve_bytes: int
     reserve_inodes: int
     retention: Retention

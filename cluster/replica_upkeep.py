@@ -57,12 +57,13 @@ class ReplicaUpkeep:
         # A long use of a store must hold the group's lock, because a snapshot replaces the store.
         layouts, stores, space = disk.layouts, disk.stores, disk.space
         self._probe = probe
-        self._locks = {group: asyncio.Lock() for group in layouts}
+        self.locks = {group: asyncio.Lock() for group in layouts}
         self._layouts, self._stores, self._space = layouts, stores, space
         self._held, self._raft = disk.held, raft
         self._retention, self._metrics = retention, metrics
         self._node, self._packs, self._sources = replica_id.partition("@")[0], packs, pack_sources
         self._scrub: Scrubber | None = None
+        self.sweeper: Sweeper | None = None  # once `work` was called
         self.archive_pin: ArchivePin | None = None  # set it before `work`
         self.compare_now = Doubts()  # a pass was asked for: the states are compared too
         self._comparing: asyncio.TimerHandle | None = None
@@ -71,7 +72,7 @@ class ReplicaUpkeep:
         self.source = SnapshotSource(
             stores=stores,
             layouts=layouts,
-            locks=self._locks,
+            locks=self.locks,
             founding=founding,
             space=space,
             metrics=metrics,
@@ -80,7 +81,7 @@ class ReplicaUpkeep:
             replica_id=replica_id,
             layouts=layouts,
             stores=stores,
-            locks=self._locks,
+            locks=self.locks,
             apply=apply,
             packs=packs,
             held=disk.held,
@@ -117,7 +118,7 @@ class ReplicaUpkeep:
             host=host,
             layouts=self._layouts,
             stores=self._stores,
-            locks=self._locks,
+            locks=self.locks,
             pinned_index=self.source.pinned_index,
             archive_pin=self.archive_pin,
             config=self._raft,
@@ -130,11 +131,11 @@ class ReplicaUpkeep:
             groups=sorted(self._layouts),
             metrics=self._metrics,
         )
-        sweeper = Sweeper(
+        sweeper = self.sweeper = Sweeper(
             host=host,
             layouts=self._layouts,
             stores=self._stores,
-            locks=self._locks,
+            locks=self.locks,
             held=self._held,
             wanted=self.receiver.wanted,
             cut_log=compactor.cut_before,

@@ -121,7 +121,7 @@ class PackExchange:
         self._layouts = dict(layouts)
         self._held = held
         self._metrics = metrics
-        self._files = _FileThreads((limits or PackLimits()).threads, on_fatal)
+        self._files = FileThreads((limits or PackLimits()).threads, on_fatal)
         self._limits = limits or PackLimits()
         self._pace = pace
         self._rng = rng or random.Random()  # noqa: S311 - jitter, not a secret
@@ -645,7 +645,7 @@ class _IncomingPack:
             await writing
 
 
-class _FileThreads:
+class FileThreads:
     """Runs file work in threads, and turns its failures into our errors. For the event loop."""
 
     def __init__(self, threads: int, on_fatal: Callable[[FatalError], None]) -> None:

@@ -29,6 +29,7 @@ import dataclasses
 import functools
 import itertools
 import logging
+import math
 import os
 import shutil
 import sqlite3
@@ -128,8 +129,9 @@ class Sweeper:
             for group in sorted(self._layouts):
                 await self.sweep(group)
 
-    async def sweep(self, group: int) -> int:
-        """Removes what may go in one group; returns how many files and folders."""
+    async def sweep(self, group: int, replaced_s_max: float = math.inf) -> int:
+        """Removes what may go in one group; returns how many files and folders. `replaced_s_max`
+        shortens the retention of removed packs."""
         loop = asyncio.get_running_loop()
         if not self._retention.sweep:
             layout = self._layouts[group]
@@ -141,7 +143,7 @@ class Sweeper:
             await self._cut_log(group, purged_at)
         async with self._locks[group]:
             extent = (await asyncio.wrap_future(self._host.extents()))[group]
-            found = await loop.run_in_executor(None, self._find, group, extent.first_index)
+            found = await asyncio.to_thread(self._find, group, extent.first_index, replaced_s_max)
             if not found:
                 return 0
             removed = await self._sweep_found(group, found)
@@ -151,11 +153,27 @@ class Sweeper:
             )
         return removed
 
+    async def cut_behind(self, group: int, digests: set[bytes]) -> None:
+        """Cuts the log behind the last entry that names one of the packs, as far as it may."""
+        named, _ = await self._named_by_log(group, 0)
+        if last := max((named.get(digest, 0) for digest in digests), default=0):
+            await self._cut_log(group, last + 1)
+
+    async def let_go(self, group: int, digests: set[bytes]) -> set[bytes]:
+        """Drops those packs from `DurablePacks` that neither the log nor a snapshot needs, and
+        returns them. The caller holds the group's lock."""
+        named, scanned = await self._named_by_log(group, 0)
+        found = [_Found("stored", frozenset({one})) for one in digests if one not in named]
+        gone = await asyncio.wrap_future(
+            self._host.run_on(group, lambda raft: self._let_go(raft, found, set(), scanned))
+        )
+        return {digest for item in gone for digest in item.digests}
+
     async def _sweep_found(self, group: int, found: list[_Found]) -> int:
         """Removes the files that neither the log nor a snapshot needs, page by page."""
         layout, store = self._layouts[group], self._stores[group]
         named, scanned = await self._named_by_log(group, 0)
-        kept = named | self._wanted(group)
+        kept = named.keys() | self._wanted(group)
         found = await asyncio.to_thread(_without, found, kept)
         elsewhere = await asyncio.to_thread(
             store.read, "looking for other copies in", functools.partial(_staying, layout, found)
@@ -169,7 +187,7 @@ class Sweeper:
         removed = 0
         for start in range(0, len(found), _PAGE_ITEMS):
             named, scanned = await self._named_by_log(group, scanned)
-            kept |= named
+            kept.update(named)
             page = await let_go(_without(found[start : start + _PAGE_ITEMS], kept), scanned)
             removed += await asyncio.to_thread(self._remove, layout, page)
         return removed + await asyncio.to_thread(sweep_copies, layout.copies)
@@ -180,7 +198,7 @@ class Sweeper:
         uploads = sweep_uploads(layout, group, _UPLOAD_AGE_S_MIN, self._clock())
         return uploads + sweep_copies(layout.copies)
 
-    def _find(self, group: int, first_index: int) -> list[_Found]:
+    def _find(self, group: int, first_index: int, replaced_s_max: float) -> list[_Found]:
         layout, store = self._layouts[group], self._stores[group]
         self._sweep_uploads(layout, group)
         for folder in (layout.retired, layout.retired_pack_folder, *lfs_folders(layout)):
@@ -200,11 +218,12 @@ class Sweeper:
                 if not is_needed(connection, digest, horizon_ms)
                 or _is_in_force(connection, layout, digest)  # the staged files are a duplicate
             ]
-            kept = kept_removed_packs(connection, horizon_ms, first_index) if retired else set()
+            replaced_ms = int(max(horizon_ms, store.log_time_ms - 1000 * replaced_s_max))
+            kept = kept_removed_packs(connection, replaced_ms, first_index) if retired else set()
             for digest in retired - kept:
                 if not is_needed(connection, digest, horizon_ms):
                     pack, index = layout.retired_pack_paths(digest)
-                    files = _with_inodes(index, pack)
+                    files = with_inodes(index, pack)
                     found.append(_Found("retired pack", frozenset({digest}), files))
             found += _of_lfs(connection, layout, horizon_ms, first_index, staged_s)
             return [*found, *_of_deleted(connection, layout, horizon_ms, first_index)]
@@ -213,9 +232,9 @@ class Sweeper:
 
     # ---- what the journal names; on the Raft thread, in pieces
 
-    async def _named_by_log(self, group: int, scanned: int) -> tuple[set[bytes], int]:
-        """The digests that entries behind index `scanned` name, and the last index read."""
-        named: set[bytes] = set()
+    async def _named_by_log(self, group: int, scanned: int) -> tuple[dict[bytes, int], int]:
+        """`_named_in` for the entries behind index `scanned`, and the last index read."""
+        named: dict[bytes, int] = {}
         loop = asyncio.get_running_loop()
         while True:
             read = functools.partial(_read_log, scanned=scanned, bytes_max=_READ_BYTES)
@@ -233,7 +252,7 @@ class Sweeper:
         records = _read_log(raft, scanned, _READ_BYTES)
         if records and records[-1][1] < raft.log.last_index:
             return []  # too much is new; the next sweep tries again
-        named = _named_in(records) | self._wanted(raft.group)
+        named = _named_in(records).keys() | self._wanted(raft.group)
         found = _without(found, named)
         for item in found:
             for digest in item.digests - elsewhere:
@@ -245,7 +264,7 @@ class Sweeper:
     def _remove(self, layout: GroupLayout, found: Iterable[_Found]) -> int:
         removed = 0
         for item in found:
-            count = _remove_folder(item.folder) if item.folder else _remove_files(item.files)
+            count = _remove_folder(item.folder) if item.folder else remove_files(item.files)
             removed += count
             self._metrics.swept_files.labels(item.kind).inc(count)
         for folder in (layout.quarantine, layout.retired, layout.retired_pack_folder):
@@ -270,7 +289,7 @@ def _of_deleted(
             yield _Found("retired repository", frozenset(digests), folder=folder)
     for copy in sorted(layout.damaged.glob("*-pack-*")):
         if copy.name.partition("-")[0] in purged:
-            yield _Found("retired pack", frozenset(), _with_inodes(copy))
+            yield _Found("retired pack", frozenset(), with_inodes(copy))
 
 
 def _of_lfs(
@@ -331,14 +350,15 @@ def _read_log(raft: RaftGroup, scanned: int, bytes_max: int) -> list[LogEntry]:
     return raft.log.read(start, raft.log.last_index + 1, bytes_max)
 
 
-def _named_in(records: Sequence[LogEntry]) -> set[bytes]:
-    """The packs that entries add; those that they bring along too, which apply may just write."""
-    named: set[bytes] = set()
+def _named_in(records: Sequence[LogEntry]) -> dict[bytes, int]:
+    """The packs that entries add, each with its last index; those that the entries bring along
+    too, which apply may just write."""
+    named: dict[bytes, int] = {}
     for data, index, _ in records:
         if index > 1 and is_command(data):
             command = decode_command(payload_of(data))
-            named.update(need.digest for need in pack_needs(command))
-            named.update(pack.digest for pack in packs_inside(command))
+            named.update((need.digest, index) for need in pack_needs(command))
+            named.update((pack.digest, index) for pack in packs_inside(command))
     return named
 
 
@@ -373,7 +393,7 @@ def _digest_of(text: str) -> bytes | None:
     return None
 
 
-def _with_inodes(*paths: Path) -> tuple[tuple[Path, int], ...]:
+def with_inodes(*paths: Path) -> tuple[tuple[Path, int], ...]:
     found = []
     for path in paths:
         with contextlib.suppress(FileNotFoundError):
@@ -381,7 +401,7 @@ def _with_inodes(*paths: Path) -> tuple[tuple[Path, int], ...]:
     return tuple(found)
 
 
-def _remove_files(files: Iterable[tuple[Path, int]]) -> int:
+def remove_files(files: Iterable[tuple[Path, int]]) -> int:
     """Removes files that are still the ones that were found."""
     removed = 0
     for path, inode in files:

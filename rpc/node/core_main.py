@@ -15,6 +15,7 @@ from quorepo.storage.process import run_child
 if TYPE_CHECKING:
     from quorepo.cluster.backup.site.fence import FenceSettings
     from quorepo.cluster.members.formation import FormationPlan
+    from quorepo.cluster.tier.cached_disk import Stores
     from quorepo.rpc.config.node_config import NodeConfig
 
 
@@ -67,6 +68,8 @@ def _run() -> int:
             version=__version__,
             raft=config.raft,
             backup=FeedSettings(url, config.backup.journal_bytes_max) if url else None,
+            tier_stores=_tier_stores(config),
+            free_bytes_min=config.tier.free_bytes_min,
             reserve_bytes=config.storage.reserve_bytes,
             reserve_inodes=config.storage.reserve_inodes,
             retention=Retention(
@@ -83,6 +86,14 @@ def _run() -> int:
             on_change=changes.count if changes else lambda: None,
         )
     )
+
+
+def _tier_stores(config: NodeConfig) -> Stores | None:
+    if not config.tier.url:
+        return None
+    from quorepo.cluster.tier.stores import TierAndArchive  # loads the store's library
+
+    return TierAndArchive(config.tier, config.backup)
 
 
 def _fence_settings(config: NodeConfig) -> FenceSettings:

@@ -83,7 +83,7 @@ class LfsWriter:
         with self._lock:
             self._write(chunks)
             check_content(self._oid, self._size, self._hash.digest(), self._written)
-            _put_in_place(self._layout, {self._oid: self.temporary}, self._descriptor)
+            put_in_place(self._layout, {self._oid: self.temporary}, self._descriptor)
             self._close()
 
     def restart(self) -> None:
@@ -136,14 +136,14 @@ def store_lfs_files(layout: GroupLayout, contents: Mapping[bytes, bytes]) -> Non
                 _write_all(descriptor, contents[oid])
             finally:
                 os.close(descriptor)
-        _put_in_place(layout, temporaries)
+        put_in_place(layout, temporaries)
     except BaseException:
         for temporary in temporaries.values():
             temporary.unlink(missing_ok=True)
         raise
 
 
-def _put_in_place(
+def put_in_place(
     layout: GroupLayout, temporaries: Mapping[bytes, Path], descriptor: int | None = None
 ) -> None:
     """Replaces a file that exists: it may be damaged, or the sweep may be about to delete it."""

@@ -171,6 +171,24 @@ def download(archive: Archive, blob: Blob, targets: Sequence[Path]) -> str:
     raise faults[-1]
 
 
+def is_sound(archive: Archive, blob: Blob, copy: str) -> bool:
+    """Reads a copy, and compares it with the blob's digests."""
+    pieces = side_by_side(archive.view, blob.pieces(copy), _PIECES_AT_ONCE)
+    coming, rest = (piece or b"" for piece in pieces), memoryview(b"")
+    try:
+        for expected, left in blob.files:
+            digest = hashlib.sha256()
+            while left and (rest := rest or memoryview(next(coming, b""))):
+                taken, rest = rest[:left], rest[left:]
+                digest.update(taken)
+                left -= len(taken)
+            if digest.digest() != expected:
+                return False
+    except ArchiveDamaged:
+        return False
+    return True
+
+
 def stored_copies(archive: Archive, blob: Blob) -> Iterator[str]:
     """The names of the copies that may exist."""
     first = next(blob.copy_names())

@@ -40,6 +40,7 @@ from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.storage.disk.layout import fsync_dir, fsync_file
 from quorepo.storage.failpoints import failpoint
 
+TIMEOUT_S = 120.0
 INCOMING = "incoming"  # files that do not have their names yet, and probes; an expiry deletes them
 _PROBE = "conditional-write"
 _LARGE_BYTES, _LARGEST_BYTES = 256 * 1024, 8 * 1024**2
@@ -124,7 +125,7 @@ class Listed(NamedTuple):
 class Bucket:
     """The objects below one URL."""
 
-    def __init__(self, url: str, *, create: bool = False, timeout_s: float = 120.0) -> None:
+    def __init__(self, url: str, *, create: bool = False, timeout_s: float = TIMEOUT_S) -> None:
         """`create` makes a missing folder. Raises InvalidArgument for a wrong URL.
 
         A store may be silent for `timeout_s`. A failed request is repeated for a quarter of that.

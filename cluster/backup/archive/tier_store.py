@@ -5,11 +5,15 @@ cluster/tier/DESIGN.md lists the names of its objects.
 
 from __future__ import annotations
 
-from quorepo.cluster.backup.archive.blob_copies import Blob
-from quorepo.cluster.backup.archive.faults import ArchiveUnusable
-from quorepo.cluster.backup.archive.vault import Archive
+from collections.abc import Sequence
+from pathlib import Path
+
+from quorepo.cluster.backup.archive.blob_copies import Blob, is_sound, upload
+from quorepo.cluster.backup.archive.faults import ArchiveUnavailable, ArchiveUnusable
+from quorepo.cluster.backup.archive.vault import Archive, side_by_side
 
 ID, CLUSTERS = "tier", "clusters"
+_COPIES_TRIED = 3
 
 
 class TierStore(Archive):
@@ -33,5 +37,21 @@ class TierStore(Archive):
 
     def has_copy(self, blob: Blob) -> bool:
         """Whether a copy without a mark has all its pieces. It reads none of them."""
-        copy = next(name for name in blob.copy_names() if not self.is_marked(name))
-        return all(self.bucket.exists(piece) for piece in blob.pieces(copy))
+        return all(side_by_side(self.bucket.exists, blob.pieces(self._current_copy(blob))))
+
+    def put(self, blob: Blob, places: Sequence[Sequence[Path]]) -> bool:
+        """Makes sure of a copy without a mark, and reads it back (rule S2).
+
+        Returns False if the tier has no sound copy and no place has the right bytes.
+        """
+        for _ in range(_COPIES_TRIED):
+            if not upload(self, blob, places):
+                return False
+            copy = self._current_copy(blob)
+            if is_sound(self, blob, copy):
+                return True
+            self.mark(copy, "damaged")
+        raise ArchiveUnavailable(f"the store lost or damaged {_COPIES_TRIED} copies of {blob.name}")
+
+    def _current_copy(self, blob: Blob) -> str:
+        return next(name for name in blob.copy_names() if not self.is_marked(name))

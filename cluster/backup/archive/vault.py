@@ -11,7 +11,7 @@ from typing import Self, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from quorepo.cluster.backup.archive.bucket import INCOMING, Bucket, Listed
+from quorepo.cluster.backup.archive.bucket import INCOMING, TIMEOUT_S, Bucket, Listed
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.sealing import Sealer, read_keys
 
@@ -34,9 +34,17 @@ class Archive:
         self._counting = threading.Lock()
 
     @classmethod
-    def open(cls, url: str, key_file: Path | None = None, *, create: bool = False) -> Self:
+    def open(
+        cls,
+        url: str,
+        key_file: Path | None = None,
+        *,
+        create: bool = False,
+        timeout_s: float = TIMEOUT_S,
+    ) -> Self:
         """Reads nothing from the store yet. `create` makes a missing folder."""
-        return cls(Bucket(url, create=create), Sealer(read_keys(key_file) if key_file else ()))
+        bucket = Bucket(url, create=create, timeout_s=timeout_s)
+        return cls(bucket, Sealer(read_keys(key_file) if key_file else ()))
 
     def create(self, name: str, body: bytes = b"", *, compress: bool = True) -> bool:
         """Returns False if the name is taken."""

@@ -238,14 +238,14 @@ def test_an_entry_that_comes_between_two_pages_of_a_sweep_saves_its_pack(templat
     for one in staged:
         replica.stage(one.digest)
     replica.wait(2 * QUARANTINE_S)
-    remove, late = sweep._remove_files, [transaction(update("refs/heads/b", 2), packs=staged[2:])]
+    remove, late = sweep.remove_files, [transaction(update("refs/heads/b", 2), packs=staged[2:])]
 
     def append_once(files):
         if late:
             replica.write(COMMAND, replica.log.command(late.pop()))
         return remove(files)
 
-    monkeypatch.setattr(sweep, "_remove_files", append_once)
+    monkeypatch.setattr(sweep, "remove_files", append_once)
     assert replica.sweep() == 4
     assert all(path.exists() for path in replica.layout.quarantine_paths(staged[2].digest))
     assert replica.held.has(GROUP, staged[2].digest)

@@ -182,13 +182,13 @@ def test_a_pack_that_is_staged_again_meanwhile_is_another_file_and_stays(
 ) -> None:
     digest = replica.stage(1)
     replica.wait(2 * QUARANTINE_S)
-    remove = quorepo.cluster.packs.sweep._remove_files
+    remove = quorepo.cluster.packs.sweep.remove_files
 
     def staged_again(files: Sequence[tuple[Path, int]]) -> int:
         replica.stage(1)
         return remove(files)
 
-    monkeypatch.setattr(quorepo.cluster.packs.sweep, "_remove_files", staged_again)
+    monkeypatch.setattr(quorepo.cluster.packs.sweep, "remove_files", staged_again)
     assert replica.sweep() == 0
     assert replica.staged(digest)
     assert replica.held.has(GROUP, digest)

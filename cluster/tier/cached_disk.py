@@ -1,0 +1,161 @@
+"""The parts that loading and eviction share: disk, leases and stores. For the core's event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+import functools
+import os
+import sqlite3
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Protocol, TypeVar
+
+from quorepo.cluster.apply import ApplyThread
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.disk.opening import NodeDisk
+from quorepo.cluster.packs.exchange import FileThreads
+from quorepo.cluster.state.reader import StateReader
+from quorepo.internal.v1 import log_pb2
+from quorepo.storage.disk.cold_folders import use_mark
+from quorepo.storage.errors import FatalError, Unavailable
+
+LEASE_S = 30.0
+_SHORT_LEASE_S = 6.0  # while the disk is short of room: idle repositories must go soon
+_STORE_THREADS = 16
+_FREE_SHARE = 5  # a fifth of the disk, without tier.free_bytes_min
+
+Unit = str | bytes  # the thing that is leased and evicted: a repository's id, or an LFS file's oid
+T = TypeVar("T")
+
+
+class StoreFails(Unavailable):
+    """A store gave no file. Every user may see the message."""
+
+
+class BadCopy(StoreFails):
+    """The right store answers, but its copy is missing or damaged."""
+
+
+class Stores(Protocol):
+    """The tier and the archive. The methods block, and raise StoreFails or OSError."""
+
+    def check(self, tier_id: bytes, cluster_id: str) -> None:
+        """Rule S4."""
+
+    def has_copy(self, file: log_pb2.PackAddition) -> bool:
+        """Rule E4."""
+
+    def heal(self, file: log_pb2.PackAddition, paths: Sequence[Path]) -> bool:
+        """Gives the tier a sound copy. False: the paths do not have the file either."""
+
+    def download(self, tier_id: bytes, file: log_pb2.PackAddition, targets: Sequence[Path]) -> None:
+        """Writes the checked file without a sync, and its derived files beside it."""
+
+    def download_backup(self, file: log_pb2.PackAddition, targets: Sequence[Path]) -> None:
+        """The same from the archive."""
+
+
+class Leases:
+    """The units that are in use (rules L2 and E3)."""
+
+    def __init__(self) -> None:
+        self._ends: dict[Unit, tuple[float, int]] = {}  # monotonic time, and the state's generation
+        self._pins: collections.Counter[Unit] = collections.Counter()
+        self._tidied_at = 0.0
+
+    def grant(self, units: Iterable[Unit], seconds: float, generation: int) -> None:
+        now = time.monotonic()
+        for unit in units:
+            self._ends[unit] = max(now + seconds, self._ends.get(unit, (0.0, 0))[0]), generation
+        if now > self._tidied_at + LEASE_S:
+            self._ends = {unit: end for unit, end in self._ends.items() if end[0] > now}
+            self._tidied_at = now
+
+    def is_valid(self, unit: Unit, generation: int) -> bool:
+        """A snapshot brings packs without their files, so a lease holds for one generation."""
+        end, granted_in = self._ends.get(unit, (0.0, 0))
+        return end > time.monotonic() and granted_in == generation
+
+    def is_used(self, unit: Unit) -> bool:
+        return unit in self._pins or self._ends.get(unit, (0.0, 0))[0] > time.monotonic()
+
+    def end(self, unit: Unit) -> None:
+        self._ends.pop(unit, None)
+
+    @contextlib.contextmanager
+    def pinned(self, units: Iterable[Unit]) -> Iterator[None]:
+        """A lease for as long as the block takes."""
+        pins = collections.Counter(units)
+        self._pins.update(pins)
+        try:
+            yield
+        finally:
+            self._pins -= pins
+
+
+class CachedDisk:
+    """The storage group's files on this node."""
+
+    def __init__(
+        self,
+        *,
+        group: int,
+        disk: NodeDisk,
+        apply: ApplyThread,
+        stores: Stores | None,
+        free_bytes_min: int | None,
+        metrics: ClusterMetrics,
+        on_fatal: Callable[[FatalError], None],
+    ) -> None:
+        self.group, self.layout = group, disk.layouts[group]
+        self.held, self.space, self.metrics = disk.held, disk.space, metrics
+        self.leases = Leases()
+        self.evicting = asyncio.Lock()  # held from the last look at the leases to the last unlink
+        self.between_batches = functools.partial(apply.between_batches, group)
+        # A store that hangs blocks these threads, and no others.
+        self.store_threads = FileThreads(_STORE_THREADS, on_fatal)
+        self.disk_threads = FileThreads(2, on_fatal)
+        self._disk, self._stores, self._free_bytes_min = disk, stores, free_bytes_min
+        self.reader = StateReader(self.layout)
+
+    @property
+    def stores(self) -> Stores:
+        if self._stores is None:
+            raise StoreFails("this node has no tier.url")
+        return self._stores
+
+    @property
+    def generation(self) -> int:
+        return self._disk.stores[self.group].generation
+
+    def sync_state(self) -> None:
+        """Blocks. The caller holds the group's lock."""
+        self._disk.stores[self.group].sync()
+
+    async def read(self, function: Callable[[sqlite3.Connection], T]) -> T:
+        return await asyncio.to_thread(self.reader.read, function)
+
+    def lacking_bytes(self) -> int:
+        """How far the free room is below its aim; 0 or less if there is enough."""
+        space, aim = self.space, self._free_bytes_min
+        aim = space.total_bytes() // _FREE_SHARE if aim is None else aim
+        lacking = space.reserve_bytes + aim - space.free_bytes()
+        return max(lacking, 1) if space.low() else lacking  # inodes may be short
+
+    def lease_s(self) -> float:
+        return _SHORT_LEASE_S if self.lacking_bytes() > 0 else LEASE_S
+
+    def use_mark(self, unit: Unit) -> Path:
+        """The path whose time of modification is the unit's last use."""
+        return use_mark(self.layout, unit) if isinstance(unit, str) else self.layout.lfs_path(unit)
+
+    def note_use(self, units: Iterable[Unit], unix_s: float) -> None:
+        for unit in units:
+            with contextlib.suppress(FileNotFoundError):  # a repository without packs has no folder
+                os.utime(self.use_mark(unit), (unix_s, unix_s))
+
+    def close(self) -> None:
+        self.reader.close()

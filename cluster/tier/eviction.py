@@ -1,0 +1,224 @@
+"""Frees room by the rules E1 to E4 of DESIGN.md, the least recently used unit first."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import logging
+import math
+import sqlite3
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from quorepo.cluster.packs.sweep import Sweeper, remove_files, with_inodes
+from quorepo.cluster.state.lfs_lookups import lfs_files_page
+from quorepo.cluster.state.tier_lookups import stored_among, tier_of
+from quorepo.cluster.tier.cached_disk import LEASE_S, CachedDisk, Unit
+from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.storage.disk.cold_folders import evict_packs, folder_of, last_uses, pack_sizes
+from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in
+from quorepo.storage.errors import QuorepoError, Unavailable
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_LOOK_INTERVAL_S = 0.5
+_RETRY_S = 5.0
+_UNITS_MAX = 200  # in one round, which reads the journal and syncs the state
+_LISTING_AGE_S_MAX = 600.0
+_LISTING_SHARE_MAX = 0.02  # of the time, while nothing can be evicted
+_SWEEP_INTERVAL_S = 60.0
+_REPLACED_KEPT_S = 3600.0  # for readers that began before the replacement
+
+_Sizes = dict[bytes, int]  # of files, by name
+
+
+class Evictor:
+    """Lives in the core's event loop."""
+
+    def __init__(
+        self, disk: CachedDisk, sweeper: Sweeper, lock: asyncio.Lock, cluster_id: str
+    ) -> None:
+        """`lock` keeps the group's log uncut and its state in force."""
+        self._disk, self._sweeper, self._lock, self._cluster_id = disk, sweeper, lock, cluster_id
+        self.problem = ""  # why the last round failed
+        self.awaited_bytes = 0  # that loads wait for
+        self._queue: list[tuple[float, Unit]] = []  # the least recently used unit last
+        self._listed_at = self._swept_at = -math.inf
+        self._listing_s = 0.0
+
+    async def run(self) -> None:
+        """Runs for ever."""
+        disk = self._disk
+        # The edge may count on leases of the core before this one.
+        patient_until = time.monotonic() + LEASE_S
+        while True:
+            await asyncio.sleep(_LOOK_INTERVAL_S)
+            if time.monotonic() < patient_until and not (self.awaited_bytes or disk.space.low()):
+                continue
+            try:
+                while (lacking := disk.lacking_bytes() + self.awaited_bytes) > 0:
+                    if not await self._round(lacking):
+                        break
+            except QuorepoError as error:
+                if self.problem != error.message:
+                    log.warning("nothing can be evicted", extra=fields(error=str(error)))
+                self.problem = error.message
+                await asyncio.sleep(_RETRY_S)
+            else:
+                self.problem = ""
+
+    async def evict_now(self, repository_id: str) -> core_pb2.CoreEvictResponse:
+        """Evicts a repository's packs and LFS files, whatever their leases. Raises Unavailable."""
+        oids = await self._disk.read(functools.partial(_lfs_oids, repository_id))
+        units: list[Unit] = [repository_id, *oids]
+        for unit in units:
+            self._disk.leases.end(unit)
+        answer = core_pb2.CoreEvictResponse()
+        for start in range(0, len(units), _UNITS_MAX):
+            files = await asyncio.to_thread(self._files_of, units[start : start + _UNITS_MAX])
+            evicted, why = await self._evict(files)
+            answer.evicted_bytes += evicted
+            answer.kept_bytes += sum(sum(sizes.values()) for sizes in files.values()) - evicted
+            answer.why_kept = answer.why_kept or why
+        return answer
+
+    async def _round(self, lacking_bytes: int) -> bool:
+        """Returns whether another round may free more."""
+        disk, now = self._disk, time.monotonic()
+        if not await disk.read(tier_of):
+            return False
+        if now > self._swept_at + _SWEEP_INTERVAL_S:
+            self._swept_at = now
+            await self._sweeper.sweep(disk.group, _REPLACED_KEPT_S)
+            return True
+        age_s = now - self._listed_at
+        if age_s > (_LISTING_AGE_S_MAX if self._queue else self._listing_s / _LISTING_SHARE_MAX):
+            self._queue = await disk.disk_threads.read(self._list)
+            self._listed_at = time.monotonic()
+            self._listing_s = self._listed_at - now
+        if chosen := await disk.disk_threads.read(self._choose, lacking_bytes):
+            await self._evict(chosen)
+            await asyncio.sleep(0.25)  # the free room is measured no more often
+        return bool(self._queue)
+
+    # ---- which units; on a thread
+
+    def _list(self) -> list[tuple[float, Unit]]:
+        layout = self._disk.layout
+        uses: list[tuple[float, Unit]] = list(last_uses(layout))
+        for oid in (oid for folder in lfs_folders(layout) for oid in lfs_oids_in(folder)):
+            with contextlib.suppress(FileNotFoundError):
+                uses.append((layout.lfs_path(oid).stat().st_mtime, oid))
+        return sorted(uses, key=lambda use: -use[0])
+
+    def _choose(self, lacking_bytes: int) -> dict[Unit, _Sizes]:
+        """The next units that have stored files, and were not used since the listing."""
+        chosen: dict[Unit, _Sizes] = {}
+        while self._queue and lacking_bytes > 0 and len(chosen) < _UNITS_MAX:
+            listed_s, unit = self._queue.pop()
+            with contextlib.suppress(FileNotFoundError):  # a deleted repository has no mark
+                if self._disk.use_mark(unit).stat().st_mtime > listed_s:
+                    continue
+            sizes = {} if self._disk.leases.is_used(unit) else self._files_of([unit])[unit]
+            if stored := self._disk.reader.read(functools.partial(stored_among, names=sizes)):
+                chosen[unit] = sizes
+                lacking_bytes -= sum(sizes[file.digest] for file in stored)
+        return chosen
+
+    def _files_of(self, units: Sequence[Unit]) -> dict[Unit, _Sizes]:
+        layout = self._disk.layout
+        files: dict[Unit, _Sizes] = {unit: {} for unit in units}
+        for unit in units:
+            with contextlib.suppress(FileNotFoundError):
+                if isinstance(unit, str):
+                    files[unit] = pack_sizes(folder_of(layout, unit))
+                else:
+                    files[unit] = {lfs_name(unit): layout.lfs_path(unit).stat().st_size}
+        return files
+
+    # ---- the rules
+
+    async def _evict(self, units: Mapping[Unit, _Sizes]) -> tuple[int, str]:
+        """Returns the evicted bytes, and why a file stayed."""
+        disk, why = self._disk, ""
+        owners = {name: unit for unit, sizes in units.items() for name in sizes}
+        names = set(owners)
+
+        def keep_only(going: set[bytes], otherwise: str) -> None:
+            nonlocal why
+            why = why or (otherwise if names - going else "")
+            names.intersection_update(going)
+
+        stored = await disk.read(functools.partial(stored_among, names=names))
+        keep_only({file.digest for file in stored}, "a file is not stored yet")
+        if not names:
+            return 0, why
+        keep_only(await self._seen_in_the_tier(stored, owners), "the store lacks a file")
+        await self._sweeper.cut_behind(disk.group, names)
+        async with self._lock, disk.evicting:
+            # Read again, because the cut may have taken a new push of a file that was released.
+            stored = await disk.read(functools.partial(stored_among, names=names))
+            keep_only({file.digest for file in stored}, "a file is not stored yet")
+            await asyncio.to_thread(disk.sync_state)  # E1
+            idle = {unit: sizes for unit, sizes in units.items() if not disk.leases.is_used(unit)}
+            keep_only({name for sizes in idle.values() for name in sizes}, "it is in use")  # E3
+            paths = [disk.layout.lfs_path(unit) for unit in idle if isinstance(unit, bytes)]
+            inodes = dict(await asyncio.to_thread(with_inodes, *paths))
+            why_named = "the log still names a file, for the backup or for a node that catches up"
+            keep_only(await self._sweeper.let_go(disk.group, names), why_named)  # E2
+            evicted = await disk.disk_threads.write(self._unlink, idle, names, inodes)
+        return evicted, why
+
+    async def _seen_in_the_tier(
+        self, files: Sequence[log_pb2.PackAddition], owners: Mapping[bytes, Unit]
+    ) -> set[bytes]:
+        """Rule E4. A file that the tier has lost is uploaded again."""
+        disk, stores = self._disk, self._disk.stores
+        if (tier := await disk.read(tier_of)) is None:
+            raise Unavailable("the tier is not enabled")
+        await disk.store_threads.read(stores.check, tier.tier_id, self._cluster_id)
+
+        def is_there(file: log_pb2.PackAddition) -> bool:
+            return stores.has_copy(file) or stores.heal(file, self._paths(owners, file.digest))
+
+        seen = await asyncio.gather(*(disk.store_threads.read(is_there, one) for one in files))
+        return {file.digest for file, is_seen in zip(files, seen, strict=True) if is_seen}
+
+    def _paths(self, owners: Mapping[bytes, Unit], name: bytes) -> Sequence[Path]:
+        layout, unit = self._disk.layout, owners[name]
+        if isinstance(unit, bytes):
+            return [layout.lfs_path(unit)]
+        is_living = layout.repository(unit).is_dir()
+        return (layout.pack_paths if is_living else layout.deleted_pack_paths)(unit, name)
+
+    def _unlink(
+        self, units: Mapping[Unit, _Sizes], names: set[bytes], inodes: Mapping[Path, int]
+    ) -> int:
+        """Spares a file that has come again since it was dropped from `DurablePacks`."""
+        disk, total = self._disk, 0
+        for unit, sizes in units.items():
+            with disk.between_batches(unit) if isinstance(unit, str) else contextlib.nullcontext():
+                going = [n for n in sizes if n in names and not disk.held.has(disk.group, n)]
+                if not going:
+                    continue
+                if isinstance(unit, str):
+                    evict_packs(folder_of(disk.layout, unit), going)
+                elif (path := disk.layout.lfs_path(unit)) in inodes:
+                    remove_files([(path, inodes[path])])
+            size = sum(sizes[name] for name in going)
+            disk.metrics.tier_evictions.inc()
+            disk.metrics.tier_evicted_bytes.inc(size)
+            total += size
+        if total:
+            log.info("evicted", extra=fields(units=len(units), bytes=total))
+        return total
+
+
+def _lfs_oids(repository_id: str, connection: sqlite3.Connection) -> list[bytes]:
+    oids: list[bytes] = []
+    while page := lfs_files_page(connection, repository_id, oids[-1] if oids else b""):
+        oids += [row.oid for row in page]
+    return oids

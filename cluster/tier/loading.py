@@ -1,0 +1,351 @@
+"""Brings stored files back onto the disk and leases them, by the rules L1 to L3 of DESIGN.md.
+
+A pack is linked from a repository that has it. Otherwise a file comes from the tier, and if that
+fails from the archive or a peer. A file that is not stored is the business of the repair.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import functools
+import itertools
+import logging
+import shutil
+import sqlite3
+import time
+import uuid
+from collections.abc import AsyncIterator, Callable, Sequence
+from pathlib import Path
+
+from quorepo.cluster.packs.exchange import PackExchange
+from quorepo.cluster.packs.gate import pack_header
+from quorepo.cluster.peer.clients import PeerAddress
+from quorepo.cluster.raft.interface import PackNeed
+from quorepo.cluster.state.pack_table import has_pack, pack_holders
+from quorepo.cluster.state.tier_lookups import stored_among, tier_of
+from quorepo.cluster.tier.cached_disk import BadCopy, CachedDisk, StoreFails, Unit
+from quorepo.cluster.tier.eviction import Evictor
+from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.storage.disk.inventory import is_stored
+from quorepo.storage.disk.layout import ensure_repository, promote_pack, retire_packs
+from quorepo.storage.disk.lfs_files import is_lfs_file_there, lfs_name, lfs_oid, put_in_place
+from quorepo.storage.disk.links import CopyFailed
+from quorepo.storage.disk.syncing import fsync_paths
+from quorepo.storage.errors import QuorepoError, StorageFull, Unavailable
+from quorepo.storage.failpoints import failpoint
+from quorepo.storage.logs import fields
+from quorepo.storage.objectformat import ObjectFormat
+
+log = logging.getLogger(__name__)
+
+_ANSWER_S = 1.0
+_ROOM_WAIT_S = 40.0  # longer than a lease
+_ROOM_LOOK_S = 0.1
+_HOLDERS_MAX = 100  # that are asked for a link: a cold repository may have 100,000 cold forks
+_FIRST_USE_AGE_S = 86_400.0  # a unit that was used once goes before those of the last day
+_FOLDER = "load-{}"  # in quarantine
+
+
+@dataclasses.dataclass(slots=True)
+class _Load:
+    """One load and its progress."""
+
+    repository_id: str
+    digests: tuple[bytes, ...]
+    lfs_oids: tuple[bytes, ...]
+    total_bytes: int = 0
+    done_bytes: int = 0
+    folders: set[Path] = dataclasses.field(default_factory=set)  # of the downloads under way
+
+    @property
+    def units(self) -> Sequence[Unit]:
+        return self.lfs_oids or (self.repository_id,)
+
+    def loaded_bytes(self) -> int:
+        loaded = self.done_bytes
+        for folder in list(self.folders):
+            with contextlib.suppress(FileNotFoundError):
+                loaded += sum(path.stat().st_size for path in folder.iterdir())
+        return min(loaded, self.total_bytes)
+
+
+class Loader:
+    """Lives in the core's event loop."""
+
+    def __init__(
+        self,
+        disk: CachedDisk,
+        evictor: Evictor,
+        packs: PackExchange,
+        sources: Callable[[int, str], Sequence[PeerAddress]],
+    ) -> None:
+        self._disk, self._evictor, self._packs, self._sources = disk, evictor, packs, sources
+        self._running: dict[object, tuple[_Load, asyncio.Task[core_pb2.LoadResponse]]] = {}
+        self._arriving: dict[bytes, asyncio.Event] = {}  # by name: forks share one download
+        self._healing: set[asyncio.Task[None]] = set()
+        self._coming_bytes = 0
+        for folder in disk.layout.quarantine.glob(_FOLDER.format("*")):  # of a core that died
+            shutil.rmtree(folder)
+
+    async def answer(self, request: core_pb2.LoadRequest) -> core_pb2.LoadResponse:
+        """Begins or joins a load, and returns its end or its progress."""
+        key = request.repository_id, tuple(request.digests), tuple(request.lfs_oids)
+        if key not in self._running:
+            load = _Load(*key)
+            self._running[key] = load, asyncio.create_task(self._lease(load))
+        load, task = self._running[key]
+        if not task.done():
+            await asyncio.wait([task], timeout=_ANSWER_S)
+        if task.done():
+            return task.result()
+        return core_pb2.LoadResponse(loaded_bytes=load.loaded_bytes(), total_bytes=load.total_bytes)
+
+    def renew(self, request: core_pb2.RenewLeasesRequest) -> core_pb2.RenewLeasesResponse:
+        disk, seconds = self._disk, self._disk.lease_s()
+        units: list[Unit] = [*request.repository_ids, *request.lfs_oids]
+        lost = {unit for unit in units if not disk.leases.is_valid(unit, disk.generation)}
+        disk.leases.grant(set(units) - lost, seconds, disk.generation)
+        return core_pb2.RenewLeasesResponse(
+            lease_ms=int(1000 * seconds),
+            lost_repository_ids=[unit for unit in lost if isinstance(unit, str)],
+            lost_lfs_oids=[unit for unit in lost if isinstance(unit, bytes)],
+        )
+
+    @contextlib.asynccontextmanager
+    async def holding(
+        self, repository_id: str, digests: Sequence[bytes] = ()
+    ) -> AsyncIterator[None]:
+        """Loads a repository for the core's own work, which is no use. Raises Unavailable."""
+        with self._disk.leases.pinned([repository_id]):
+            await self._load(_Load(repository_id, tuple(digests), ()))
+            yield
+
+    async def close(self) -> None:
+        tasks = [*(task for _, task in self._running.values()), *self._healing]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _lease(self, load: _Load) -> core_pb2.LoadResponse:
+        disk, generation = self._disk, self._disk.generation
+        new = [unit for unit in load.units if not disk.leases.is_valid(unit, generation)]
+        try:
+            with disk.leases.pinned(load.units):
+                await self._load(load)
+                used_s = time.time() - (_FIRST_USE_AGE_S if load.total_bytes else 0)
+                await asyncio.to_thread(disk.note_use, new, used_s)
+                disk.leases.grant(load.units, seconds := disk.lease_s(), generation)
+        except (Unavailable, StorageFull) as error:
+            return core_pb2.LoadResponse(problem=error.message)
+        finally:
+            del self._running[load.repository_id, load.digests, load.lfs_oids]
+        size = load.total_bytes
+        return core_pb2.LoadResponse(
+            lease_ms=int(1000 * seconds), loaded_bytes=size, total_bytes=size
+        )
+
+    async def _load(self, load: _Load) -> None:
+        """The caller has pinned the units."""
+        disk, began = self._disk, time.monotonic()
+        async with disk.evicting:
+            pass  # an eviction that saw no lease ends first
+        files = await disk.read(functools.partial(self._absent, load))
+        if not files:
+            return
+        load.total_bytes = sum(map(_size, files))
+        ends = await asyncio.gather(
+            *(self._bring(load, one) for one in files), return_exceptions=True
+        )
+        failure = next((end for end in ends if end is not None), None)
+        seconds = time.monotonic() - began
+        disk.metrics.tier_loads.labels("failed" if failure else "loaded").inc()
+        disk.metrics.tier_load_seconds.inc(seconds)
+        told = {"repository": load.repository_id, "bytes": load.total_bytes}
+        if failure is None:
+            log.info("loaded", extra=fields(**told, files=len(files), seconds=round(seconds, 3)))
+            return
+        log.warning("a load failed", extra=fields(**told, error=str(failure)))
+        raise failure
+
+    def _absent(self, load: _Load, connection: sqlite3.Connection) -> list[log_pb2.PackAddition]:
+        disk, layout, repository_id = self._disk, self._disk.layout, load.repository_id
+        if load.lfs_oids:
+            return [
+                file
+                for file in stored_among(connection, map(lfs_name, set(load.lfs_oids)))
+                if not is_lfs_file_there(layout, file.digest[1:], file.pack_bytes)
+            ]
+        query = "SELECT digest FROM packs WHERE repository_id = ?"
+        live = {row[0] for row in connection.execute(query, (repository_id,))}
+        absent = []
+        for file in stored_among(connection, live.union(load.digests)):
+            if is_stored(layout.repositories, repository_id, file.digest):
+                disk.held.add(disk.group, file.digest)  # a fork's eviction may have dropped it
+            elif file.digest in live or not layout.retired_pack_paths(file.digest)[1].exists():
+                absent.append(file)
+        return absent
+
+    async def _bring(self, load: _Load, file: log_pb2.PackAddition) -> None:
+        while other := self._arriving.get(file.digest):
+            await other.wait()
+        self._arriving[file.digest] = arrived = asyncio.Event()
+        try:
+            if not await self._disk.disk_threads.write(self._place, load, file, None):
+                async with self._room_for(_size(file)):
+                    await self._fetch(load, file)
+            load.done_bytes += _size(file)
+        finally:
+            del self._arriving[file.digest]
+            arrived.set()
+
+    @contextlib.asynccontextmanager
+    async def _room_for(self, size: int) -> AsyncIterator[None]:
+        """Waits for evictions rather than touch the reserve."""
+        space, deadline = self._disk.space, time.monotonic() + _ROOM_WAIT_S
+        while space.low() or space.free_bytes() - space.reserve_bytes < self._coming_bytes + size:
+            if time.monotonic() > deadline or size > space.total_bytes() - space.reserve_bytes:
+                raise Unavailable("the disk of this node has no room for it, even after evictions")
+            self._evictor.awaited_bytes += size
+            try:
+                await asyncio.sleep(_ROOM_LOOK_S)
+            finally:
+                self._evictor.awaited_bytes -= size
+        self._coming_bytes += size
+        try:
+            yield
+        finally:
+            self._coming_bytes -= size
+
+    async def _fetch(self, load: _Load, file: log_pb2.PackAddition) -> None:
+        disk = self._disk
+        tier = await disk.read(tier_of)
+        tier_id = tier.tier_id if tier else b""
+        try:
+            from_tier = functools.partial(disk.stores.download, tier_id)
+            await disk.store_threads.write(self._download, load, file, from_tier)
+            source = "tier"
+        except StoreFails as failure:
+            source = await self._fetch_elsewhere(load, file, failure)
+            if isinstance(failure, BadCopy):
+                self._healing.add(task := asyncio.create_task(self._heal(load, file)))
+                task.add_done_callback(self._healing.discard)
+        disk.metrics.tier_loaded_bytes.labels(source).inc(_size(file))
+
+    async def _fetch_elsewhere(
+        self, load: _Load, file: log_pb2.PackAddition, failure: StoreFails
+    ) -> str:
+        disk = self._disk
+        with contextlib.suppress(StoreFails):  # the tier's failure is the cause that counts
+            await disk.store_threads.write(self._download, load, file, disk.stores.download_backup)
+            return "backup"
+        need = PackNeed(
+            load.repository_id, file.digest, file.index_digest, file.pack_bytes, file.index_bytes
+        )
+        disk.held.discard(disk.group, file.digest)
+        try:
+            await self._packs.fetch(self._sources(disk.group, ""), pack_header(disk.group, need))
+        except Unavailable as error:
+            raise failure from error
+        if not await disk.disk_threads.write(self._place, load, file, None):
+            raise failure
+        return "peer"
+
+    async def _heal(self, load: _Load, file: log_pb2.PackAddition) -> None:
+        disk, oid = self._disk, lfs_oid(file.digest)
+        layout = disk.layout
+        paths = (
+            [layout.lfs_path(oid)] if oid else layout.pack_paths(load.repository_id, file.digest)
+        )
+        try:
+            with disk.leases.pinned(load.units):
+                await disk.store_threads.read(disk.stores.heal, file, paths)
+        except QuorepoError as error:
+            log.warning("the tier was not healed", extra=fields(file=file.digest, error=str(error)))
+
+    # ---- on a thread
+
+    def _download(
+        self,
+        load: _Load,
+        file: log_pb2.PackAddition,
+        download: Callable[[log_pb2.PackAddition, Sequence[Path]], None],
+    ) -> None:
+        layout = self._disk.layout
+        folder = layout.quarantine / _FOLDER.format(uuid.uuid4().hex)
+        folder.mkdir(mode=0o700)
+        load.folders.add(folder)
+        try:
+            if oid := lfs_oid(file.digest):
+                download(file, [folder / "lfs"])
+                put_in_place(layout, {oid: folder / "lfs"})
+            else:
+                targets = [folder / path.name for path in layout.quarantine_paths(file.digest)]
+                download(file, targets)
+                failpoint("tier.load.before_fsync")
+                fsync_paths(targets)  # L1
+            if not self._place(load, file, folder):
+                raise Unavailable("its files were removed while they were loaded")
+        finally:
+            load.folders.discard(folder)
+            shutil.rmtree(folder)
+
+    def _place(self, load: _Load, file: log_pb2.PackAddition, downloaded: Path | None) -> bool:
+        """Gives the repository a file that is on this disk; False if it is not."""
+        disk, layout, digest = self._disk, self._disk.layout, file.digest
+        if oid := lfs_oid(digest):
+            is_here = is_lfs_file_there(layout, oid, file.pack_bytes)
+        else:
+            holders = [] if downloaded else disk.reader.read(lambda c: self._holders(c, digest))
+            is_here = bool(downloaded or holders) or any(
+                paths(digest)[1].exists()
+                for paths in (layout.quarantine_paths, layout.retired_pack_paths)
+            )
+            is_here = is_here and self._promote(load.repository_id, digest, downloaded, holders)
+        if is_here:
+            disk.held.add(disk.group, digest)
+        return is_here
+
+    def _holders(self, connection: sqlite3.Connection, digest: bytes) -> list[str]:
+        layout = self._disk.layout
+        return [
+            holder
+            for holder in itertools.islice(pack_holders(connection, digest), _HOLDERS_MAX)
+            if any(
+                is_stored(root, holder, digest) for root in (layout.repositories, layout.retired)
+            )
+        ]
+
+    def _promote(
+        self, repository_id: str, digest: bytes, downloaded: Path | None, holders: Sequence[str]
+    ) -> bool:
+        layout = self._disk.layout
+
+        def place(connection: sqlite3.Connection) -> tuple[int, bool, bool] | None:
+            row = connection.execute(
+                "SELECT object_format, deleted_ms FROM repositories WHERE repository_id = ?",
+                (repository_id,),
+            ).fetchone()
+            return row and (row[0], row[1] is not None, has_pack(connection, repository_id, digest))
+
+        with self._disk.between_batches(repository_id):
+            if (found := self._disk.reader.read(place)) is None:
+                return False
+            number, deleted, is_live = found
+            ensure_repository(
+                layout, repository_id, ObjectFormat.from_number(number), deleted=deleted
+            )
+            for path in sorted(downloaded.iterdir(), reverse=True) if downloaded else ():
+                path.rename(layout.quarantine / path.name)  # the index after its pack
+            try:
+                promote_pack(layout, repository_id, digest, holders, deleted=deleted)
+            except (FileNotFoundError, CopyFailed):  # evicted or swept meanwhile, or unreadable
+                return False
+            if not is_live and not deleted:  # the caller's view is older than a replacement
+                retire_packs(layout, [(repository_id, digest)])
+        return True
+
+
+def _size(file: log_pb2.PackAddition) -> int:
+    return file.pack_bytes + file.index_bytes

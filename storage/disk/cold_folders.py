@@ -1,0 +1,67 @@
+"""The folders of repositories as a cache: when each was used, and taking packs out of them.
+
+Must not know why a pack may go. The caller keeps apply away meanwhile. OSError passes through.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+from quorepo.storage.disk.inventory import names_in
+from quorepo.storage.disk.layout import DERIVED_KINDS, GroupLayout, derived_path, fsync_dir
+from quorepo.storage.failpoints import failpoint
+
+_PACKS = "objects/pack"
+_SETTINGS = {"HEAD", "config"}
+
+
+def folder_of(layout: GroupLayout, repository_id: str) -> Path:
+    """The repository's folder, also while the repository is deleted."""
+    home = layout.repository(repository_id)
+    return home if home.is_dir() else layout.retired / home.name
+
+
+def last_uses(layout: GroupLayout) -> Iterator[tuple[float, str]]:
+    """The Unix time of each folder's last use, with its repository's id. 0 for a deleted one."""
+    yield from ((0.0, one) for one in names_in(layout.retired, ".git"))
+    for repository_id in names_in(layout.repositories, ".git"):
+        with contextlib.suppress(FileNotFoundError):
+            path = f"{layout.repositories}/{repository_id}.git/{_PACKS}"
+            yield os.stat(path).st_mtime, repository_id
+
+
+def use_mark(layout: GroupLayout, repository_id: str) -> Path:
+    """The path whose time of modification is the repository's last use. A push sets it too."""
+    return layout.repository(repository_id) / _PACKS
+
+
+def pack_sizes(folder: Path) -> dict[bytes, int]:
+    """The bytes of each pack and its index in a repository's folder."""
+    sizes: dict[bytes, int] = {}
+    for path in (folder / _PACKS).glob("pack-*"):
+        with contextlib.suppress(ValueError, FileNotFoundError):
+            digest = bytes.fromhex(path.stem.removeprefix("pack-"))
+            sizes[digest] = sizes.get(digest, 0) + path.stat().st_size
+    return sizes
+
+
+def evict_packs(folder: Path, digests: Collection[bytes]) -> None:
+    """Unlinks the packs and their derived files, and removes an emptied folder. A pack that a
+    power cut brings back is whole, so the unlinks need no sync."""
+    for digest in digests:
+        pack = folder / _PACKS / f"pack-{digest.hex()}.pack"
+        derived = (derived_path(pack, digest, kind) for kind in DERIVED_KINDS)
+        for path in (pack.with_suffix(".idx"), pack, *derived):
+            failpoint("tier.evict.before_unlink")
+            path.unlink(missing_ok=True)
+    if folder.is_dir() and not any(set(names) - _SETTINGS for _, _, names in os.walk(folder)):
+        aside = folder.with_suffix(".tmp")  # a folder that has its final name is whole
+        if aside.exists():
+            shutil.rmtree(aside)
+        folder.rename(aside)
+        fsync_dir(aside.parent)
+        shutil.rmtree(aside)
