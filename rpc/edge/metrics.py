@@ -166,7 +166,8 @@ class EdgeMetrics:
         self.issuer_refreshes = self._counter(
             "quorepo_issuer_refreshes",
             "Refreshes of an issuer's keys, by result: unchanged; changed; failed; overtaken: by"
-            " another change; held_back: not asked, after too many tokens with unknown keys.",
+            " another change; held_back: not asked, after too many tokens with unknown keys or at"
+            " a superseded site.",
             "result",
         )
         self.callback_seconds = self._histogram(

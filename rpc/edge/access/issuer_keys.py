@@ -18,7 +18,7 @@ from quorepo.internal.v1.access_pb2 import SetIssuer
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.key_sets import discovered_keys
 from quorepo.rpc.edge.callbacks.callback_sender import Sender
-from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
@@ -150,6 +150,9 @@ class IssuerKeys:
         self._metrics.issuer_refreshes.labels(result).inc()
 
     async def _refresh(self, url: str, attempts: _Attempts) -> str:
+        status = await self._core.status(CORE_TIMEOUT_S, this_node_only=True)
+        if status.condition.superseded_by:  # such a site sends nothing, and could store no key
+            return "held_back"
         await self._directory.confirm()
         # Read before the issuer is asked, so that a slow answer cannot replace a newer one.
         if (record := self._followed().get(url)) is None:

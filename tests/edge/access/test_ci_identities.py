@@ -255,6 +255,17 @@ def test_a_refresh_undoes_no_change_of_its_issuer(api, client, ci):
     assert stored(client, ci) is None
 
 
+def test_a_superseded_site_asks_no_issuer(api, ci, monkeypatch):
+    async def superseded(*_, **__):
+        return CoreStatus(condition={"superseded_by": 2})
+
+    ci.asked.clear()
+    with monkeypatch.context() as patch:
+        patch.setattr(api.under_test.edge.core, "status", superseded)
+        refresh(api)
+    assert ci.asked == []
+
+
 def test_a_wrong_issuer_is_refused_with_its_cause(client, ci):
     add = client.access.add_oidc_issuer
     with pytest.raises(errors.AlreadyExists, match="has this URL"):
