@@ -106,8 +106,10 @@ from quorepo.rpc.edge.access.guests import Guests
 from quorepo.rpc.edge.access.issuer_keys import IssuerKeys
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.minting import Minter
+from quorepo.rpc.edge.access.owners import Owners
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.access.repeats import Repeats
+from quorepo.rpc.edge.access.silence import Silence
 from quorepo.rpc.edge.access.users_file import FileUsers, UsersFile
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
@@ -331,6 +333,8 @@ class Edge:
             self.directory, self.guests, self.issuer_keys, self.previews, self.users_file
         )
         self.guard = Guard(self.directory, self.logins, self.reads, self.metrics)
+        self.owners = Owners(self.directory, self.guard, self.users_file)
+        self.silence = Silence(self.core, config.node)
         self.past = Past(self.guard.authorize_past, self.core, self.reads, self.clock)
         self.reads.at_moment = self.past.view
         self.visible_refs = VisibleRefs(self.guard, config.git)

@@ -69,6 +69,7 @@ class _Comparison:
         yield from self._issuers()
         yield from self._secrets()
         yield from self._pasts()
+        yield from self._webhooks_and_mirrors()
 
     def _happened(self, *event: str) -> bool:
         """A timeline that branched off before the moment lacks rows that nobody removed. There a
@@ -219,6 +220,23 @@ class _Comparison:
                     "DELETE FROM policies WHERE kind = 'past' AND scope = ?", (scope,)
                 )
                 yield f"the past of {self._path(scope) or scope} is closed to its readers", None
+
+    def _webhooks_and_mirrors(self) -> _Changes:
+        """A webhook that has changed since goes too: its old URL or secret may have been given up.
+        A changed mirror stays, because it waits for an admin, and its refs must stay shut."""
+        query = "SELECT kind, scope, name, record FROM policies WHERE kind IN ('webhook', 'mirror')"
+        there = {row[:3] for row in self._later.execute(query)}
+        for kind, scope, name, _ in self._lacking(query):
+            causes = [f"{kind} remove", *(["webhook set"] if kind == "webhook" else [])]
+            is_named = any((cause, name, scope) in self._events for cause in causes)
+            is_lost = kind == "webhook" or (kind, scope, name) not in there
+            if is_named or (self._descends and is_lost):
+                # A command would refuse a deleted repository.
+                self._own.execute(
+                    "DELETE FROM policies WHERE kind = ? AND scope = ? AND name = ?",
+                    (kind, scope, name),
+                )
+                yield f"{kind} {name} on {self._path(scope) or scope} is removed", None
 
 
 def _timeline_ends(state: Connection) -> dict[int, int]:

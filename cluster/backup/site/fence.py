@@ -75,7 +75,8 @@ class Fence:
 
     def describe(self, condition: core_pb2.CoreCondition) -> None:
         condition.superseded_by = self.superseded_by
-        if not self.superseded_by and not self._is_starting():
+        condition.awaits_archive = self._is_starting()
+        if not self.superseded_by and not condition.awaits_archive:
             condition.lease_problem = self.lease_problem()
 
     def obstacle(self) -> Unavailable | None:

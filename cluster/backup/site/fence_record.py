@@ -9,6 +9,7 @@ from pathlib import Path
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import FatalError
 
+REHEARSAL_FILE = "rehearsal"  # in the data directory of a node that must send nothing
 SUPERSEDED_STEP = "use the new cluster, and tell the operator: quorepo cluster health"
 _FILE = "standing.json"
 

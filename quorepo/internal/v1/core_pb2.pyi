@@ -946,6 +946,7 @@ class CoreCondition(_message.Message):
     SUPERSEDED_BY_FIELD_NUMBER: _builtins.int
     LEASE_PROBLEM_FIELD_NUMBER: _builtins.int
     DISK_TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    AWAITS_ARCHIVE_FIELD_NUMBER: _builtins.int
     disk_free_bytes: _builtins.int
     disk_free_inodes: _builtins.int
     """Files that may still be made; not set: the file system makes inodes as it needs them."""
@@ -964,6 +965,8 @@ class CoreCondition(_message.Message):
     lease_problem: _builtins.str
     """Why the node has no lease (backup.lease_s) and refuses writes; empty: it has one, or needs none."""
     disk_total_bytes: _builtins.int
+    awaits_archive: _builtins.bool
+    """the node has just started, and does not know yet whether it was superseded"""
     def __init__(
         self,
         *,
@@ -977,10 +980,11 @@ class CoreCondition(_message.Message):
         superseded_by: _builtins.int = ...,
         lease_problem: _builtins.str = ...,
         disk_total_bytes: _builtins.int = ...,
+        awaits_archive: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lease_problem", b"lease_problem", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lease_problem", b"lease_problem", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015

@@ -136,7 +136,9 @@ def command(
 
 
 def _restore(source: ArchiveOptions, at: datetime | Revision | None, layout: DemoLayout) -> None:
+    from quorepo.cluster.backup.site.fence_record import REHEARSAL_FILE
     from quorepo.rpc.cli.restore.cluster import RestoreOptions, restore_demo
+    from quorepo.rpc.config.node_config import load_config
 
     if any(node.log.exists() for node in layout.nodes):
         raise Failure(
@@ -144,4 +146,8 @@ def _restore(source: ArchiveOptions, at: datetime | Revision | None, layout: Dem
             next_step="leave out --restore-from to start it, or choose another --data-dir",
             exit_code=EXIT_REFUSED,
         )
+    for node in layout.nodes:  # first, so that no crash leaves a restored node without its mark
+        data_dir = load_config(node.config).node.data_dir
+        data_dir.mkdir(mode=0o700, exist_ok=True)
+        (data_dir / REHEARSAL_FILE).touch()
     restore_demo(RestoreOptions(source, at), layout.nodes[0].config)

@@ -1,0 +1,43 @@
+"""Whether this node may call webhooks and run mirrors. A copy of a cluster must not."""
+
+from __future__ import annotations
+
+import math
+import time
+
+from quorepo.cluster.backup.site.fence_record import REHEARSAL_FILE
+from quorepo.rpc.config.sections import NodeSection
+from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
+from quorepo.storage.errors import QuorepoError
+
+_KEPT_S = 0.2  # so that a burst of deliveries asks the core once
+
+
+class Silence:
+    """Lives in the edge's event loop."""
+
+    def __init__(self, core: Core, node: NodeSection) -> None:
+        self._core = core
+        self._is_rehearsal = (node.data_dir / REHEARSAL_FILE).exists()
+        self._may_send_until = -math.inf
+
+    async def reason(self) -> str:
+        """Why this node must send nothing now; empty if it may. Ask before each request."""
+        if self._is_rehearsal:
+            return "this cluster is a rehearsal"
+        if (asked := time.monotonic()) < self._may_send_until:
+            return ""
+        try:
+            status = await self._core.status(CORE_TIMEOUT_S, this_node_only=True)
+        except QuorepoError as error:
+            return f"this node's core does not answer: {error.message}"
+        if status.condition.superseded_by:
+            return "this cluster was superseded"
+        if status.condition.awaits_archive:
+            return "this node is still asking the archive whether its cluster was superseded"
+        if status.condition.lease_problem:
+            return "this node has no lease from the archive (backup.lease_s)"
+        if status.kept_learner:
+            return "this node is a learner"
+        self._may_send_until = asked + _KEPT_S
+        return ""
