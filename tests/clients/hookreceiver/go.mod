@@ -1,0 +1,5 @@
+module quorepo/tests/clients/hookreceiver
+
+go 1.26.0
+
+require github.com/go-playground/webhooks/v6 v6.4.0
