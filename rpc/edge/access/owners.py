@@ -6,11 +6,9 @@ The stored record names a user and no token, so the user may replace tokens.
 from __future__ import annotations
 
 import json
-from sqlite3 import Connection
 from typing import NamedTuple
 
 from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.recovery_schema import current_timeline
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.reads.directory import Directory
@@ -69,7 +67,7 @@ class Owners:
 
     def timeline(self) -> int:
         """Every restore and recovery raises this number. Raises Unavailable."""
-        return max(self._directory.rows(_timeline), default=0)
+        return self._directory.timeline
 
     def _identity(self, owner: _Owner) -> Identity:
         name = owner.user
@@ -87,10 +85,6 @@ class Owners:
         if 0 < owner.expires_ms <= self._directory.now_ms():
             raise _ended(owner, "did so with a token that has expired")
         return Identity(name, "none", name, expires_ms=owner.expires_ms, is_replicated=True)
-
-
-def _timeline(connection: Connection) -> list[int]:
-    return [current_timeline(connection)]
 
 
 def _ended(owner: _Owner, why: str) -> PermissionDenied:

@@ -20,7 +20,7 @@ from quorepo.cluster.state.lookups import path_in
 from quorepo.cluster.state.nonblocking_reader import Moment, NonblockingReader
 from quorepo.cluster.state.path_lookups import renamed_from
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.recovery_schema import uses_access
+from quorepo.cluster.state.recovery_schema import current_timeline, uses_access
 from quorepo.rpc.config.sections import AuthSection, NodeSection
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, Reads
@@ -132,6 +132,11 @@ class Directory:
         """The level that the cluster has reached."""
         return self.remembered(self._level)
 
+    @property
+    def timeline(self) -> int:
+        """Every restore and recovery raises this number."""
+        return self.remembered(self._timeline)
+
     def now_ms(self) -> int:
         """The time by which tokens end: a clock that is behind must not keep them alive."""
         return max(self._clock.now_ms(), self._log_time_ms)
@@ -225,6 +230,9 @@ class Directory:
 
     def _level(self) -> int:
         return self._read(lambda connection: [cluster_level(connection)])[0]
+
+    def _timeline(self) -> int:
+        return self._read(lambda connection: [current_timeline(connection)])[0]
 
     def _place(self, path: str) -> Place:
         [row] = self._read(lambda connection: [path_in(connection, path)])
