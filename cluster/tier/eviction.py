@@ -14,13 +14,17 @@ from pathlib import Path
 
 from quorepo.cluster.packs.sweep import Sweeper, remove_files, with_inodes
 from quorepo.cluster.state.lfs_lookups import lfs_files_page
+from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.tier_lookups import stored_among, tier_of
 from quorepo.cluster.tier.cached_disk import LEASE_S, CachedDisk, Unit
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.cold_folders import evict_packs, folder_of, last_uses, pack_sizes
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in
-from quorepo.storage.errors import QuorepoError, Unavailable
+from quorepo.storage.errors import NotFound, QuorepoError, Unavailable
+from quorepo.storage.git.peeled_file import keep_peeled
 from quorepo.storage.logs import fields
+from quorepo.storage.packs.pack_set import describe
 
 log = logging.getLogger(__name__)
 
@@ -157,6 +161,9 @@ class Evictor:
         if not names:
             return 0, why
         keep_only(await self._seen_in_the_tier(stored, owners), "the store lacks a file")
+        for unit in {owners[name] for name in names}:
+            if isinstance(unit, str):
+                await disk.disk_threads.read(prepare_listings, disk.reader, disk.layout, unit)
         await self._sweeper.cut_behind(disk.group, names)
         async with self._lock, disk.evicting:
             # Read again, because the cut may have taken a new push of a file that was released.
@@ -215,6 +222,19 @@ class Evictor:
         if total:
             log.info("evicted", extra=fields(units=len(units), bytes=total))
         return total
+
+
+def prepare_listings(reader: StateReader, layout: GroupLayout, repository_id: str) -> None:
+    """Keeps what a listing of refs needs of the packs. Without that the first listing loads them,
+    so a failure stops no eviction. Blocks."""
+    try:
+        found = reader.snapshot(repository_id)
+        digests, object_format = [row.digest for row in found.packs], found.repository.object_format
+        keep_peeled(describe(layout, repository_id, digests, object_format), found.refs)
+    except NotFound:
+        return  # deleted
+    except OSError as error:
+        log.warning("peeled tags are not kept", extra=fields(repository=repository_id, error=error))
 
 
 def _lfs_oids(repository_id: str, connection: sqlite3.Connection) -> list[bytes]:

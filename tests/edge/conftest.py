@@ -3,7 +3,7 @@
 import pytest
 from support.access import unique
 from support.edge import TOKEN, edge_config, running_edge
-from support.fake_tier import EVICTS, FakeTier
+from support.fake_tier import EVICTS, NEED_A_WARM_DISK, FakeTier
 from support.grpc_api import push_history, serving_api
 
 import quorepo
@@ -20,6 +20,12 @@ def server(tmp_path_factory):
 def _loads_packs_if_it_evicts():
     yield
     assert FakeTier.loaded_in_all or not EVICTS, "this run was to evict, but nothing was loaded"
+
+
+@pytest.fixture(autouse=True)
+def _skipped_if_it_needs_a_warm_disk(request):
+    if EVICTS and request.node.originalname in NEED_A_WARM_DISK:
+        pytest.skip("needs its files on the disk")
 
 
 @pytest.fixture(autouse=True)

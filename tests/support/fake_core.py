@@ -22,7 +22,7 @@ from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import store_lfs_files
 from quorepo.storage.errors import CorruptPack, OutcomeUnknown, Rejected, Unavailable
 from quorepo.storage.limits import StorageLimits
-from support.fake_tier import FakeTier
+from support.fake_tier import EVICTS, FakeTier
 
 
 class _OnDisk(DurablePacks):
@@ -108,6 +108,8 @@ class FakeCore:
         if (body := replacement_of(command)) is not None:
             if self.before_prune is not None and isinstance(body, log_pb2.Prune):
                 await self.before_prune()
+            if EVICTS:  # as a voter does at its gate
+                await self.tier.bring_back(core_pb2.LoadRequest(repository_id=body.repository_id))
             try:
                 await self._checks.check(group, body)
             except CorruptPack as error:

@@ -6,19 +6,29 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import threading
 from pathlib import Path
 
 from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.tier.eviction import prepare_listings
 from quorepo.internal.v1 import core_pb2
+from quorepo.rpc.edge.reads.loads import Loads
 from quorepo.rpc.edge.request.visits import Visit
 from quorepo.rpc.edge.wiring import Edge
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import NotFound
-from quorepo.storage.git.peeled_file import keep_peeled
-from quorepo.storage.packs.pack_set import describe
+from quorepo.storage.packs.pack_set import PackSetDescription
 
 EVICTS = os.environ.get("QUOREPO_TEST_EVICTS") == "1"
-_LEASE_MS = 60_000
+
+# They read or damage stored files themselves, count reads (a load repeats one), or wait for
+# automatic upkeep, which loads nothing.
+NEED_A_WARM_DISK = {
+    "test_a_broken_download_never_looks_complete",
+    "test_a_large_dead_file_is_worth_an_automatic_prune",
+    "test_a_lost_file_is_reported_and_never_passes_for_a_whole_one",
+    "test_a_separate_fork_holds_nothing_else",
+    "test_the_requests_of_a_clone_share_the_work_despite_pushes",
+}
 
 
 class FakeTier:
@@ -29,6 +39,7 @@ class FakeTier:
     def __init__(self, data_dir: Path) -> None:
         self.problem = ""
         self.is_slow = False
+        self.lease_ms = 30_000
         self.requests: list[core_pb2.LoadRequest] = []
         self.renewals: list[core_pb2.RenewLeasesRequest] = []
         self.layout = GroupLayout(data_dir, 1)
@@ -39,6 +50,10 @@ class FakeTier:
 
     async def load(self, request: core_pb2.LoadRequest, timeout_s: float) -> core_pb2.LoadResponse:
         self.requests.append(request)
+        return await self.bring_back(request)
+
+    async def bring_back(self, request: core_pb2.LoadRequest) -> core_pb2.LoadResponse:
+        """A load that the edge did not ask for."""
         files = [self.layout.lfs_path(oid) for oid in request.lfs_oids]
         if not files:
             with contextlib.closing(StateReader(self.layout)) as reader:
@@ -55,13 +70,13 @@ class FakeTier:
             file.parent.mkdir(parents=True, exist_ok=True)
             file.hardlink_to(self._store / file.name)
             FakeTier.loaded_in_all += 1
-        return core_pb2.LoadResponse(lease_ms=_LEASE_MS)
+        return core_pb2.LoadResponse(lease_ms=self.lease_ms)
 
     async def renew_leases(
         self, request: core_pb2.RenewLeasesRequest, timeout_s: float
     ) -> core_pb2.RenewLeasesResponse:
         self.renewals.append(request)
-        return core_pb2.RenewLeasesResponse(lease_ms=_LEASE_MS)
+        return core_pb2.RenewLeasesResponse(lease_ms=self.lease_ms)
 
     async def evict(
         self, request: core_pb2.CoreEvictRequest, timeout_s: float
@@ -73,10 +88,7 @@ class FakeTier:
         """Evicts the repository's packs and all LFS files, whatever leases there are."""
         layout = self.layout
         with contextlib.closing(StateReader(layout)) as reader:
-            found = reader.snapshot(repository_id)
-        digests = [row.digest for row in found.packs]
-        object_format = found.repository.object_format
-        keep_peeled(describe(layout, repository_id, digests, object_format), found.refs)
+            prepare_listings(reader, layout, repository_id)
         self._store.mkdir(exist_ok=True)
         packs = layout.repository(repository_id).glob("objects/pack/pack-*")
         for file in (*packs, *layout.lfs.glob("??/*")):
@@ -95,12 +107,22 @@ def evict_after_every_request(edge: Edge, tier: FakeTier) -> None:
             used.update(visit.used.values())
             if any(other._task is not None for other in self) or edge.tasks._running:
                 return
-            while used:
-                repository_id = used.pop()
+            for repository_id in list(used):
+                lease = edge.loads._leases.get((tier.layout.group, repository_id))
+                if lease is not None and lease.jobs:
+                    continue
+                used.remove(repository_id)
                 edge.loads.give_up(tier.layout.group, repository_id)
-                with contextlib.suppress(NotFound):
-                    tier.take_away(repository_id)
+                tier.take_away(repository_id)
             edge.reads.close_removed_packs()
 
+    def is_leased(repository: PackSetDescription) -> bool:
+        """Loads for a test that looks into a view's packs itself."""
+        if threading.current_thread() is threading.main_thread():
+            asyncio.run_coroutine_threadsafe(edge.loads.need(repository), loop).result()
+        return Loads.is_leased(edge.loads, repository)
+
+    loop = asyncio.get_running_loop()
+    edge.loads.is_leased = is_leased  # type: ignore[method-assign]
     edge.loads.is_on = True
     edge.guard.visits = Visits()

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
+import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from pathlib import Path
@@ -27,9 +28,8 @@ from quorepo.storage.packs.pack_set import PackSetDescription
 
 log = logging.getLogger(__name__)
 
-_RENEWAL_S = 10.0
-_MARGIN_S = 2 * _RENEWAL_S  # a lease that is still used here lasts until its next renewal
-_TIER_LOOK_S = 1.0
+_LOOK_S = 0.5  # whether a renewal is due, or a tier was enabled
+_UNLEASED_MS = 6000  # stands for a lease of files that are here, while the core does not answer
 _CALL_TIMEOUT_S = 10.0
 _WARM_TIMEOUT_S = 1.0  # for the lease of files that are here
 _NEXT_STEP = "try again; if it persists, tell the operator: quorepo tier status"
@@ -72,6 +72,7 @@ class Loads:
         self._data_dir = data_dir
         self._leases: dict[tuple[int, str], _Lease] = {}  # by group and repository id
         self._lfs_readers: dict[asyncio.Task[Any], tuple[int, Collection[bytes]]] = {}
+        self._renew_at, self._renewal_s = math.inf, 0.0
         self._loading: SharedCalls[None] = SharedCalls()
 
     def is_leased(self, repository: PackSetDescription) -> bool:
@@ -187,10 +188,11 @@ class Loads:
         while True:
             try:
                 self.is_on = self.is_on or await has_tier()
-                await self.renew()
+                if time.monotonic() >= self._renew_at:
+                    await self.renew()
             except Unavailable as error:
                 log.debug("leases are not renewed", extra=fields(error=str(error)))
-            await asyncio.sleep(_RENEWAL_S if self.is_on else _TIER_LOOK_S)
+            await asyncio.sleep(_LOOK_S)
 
     async def renew(self) -> None:
         """Extends the leases that are in use, in one call for each group. Raises Unavailable."""
@@ -208,14 +210,25 @@ class Loads:
             lease.is_used = False
         for group, oids in self._lfs_readers.values():
             request_of(group).lfs_oids.extend(oids)
+        # Idle leases may be used yet, and a failed call is repeated. A grant may bring this closer.
+        is_idle = not (self._leases or self._lfs_readers)
+        self._renew_at = math.inf if is_idle else now + self._renewal_s
         for group, request in requests.items():
             response = await self._core.renew_leases(request, _CALL_TIMEOUT_S)
             for repository_id in response.lost_repository_ids:
                 self.give_up(group, repository_id)
+            until = self._granted(now, response.lease_ms)
             for repository_id in request.repository_ids:
                 renewed = self._leases.get((group, repository_id))
                 if renewed is not None and renewed.until > now:
-                    renewed.until = _end(now, response.lease_ms)
+                    renewed.until = until
+
+    def _granted(self, asked: float, lease_ms: int) -> float:
+        """Plans the renewal, and returns until when readers may begin: a lease that is used by then
+        is renewed before the core ends it."""
+        self._renewal_s = lease_ms / 1000 / 3
+        self._renew_at = min(self._renew_at, asked + self._renewal_s)
+        return asked + lease_ms / 1000 / 2
 
     async def _load(
         self, request: core_pb2.LoadRequest, files: Iterable[Path], tell: Tell
@@ -228,22 +241,17 @@ class Loads:
                 timeout_s = _WARM_TIMEOUT_S if is_warm else _CALL_TIMEOUT_S
                 response = await self._core.load(request, timeout_s)
             except Unavailable:
-                if is_warm:  # a core that starts evicts nothing for a minute
-                    return time.monotonic() + _RENEWAL_S
+                if is_warm:  # a core that starts waits before it evicts
+                    return self._granted(time.monotonic(), _UNLEASED_MS)
                 raise
             if response.problem:
                 raise Unavailable(
                     f"cold storage is unavailable: {response.problem}", next_step=_NEXT_STEP
                 )
             if response.lease_ms:
-                return _end(asked, response.lease_ms)
+                return self._granted(asked, response.lease_ms)
             is_warm = False
             tell(_progress(response))
-
-
-def _end(asked: float, lease_ms: int) -> float:
-    lease_s = lease_ms / 1000
-    return asked + max(lease_s - _MARGIN_S, lease_s / 2)
 
 
 def _progress(response: core_pb2.LoadResponse) -> str:
@@ -253,7 +261,7 @@ def _progress(response: core_pb2.LoadResponse) -> str:
 
 def _pack_files(repository: PackSetDescription, digests: Iterable[bytes]) -> Iterable[Path]:
     layout = repository.layout
-    return (layout.pack_paths(repository.repository_id, digest)[0] for digest in digests)
+    return (file for one in digests for file in layout.pack_paths(repository.repository_id, one))
 
 
 def _exist(files: Iterable[Path]) -> bool:

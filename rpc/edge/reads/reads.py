@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from sqlite3 import Connection
 from typing import Literal, TypeVar
@@ -139,6 +139,13 @@ class Reads:
         response = await self.loads.evict(group, repository_id, timeout_s)
         await self.in_thread(self.close_removed_packs)
         return response
+
+    @contextlib.asynccontextmanager
+    async def held(self, path: str) -> AsyncIterator[None]:
+        """`Loads.held` for the repository at a path, if there is one."""
+        view = await self.find(path) if self.loads.is_on else None
+        async with self.loads.held(view.describe()) if view else contextlib.nullcontext():
+            yield
 
     async def has_tier(self) -> bool:
         """Whether this node's state has a tier. Raises Unavailable if there is no state yet."""

@@ -136,10 +136,11 @@ class Upkeep:
             is_partial = len(chosen) < len(wanted)
             return chosen
 
-        outcome = last = await self._repeat(path, origin, step, progress or silent)
-        while is_partial and last.packs_removed:
-            last = await self._repeat(path, origin, step, progress or silent)
-            outcome = last.after(outcome)
+        async with self._reads.held(path):
+            outcome = last = await self._repeat(path, origin, step, progress or silent)
+            while is_partial and last.packs_removed:
+                last = await self._repeat(path, origin, step, progress or silent)
+                outcome = last.after(outcome)
         return outcome
 
     async def prune(
@@ -155,13 +156,14 @@ class Upkeep:
 
         Raises: as `optimize`.
         """
-        return await self._pruning.prune(
-            path,
-            origin,
-            grace_s=grace_s,
-            unnamed_lfs_files=unnamed_lfs_files,
-            progress=progress or silent,
-        )
+        async with self._reads.held(path):
+            return await self._pruning.prune(
+                path,
+                origin,
+                grace_s=grace_s,
+                unnamed_lfs_files=unnamed_lfs_files,
+                progress=progress or silent,
+            )
 
     # ---- by itself
 

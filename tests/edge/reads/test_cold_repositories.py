@@ -1,6 +1,7 @@
 """Listings of an evicted repository load nothing, and every reader of objects loads it first."""
 
 import concurrent.futures
+import contextlib
 import subprocess
 
 import pytest
@@ -9,6 +10,8 @@ from support.git import ENVIRONMENT, clone, git, refs_of
 from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.lfs_pointers import pointer
+from support.raw_http import request
+from support.waiting import eventually
 
 from quorepo.v1 import commit_pb2, ref_pb2, repository_pb2
 
@@ -55,6 +58,8 @@ def test_pollers_load_nothing(api, server, tier, client, work, pushed):
     evict(server, pushed)
     client.repositories.fork(pushed, f"{pushed}-fork")
     for path in (f"{pushed}-fork", pushed):
+        page = request(server, "GET", "/team/")
+        assert (page.status, path.rpartition("/")[2].encode() in page.body) == (200, True)
         for version in (0, 1, 2):
             listed = git("-c", f"protocol.version={version}", "ls-remote", server.url(path))
             assert listed.stdout == git("ls-remote", str(work.path)).stdout
@@ -109,13 +114,39 @@ def test_a_lease_spares_the_core_and_only_used_leases_are_renewed(
     for message in ("third", "fourth"):
         work.commit(message)
         work.git("push", server.url(cold), "main")
-    assert [len(request.digests) for request in tier.requests] == [1]
+    assert [len(one.digests) for one in tier.requests] == [1]
     server.do(server.edge.loads.renew())
     assert id_of(server, cold) in tier.renewals[-1].repository_ids
     tier.renewals.clear()
     refs_of(server.url(cold))
     server.do(server.edge.loads.renew())
     assert tier.renewals == []
+
+
+def test_the_lease_of_a_running_job_is_renewed_and_not_given_up(server, tier, cold, monkeypatch):
+    monkeypatch.setattr(tier, "lease_ms", 300)
+    view, job = server.do(server.edge.reads.open(cold)), contextlib.AsyncExitStack()
+    server.do(job.enter_async_context(server.edge.workers.around(view.describe())))
+    eventually(
+        lambda: sum(view.repository_id in one.repository_ids for one in tier.renewals) > 1,
+        what="two renewals",
+    )
+    assert server.do(server.edge.reads.evict(1, view.repository_id, 10.0)).why_kept
+    server.do(job.aclose())
+    evict(server, cold)
+
+
+def test_an_operator_prunes_and_optimizes_a_cold_repository(api, server, work, path):
+    for message in ("one", "two"):
+        work.commit(message)
+        work.git("push", server.url(path), "main")
+    for method, kind in (
+        (api.repositories.OptimizeRepository, repository_pb2.OptimizeRepositoryRequest),
+        (api.repositories.PruneRepository, repository_pb2.PruneRepositoryRequest),
+    ):
+        evict(server, path)
+        api.call(method, kind(path=path))
+        assert server.core.tier.requests
 
 
 def test_a_failed_load_is_unavailable_with_its_cause(api, server, tier, work, cold, tmp_path):
@@ -128,11 +159,11 @@ def test_a_failed_load_is_unavailable_with_its_cause(api, server, tier, work, co
     ):
         assert failed.returncode
         assert "cold storage is unavailable: the store does not answer" in failed.stderr
-    request = commit_pb2.GetCommitRequest(repository=cold, commit=b"main")
-    refused = api.refused(api.commits.GetCommit, request)
+    asked = commit_pb2.GetCommitRequest(repository=cold, commit=b"main")
+    refused = api.refused(api.commits.GetCommit, asked)
     assert (refused.code, tier.problem in refused.text) == ("UNAVAILABLE", True)
     tier.problem = ""
-    api.call(api.commits.GetCommit, request)
+    api.call(api.commits.GetCommit, asked)
 
 
 def test_a_lost_lease_is_no_damage(api, server, tier, cold, tmp_path):
@@ -143,9 +174,9 @@ def test_a_lost_lease_is_no_damage(api, server, tier, cold, tmp_path):
         server.edge.reads.close_removed_packs()
 
     lose_lease()
-    request = commit_pb2.GetCommitRequest(repository=cold, commit=b"main")
-    assert api.refused(api.commits.GetCommit, request).code == "UNAVAILABLE"
-    api.call(api.commits.GetCommit, request)
+    asked = commit_pb2.GetCommitRequest(repository=cold, commit=b"main")
+    assert api.refused(api.commits.GetCommit, asked).code == "UNAVAILABLE"
+    api.call(api.commits.GetCommit, asked)
     for name in ("built", "cached"):
         lose_lease()
         clone(server.url(cold), tmp_path / name)
@@ -161,4 +192,4 @@ def test_lfs_files_are_loaded_singly(server, tier, work, path):
     assert lfs.codes("upload", b"a") == ["nothing"]
     assert tier.requests == []
     assert lfs.download(b"a") == b"a"
-    assert [len(request.lfs_oids) for request in tier.requests] == [1]
+    assert [len(one.lfs_oids) for one in tier.requests] == [1]
