@@ -64,6 +64,7 @@ from quorepo.cluster.state.member_levels import Levels, refuse_older_program
 from quorepo.cluster.tier.cached_disk import CachedDisk
 from quorepo.cluster.tier.eviction import Evictor
 from quorepo.cluster.tier.loading import Loader
+from quorepo.cluster.tier.storing import Storer
 from quorepo.cluster.wrong_disk import read_wrong_disk
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve, keep_spare
@@ -312,6 +313,7 @@ class _Core:
         lock, cluster_id = upkeep.locks[GROUP_STORAGE], self._formation.identity.cluster_id
         evictor = self._service.evictor = Evictor(cached, upkeep.sweeper, lock, cluster_id)
         loader = self._service.loader = Loader(cached, evictor, packs, self._pack_sources)
+        self._service.storer = Storer(cached, cluster_id)
         stack.push_async_callback(loader.close)
         self._background.spawn(evictor.run(), "evict")
 

@@ -34,6 +34,7 @@ from quorepo.cluster.state.commands import check_command
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.tier.eviction import Evictor
 from quorepo.cluster.tier.loading import Loader
+from quorepo.cluster.tier.storing import Storer
 from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
 from quorepo.storage.errors import (
     CorruptPack,
@@ -55,6 +56,7 @@ _OUTCOMES = {
     Outcome.APPLIED: core_pb2.OUTCOME_APPLIED,
     Outcome.UNKNOWN: core_pb2.OUTCOME_UNKNOWN,
 }
+_ENABLE_TIER = log_pb2.Command(enable_tier=log_pb2.EnableTier())
 _ADD_LFS_FILES = log_pb2.Command(add_lfs_files=log_pb2.AddLfsFiles())
 _TRY_AGAIN = "try again"
 _UPGRADE = "install the newer quorepo on the nodes that quorepo node list shows with an older level"
@@ -127,6 +129,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         self._reported = core_pb2.ReportAccessRequest()
         self.admission: Admission | None = None
         self.lfs: LfsCopies | None = None
+        self.storer: Storer | None = None
         self.loader: Loader | None = None
         self.evictor: Evictor | None = None
         self.feed: ArchiveFeed | None = None  # only with a backup.url
@@ -344,7 +347,27 @@ class CoreService(core_pb2_grpc.CoreServicer):
             # An eviction that has dropped its packs from `DurablePacks` must come to its end.
             return await asyncio.shield(self.evictor.evict_now(request.repository_id))
         except QuorepoError as error:
-            await _refuse(context, grpc.StatusCode.UNAVAILABLE, error)
+            await _refuse(context, grpc.StatusCode.FAILED_PRECONDITION, error)
+
+    async def ClaimTier(
+        self, request: core_pb2.ClaimTierRequest, context: Context
+    ) -> log_pb2.EnableTier:
+        if self._driver is None or self.storer is None:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "this node is only starting")
+        try:
+            if too_old := self._driver.refusal_by_level(_ENABLE_TIER):
+                raise Rejected(too_old.reason)
+            return await self.storer.claim()
+        except QuorepoError as error:
+            await _refuse(context, grpc.StatusCode.FAILED_PRECONDITION, error)
+
+    async def Store(self, request: core_pb2.CoreStoreRequest, context: Context) -> log_pb2.Stored:
+        if self.storer is None:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "this node is only starting")
+        try:
+            return await self.storer.store(request.repository_id)
+        except QuorepoError as error:
+            await _refuse(context, grpc.StatusCode.FAILED_PRECONDITION, error)
 
     async def GetStatus(
         self, request: core_pb2.CoreStatusRequest, context: Context

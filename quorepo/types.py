@@ -9,6 +9,7 @@ from quorepo.rpc.client import (
     literals,
     observation_types,
     profile_types,
+    tier_types,
     types,
     undo_types,
 )
@@ -20,6 +21,7 @@ from quorepo.rpc.client.lfs_types import *  # noqa: F403
 from quorepo.rpc.client.literals import *  # noqa: F403
 from quorepo.rpc.client.observation_types import *  # noqa: F403
 from quorepo.rpc.client.profile_types import *  # noqa: F403
+from quorepo.rpc.client.tier_types import *  # noqa: F403
 from quorepo.rpc.client.types import *  # noqa: F403
 from quorepo.rpc.client.undo_types import *  # noqa: F403
 
@@ -33,5 +35,6 @@ __all__ = [
     *literals.__all__,
     *observation_types.__all__,
     *profile_types.__all__,
+    *tier_types.__all__,
     *undo_types.__all__,
 ]

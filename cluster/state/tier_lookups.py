@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from sqlite3 import Connection
 from typing import NamedTuple
 
 from quorepo.cluster.state.outside_schema import has_outside_tables
+from quorepo.cluster.state.tier_schema import LFS_NAME
 from quorepo.internal.v1 import log_pb2
 
 _FILE = "name, index_digest, pack_bytes, index_bytes"
@@ -72,6 +73,18 @@ def backlog_after(
         (*((after.arrived_ms, after.file.digest) if after else (-1, b"")), limit),
     )
     return [Waiting(_file(*file), arrived_ms, bool(is_new)) for *file, arrived_ms, is_new in rows]
+
+
+def backlog_of(connection: Connection, repository_id: str) -> Iterator[log_pb2.PackAddition]:
+    """The repository's files that are not stored."""
+    if has_outside_tables(connection):
+        for table, name in (("packs", "digest"), ("lfs_files", LFS_NAME.format(""))):
+            rows = connection.execute(
+                f"SELECT {_FILE} FROM backlog"  # noqa: S608
+                f" WHERE name IN (SELECT {name} FROM {table} WHERE repository_id = ?)",
+                (repository_id,),
+            )
+            yield from (_file(*row) for row in rows)
 
 
 def holder_of(connection: Connection, name: bytes, now_ms: int) -> str | None:

@@ -42,6 +42,14 @@ class BadCopy(StoreFails):
 class Stores(Protocol):
     """The tier and the archive. The methods block, and raise StoreFails or OSError."""
 
+    def claim(self, cluster_id: str) -> bytes:
+        """Gives an empty place a tier's id, and returns the id. A repeat returns the same."""
+
+    def store(
+        self, files: Sequence[tuple[log_pb2.PackAddition, Sequence[Sequence[Path]]]]
+    ) -> list[bytes]:
+        """Rules S2 and S3, for files and their possible places. Returns the stored names."""
+
     def check(self, tier_id: bytes, cluster_id: str) -> None:
         """Rule S4."""
 

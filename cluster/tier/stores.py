@@ -8,7 +8,7 @@ import logging
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from quorepo.cluster.backup.archive.blob_copies import PACKS, Blob, download
+from quorepo.cluster.backup.archive.blob_copies import PACKS, Blob, download, upload
 from quorepo.cluster.backup.archive.derived_piece import fetch_derived
 from quorepo.cluster.backup.archive.faults import (
     ArchiveDamaged,
@@ -17,7 +17,7 @@ from quorepo.cluster.backup.archive.faults import (
     ArchiveUnusable,
 )
 from quorepo.cluster.backup.archive.tier_store import TierStore
-from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.backup.archive.vault import Archive, side_by_side
 from quorepo.cluster.backup.backup_config import StoreSection
 from quorepo.cluster.tier.cached_disk import BadCopy, StoreFails
 from quorepo.internal.v1 import log_pb2
@@ -26,6 +26,7 @@ from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
 
+_FILES_AT_ONCE = 6  # each may hold four pieces
 _TIMEOUT_S = 20.0  # of silence; a client waits
 _DERIVED_BYTES_MIN = 256 * 1024  # a smaller pack is not worth a request for its derived files
 
@@ -46,6 +47,26 @@ class TierAndArchive:
     def _archive(self) -> Archive:
         section = self._backup_section
         return Archive.open(section.url, section.key_file, timeout_s=_TIMEOUT_S)
+
+    def claim(self, cluster_id: str) -> bytes:
+        section = self._tier_section
+        try:
+            return TierStore.open(section.url, section.key_file, create=True).claim(cluster_id)
+        except QuorepoError as error:  # only an admin asks
+            raise StoreFails(error.message, next_step=error.next_step) from error
+
+    def store(
+        self, files: Sequence[tuple[log_pb2.PackAddition, Sequence[Sequence[Path]]]]
+    ) -> list[bytes]:
+        def one(item: tuple[log_pb2.PackAddition, Sequence[Sequence[Path]]]) -> bytes:
+            blob, places = Blob.of_pack(item[0]), item[1]
+            is_stored = self._tier.put(blob, places) and (
+                not self._backup_section.url or upload(self._archive, blob, places)
+            )
+            return item[0].digest if is_stored else b""
+
+        with _for_everybody():
+            return list(filter(None, side_by_side(one, files, _FILES_AT_ONCE)))
 
     def check(self, tier_id: bytes, cluster_id: str) -> None:
         with _for_everybody():

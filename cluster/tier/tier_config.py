@@ -34,3 +34,6 @@ class TierSection(StoreSection):
         description="Pushes are refused while more new bytes than this are not stored yet. They "
         "must fit on the smallest disk. Not set: a quarter of the node's disk.",
     )
+
+    def backlog_limit(self, disk_bytes: int) -> int:
+        return self.backlog_bytes_max or disk_bytes // 4

@@ -64,6 +64,7 @@ _COMMANDS = {
     "audit": ("quorepo.rpc.cli.audit", "List the changes, refusals and reads of a path."),
     "cluster": ("quorepo.rpc.cli.cluster.command", "Check and repair the whole cluster."),
     "backup": ("quorepo.rpc.cli.backup.command", "Watch, verify and expire the backup."),
+    "tier": ("quorepo.rpc.cli.tier.command", "Keep cold packs in object storage."),
     "restore": ("quorepo.rpc.cli.restore.command", "Bring data back from the backup."),
     "doctor": (
         "quorepo.rpc.cli.doctor.command",

@@ -152,6 +152,7 @@ from quorepo.rpc.edge.grpc.ref_updates import RefUpdates
 from quorepo.rpc.edge.grpc.repository_purge import RepositoryPurges
 from quorepo.rpc.edge.grpc.repository_service import RepositoryService
 from quorepo.rpc.edge.grpc.rule_service import RuleService
+from quorepo.rpc.edge.grpc.tier_service import TierService
 from quorepo.rpc.edge.grpc.transfer_service import TransferService
 from quorepo.rpc.edge.grpc.user_service import UserService
 from quorepo.rpc.edge.grpc.views import Views
@@ -618,6 +619,9 @@ class Edge:
             ObservationService(
                 self.activity, self.guard, self.peers,
                 Profiler(config.node.name, os.environ.get(FOLDER_VARIABLE)), config.node,
+            ),
+            TierService(
+                self.activity, self.core, self.guard, self.origins, self.peers, self.reads, config
             ),
             BackupService(self.core, self.guard, config.backup, config),
             ClusterService(

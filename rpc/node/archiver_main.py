@@ -1,4 +1,4 @@
-"""Entry point of the archiver process, which a node has only with a backup.url.
+"""Entry point of the archiver process, which a node has only with a backup.url or a tier.url.
 
 A process of its own keeps a slow store, hashing and encryption away from pushes. It keeps no state,
 so the supervisor may kill it at any moment.
@@ -9,10 +9,12 @@ from __future__ import annotations
 import argparse
 import os
 import sys
+import threading
 from pathlib import Path
 
 from quorepo.storage.process import run_child
 
+_GROUP_STORAGE = 1
 _NICENESS = 5  # pushes come first, but a busy node must still get its backup
 
 
@@ -25,9 +27,12 @@ def _run() -> int:
     from quorepo.cluster.backup.archiver.archiver_node import OwnNode
     from quorepo.cluster.backup.archiver.archiver_tasks import Archiver
     from quorepo.cluster.backup.archiver.trial_schedule import TrialProcess, TrialSchedule
+    from quorepo.cluster.tier.stores import TierAndArchive
+    from quorepo.cluster.tier.uploader import Uploader
     from quorepo.rpc.config.node_config import load_config
     from quorepo.rpc.config.sections import start_logging
     from quorepo.storage.disk.disk_space import DiskReserve
+    from quorepo.storage.disk.layout import GroupLayout
 
     os.nice(_NICENESS)  # before the first thread, because each thread has its own value
     config = load_config(arguments.config)
@@ -35,6 +40,15 @@ def _run() -> int:
     data_dir, storage = config.node.data_dir, config.storage
     space = DiskReserve(data_dir, storage.reserve_bytes, storage.reserve_inodes)
     node = OwnNode(arguments.runtime_dir / "core.sock", data_dir, space)
+    if config.tier.url:
+        stores, layout = (
+            TierAndArchive(config.tier, config.backup),
+            GroupLayout(data_dir, _GROUP_STORAGE),
+        )
+        uploader = Uploader(node, stores, layout, config.tier.backlog_limit(space.total_bytes()))
+        if not config.backup.url:
+            uploader.run()
+        threading.Thread(target=uploader.run, name="tier", daemon=True).start()
     archiver = Archiver(config.backup, node)
     trial = TrialProcess(arguments.config, data_dir)
     schedule = TrialSchedule(config.backup.verify_interval_s, trial.run)

@@ -101,7 +101,7 @@ def _serve(config_argument: str) -> int:
         offer_samples("supervisor")
         changes = stack.enter_context(_shared_file())
         children = node_children(path, runtime_dir, changes.fileno())
-        if config.backup.url:
+        if config.backup.url or config.tier.url:
             children += (archiver_child(path, runtime_dir),)
         code = asyncio.run(Supervisor(children).run())
     if code in _WHY:

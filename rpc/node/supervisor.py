@@ -81,7 +81,7 @@ def node_children(config: Path, runtime_dir: Path, changes: int) -> tuple[ChildS
 
 
 def archiver_child(config: Path, runtime_dir: Path) -> ChildSpec:
-    """The process that a node with a backup.url starts after the others."""
+    """The process that a node with a backup.url or a tier.url starts after the others."""
     module = "quorepo.rpc.node.archiver_main"
     arguments = ("--config", str(config), "--runtime-dir", str(runtime_dir))
     return ChildSpec("archiver", (sys.executable, "-P", "-m", module, *arguments), expendable=True)

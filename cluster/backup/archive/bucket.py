@@ -42,7 +42,7 @@ from quorepo.storage.failpoints import failpoint
 
 TIMEOUT_S = 120.0
 INCOMING = "incoming"  # files that do not have their names yet, and probes; an expiry deletes them
-_PROBE = "conditional-write"
+PROBE = "conditional-write"
 _LARGE_BYTES, _LARGEST_BYTES = 256 * 1024, 8 * 1024**2
 _LARGE_AT_ONCE = 32  # about the most large objects that one process moves at a time
 _SLOW_LINK_TIMEOUTS = 5  # then a piece of 8 MiB needs 112 kbit/s
@@ -148,7 +148,7 @@ class Bucket:
 
     def check_conditional_writes(self) -> None:
         """Raises ArchiveUnusable for a store that would let two writers create one name."""
-        if self.create(_PROBE, b"") and self.create(_PROBE, b""):
+        if self.create(PROBE, b"") and self.create(PROBE, b""):
             raise self._unconditional()
         if self._denies_taken_names:  # so does a store that denies all writes
             self.create(f"{INCOMING}/{uuid.uuid4().hex}", b"")

@@ -5,10 +5,12 @@ cluster/tier/DESIGN.md lists the names of its objects.
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Sequence
 from pathlib import Path
 
 from quorepo.cluster.backup.archive.blob_copies import Blob, is_sound, upload
+from quorepo.cluster.backup.archive.bucket import INCOMING, PROBE
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable, ArchiveUnusable
 from quorepo.cluster.backup.archive.vault import Archive, side_by_side
 
@@ -18,6 +20,28 @@ _COPIES_TRIED = 3
 
 class TierStore(Archive):
     """Blocks; any thread may use it. Every method may raise the errors of faults.py."""
+
+    def claim(self, cluster_id: str) -> bytes:
+        """Gives an empty place an id, and returns the id. Raises ArchiveUnusable if the place has
+        anything but an earlier claim of this cluster."""
+        own = (ID, PROBE, f"{CLUSTERS}/{cluster_id}")
+
+        def refuse_foreign() -> None:
+            for one in self.bucket.listing():
+                if one.name not in own and not one.name.startswith(INCOMING):
+                    raise ArchiveUnusable(
+                        f"{self.bucket.url.location} is not empty: it has {one.name[:100]!r}",
+                        next_step="give tier.url a folder or prefix that nothing else uses",
+                    )
+
+        refuse_foreign()
+        self.bucket.check_conditional_writes()
+        self.register(cluster_id)
+        refuse_foreign()  # of two clusters at once, at least one sees the other
+        self.create(ID, secrets.token_bytes(16))
+        if (tier_id := self.read(ID)) is None:
+            raise ArchiveUnavailable("the store has lost the tier's id")
+        return tier_id
 
     def check_id(self, tier_id: bytes) -> None:
         """Raises ArchiveUnusable unless this place is the tier that the log names."""

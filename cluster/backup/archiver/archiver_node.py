@@ -6,8 +6,10 @@ Every method blocks, and any thread may call it. Must not know the archive.
 from __future__ import annotations
 
 import contextlib
+import secrets
 import shutil
 import sqlite3
+import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypeVar, cast
@@ -15,10 +17,11 @@ from typing import Any, TypeVar, cast
 import grpc
 
 from quorepo.cluster.raft.interface import Entry, EntryKind
+from quorepo.cluster.state.commands import COMMAND_VERSION
 from quorepo.cluster.state.database import connect_reader
 from quorepo.cluster.state.generations import current_generation, state_path
 from quorepo.cluster.state.machine import load_position
-from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc
+from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout, pack_copies
 from quorepo.storage.disk.lfs_files import lfs_oid
@@ -26,6 +29,7 @@ from quorepo.storage.errors import Unavailable
 
 _CALL_TIMEOUT_S = 30.0
 _READ_INDEX_TIMEOUT_MS = 5000
+_PROPOSE_TIMEOUT_MS = 10_000
 _BUSY_TIMEOUT_S = 5.0
 
 T = TypeVar("T")
@@ -55,6 +59,24 @@ class OwnNode:
 
     def report(self, report: archiver_pb2.ArchiverReport) -> None:
         _call(self._stub.ReportBackup, report)
+
+    def cluster_if_leading(self, group: int) -> str:
+        """The cluster's id while this node leads the group, else empty."""
+        status = _call(self._stub.GetStatus, core_pb2.CoreStatusRequest(this_node_only=True))
+        leads = any(one.group == group and one.role == "leader" for one in status.groups)
+        return status.cluster_id if leads else ""
+
+    def propose(self, group: int, command: log_pb2.Command) -> log_pb2.Result:
+        """Orders a command whose repeat is harmless. Raises CoreAway unless it was applied."""
+        command.version, command.request_id = COMMAND_VERSION, secrets.token_bytes(16)
+        command.first_seen_ms, command.actor = time.time_ns() // 1_000_000, "archiver"
+        request = core_pb2.ProposeRequest(
+            group=group, encoded_command=command.SerializeToString(), timeout_ms=_PROPOSE_TIMEOUT_MS
+        )
+        answer = _call(self._stub.Propose, request)
+        if answer.outcome != core_pb2.OUTCOME_APPLIED:
+            raise CoreAway(answer.reason)
+        return answer.result
 
     def read_index(self, group: int) -> int:
         """An applied index that includes everything acknowledged before this call."""

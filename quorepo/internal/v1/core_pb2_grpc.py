@@ -5,6 +5,7 @@ import warnings
 
 from quorepo.internal.v1 import archiver_pb2 as quorepo_dot_internal_dot_v1_dot_archiver__pb2
 from quorepo.internal.v1 import core_pb2 as quorepo_dot_internal_dot_v1_dot_core__pb2
+from quorepo.internal.v1 import log_pb2 as quorepo_dot_internal_dot_v1_dot_log__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
 GRPC_VERSION = grpc.__version__
@@ -79,6 +80,16 @@ class CoreStub:
                 '/quorepo.internal.v1.Core/Evict',
                 request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.CoreEvictRequest.SerializeToString,
                 response_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.CoreEvictResponse.FromString,
+                _registered_method=True)
+        self.ClaimTier = channel.unary_unary(
+                '/quorepo.internal.v1.Core/ClaimTier',
+                request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ClaimTierRequest.SerializeToString,
+                response_deserializer=quorepo_dot_internal_dot_v1_dot_log__pb2.EnableTier.FromString,
+                _registered_method=True)
+        self.Store = channel.unary_unary(
+                '/quorepo.internal.v1.Core/Store',
+                request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.CoreStoreRequest.SerializeToString,
+                response_deserializer=quorepo_dot_internal_dot_v1_dot_log__pb2.Stored.FromString,
                 _registered_method=True)
         self.GetStatus = channel.unary_unary(
                 '/quorepo.internal.v1.Core/GetStatus',
@@ -201,6 +212,20 @@ class CoreServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ClaimTier(self, request, context):
+        """Writes a tier's id into the empty place at tier.url, and returns the command that enables it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Store(self, request, context):
+        """Stores the next files of a repository's backlog, and returns the command that tells the log. No names: none is left.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetStatus(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -317,6 +342,16 @@ def add_CoreServicer_to_server(servicer, server):
                     servicer.Evict,
                     request_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.CoreEvictRequest.FromString,
                     response_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.CoreEvictResponse.SerializeToString,
+            ),
+            'ClaimTier': grpc.unary_unary_rpc_method_handler(
+                    servicer.ClaimTier,
+                    request_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ClaimTierRequest.FromString,
+                    response_serializer=quorepo_dot_internal_dot_v1_dot_log__pb2.EnableTier.SerializeToString,
+            ),
+            'Store': grpc.unary_unary_rpc_method_handler(
+                    servicer.Store,
+                    request_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.CoreStoreRequest.FromString,
+                    response_serializer=quorepo_dot_internal_dot_v1_dot_log__pb2.Stored.SerializeToString,
             ),
             'GetStatus': grpc.unary_unary_rpc_method_handler(
                     servicer.GetStatus,
@@ -612,6 +647,60 @@ class Core:
             '/quorepo.internal.v1.Core/Evict',
             quorepo_dot_internal_dot_v1_dot_core__pb2.CoreEvictRequest.SerializeToString,
             quorepo_dot_internal_dot_v1_dot_core__pb2.CoreEvictResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ClaimTier(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.internal.v1.Core/ClaimTier',
+            quorepo_dot_internal_dot_v1_dot_core__pb2.ClaimTierRequest.SerializeToString,
+            quorepo_dot_internal_dot_v1_dot_log__pb2.EnableTier.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Store(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.internal.v1.Core/Store',
+            quorepo_dot_internal_dot_v1_dot_core__pb2.CoreStoreRequest.SerializeToString,
+            quorepo_dot_internal_dot_v1_dot_log__pb2.Stored.FromString,
             options,
             channel_credentials,
             insecure,

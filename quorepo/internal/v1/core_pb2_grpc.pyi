@@ -7,6 +7,7 @@ from collections import abc as _abc
 from grpc import aio as _aio
 from quorepo.internal.v1 import archiver_pb2 as _archiver_pb2
 from quorepo.internal.v1 import core_pb2 as _core_pb2
+from quorepo.internal.v1 import log_pb2 as _log_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys
@@ -56,6 +57,10 @@ class CoreStub:
     """Extends the leases of running requests."""
     Evict: _grpc.UnaryUnaryMultiCallable[_core_pb2.CoreEvictRequest, _core_pb2.CoreEvictResponse]
     """Ends a repository's leases, cuts the log, and evicts its stored packs and LFS files. The edge has given up these leases."""
+    ClaimTier: _grpc.UnaryUnaryMultiCallable[_core_pb2.ClaimTierRequest, _log_pb2.EnableTier]
+    """Writes a tier's id into the empty place at tier.url, and returns the command that enables it."""
+    Store: _grpc.UnaryUnaryMultiCallable[_core_pb2.CoreStoreRequest, _log_pb2.Stored]
+    """Stores the next files of a repository's backlog, and returns the command that tells the log. No names: none is left."""
     GetStatus: _grpc.UnaryUnaryMultiCallable[_core_pb2.CoreStatusRequest, _core_pb2.CoreStatus]
     ReportAccess: _grpc.UnaryUnaryMultiCallable[_core_pb2.ReportAccessRequest, _core_pb2.ReportAccessResponse]
     """Tells which users the edge lets in. The core shows it in its status until the next report."""
@@ -103,6 +108,10 @@ class CoreAsyncStub(CoreStub):
     """Extends the leases of running requests."""
     Evict: _aio.UnaryUnaryMultiCallable[_core_pb2.CoreEvictRequest, _core_pb2.CoreEvictResponse]  # type: ignore[assignment]
     """Ends a repository's leases, cuts the log, and evicts its stored packs and LFS files. The edge has given up these leases."""
+    ClaimTier: _aio.UnaryUnaryMultiCallable[_core_pb2.ClaimTierRequest, _log_pb2.EnableTier]  # type: ignore[assignment]
+    """Writes a tier's id into the empty place at tier.url, and returns the command that enables it."""
+    Store: _aio.UnaryUnaryMultiCallable[_core_pb2.CoreStoreRequest, _log_pb2.Stored]  # type: ignore[assignment]
+    """Stores the next files of a repository's backlog, and returns the command that tells the log. No names: none is left."""
     GetStatus: _aio.UnaryUnaryMultiCallable[_core_pb2.CoreStatusRequest, _core_pb2.CoreStatus]  # type: ignore[assignment]
     ReportAccess: _aio.UnaryUnaryMultiCallable[_core_pb2.ReportAccessRequest, _core_pb2.ReportAccessResponse]  # type: ignore[assignment]
     """Tells which users the edge lets in. The core shows it in its status until the next report."""
@@ -201,6 +210,22 @@ class CoreServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_core_pb2.CoreEvictResponse, _abc.Awaitable[_core_pb2.CoreEvictResponse]]:
         """Ends a repository's leases, cuts the log, and evicts its stored packs and LFS files. The edge has given up these leases."""
+
+    @_abc_1.abstractmethod
+    def ClaimTier(
+        self,
+        request: _core_pb2.ClaimTierRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_log_pb2.EnableTier, _abc.Awaitable[_log_pb2.EnableTier]]:
+        """Writes a tier's id into the empty place at tier.url, and returns the command that enables it."""
+
+    @_abc_1.abstractmethod
+    def Store(
+        self,
+        request: _core_pb2.CoreStoreRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_log_pb2.Stored, _abc.Awaitable[_log_pb2.Stored]]:
+        """Stores the next files of a repository's backlog, and returns the command that tells the log. No names: none is left."""
 
     @_abc_1.abstractmethod
     def GetStatus(

@@ -26,6 +26,7 @@ from quorepo.rpc.client.asynchronous.refs import Refs
 from quorepo.rpc.client.asynchronous.repositories import Repositories
 from quorepo.rpc.client.asynchronous.rules import Rules
 from quorepo.rpc.client.asynchronous.tags import Tags
+from quorepo.rpc.client.asynchronous.tier import Tier
 from quorepo.rpc.client.asynchronous.transfers import Transfers
 from quorepo.rpc.client.asynchronous.transport import Transport
 from quorepo.rpc.client.asynchronous.users import Users
@@ -39,7 +40,8 @@ class Client:
 
     Attributes:
         repositories, refs, commits, tags, blobs, lfs, diffs, operations, imports, transfers,
-        events, users, access, rules, callbacks, audit, backup, cluster, observation: the calls.
+        events, users, access, rules, callbacks, audit, backup, tier, cluster, observation: the
+            calls.
     """
 
     def __init__(
@@ -102,6 +104,7 @@ class Client:
         self.access = Access(calls)
         self.audit = Audit(calls)
         self.backup = Backup(calls)
+        self.tier = Tier(calls)
         self.cluster = Cluster(calls)
         self.observation = Observation(calls)
 

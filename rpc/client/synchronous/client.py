@@ -30,6 +30,7 @@ from quorepo.rpc.client.synchronous.refs import Refs
 from quorepo.rpc.client.synchronous.repositories import Repositories
 from quorepo.rpc.client.synchronous.rules import Rules
 from quorepo.rpc.client.synchronous.tags import Tags
+from quorepo.rpc.client.synchronous.tier import Tier
 from quorepo.rpc.client.synchronous.transfers import Transfers
 from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.rpc.client.synchronous.users import Users
@@ -40,7 +41,8 @@ class Client:
 
     Attributes:
         repositories, refs, commits, tags, blobs, lfs, diffs, operations, imports, transfers,
-        events, users, access, rules, callbacks, audit, backup, cluster, observation: the calls.
+        events, users, access, rules, callbacks, audit, backup, tier, cluster, observation: the
+            calls.
     """
 
     def __init__(
@@ -103,6 +105,7 @@ class Client:
         self.access = Access(calls)
         self.audit = Audit(calls)
         self.backup = Backup(calls)
+        self.tier = Tier(calls)
         self.cluster = Cluster(calls)
         self.observation = Observation(calls)
 

@@ -100,6 +100,12 @@ class Core(Protocol):
     ) -> core_pb2.CoreEvictResponse:
         """Frees a repository's stored files on this node; see core.proto."""
 
+    async def claim_tier(self, timeout_s: float) -> log_pb2.EnableTier:
+        """Writes a tier's id into the empty store; see core.proto."""
+
+    async def store(self, request: core_pb2.CoreStoreRequest, timeout_s: float) -> log_pb2.Stored:
+        """Stores the next files of a repository; see core.proto."""
+
     async def status(
         self,
         timeout_s: float = 5.0,
@@ -322,6 +328,19 @@ class CoreClient:
         """Frees a repository's stored files on this node. Raises Unavailable without a core."""
         return await self._until_answered(
             lambda deadline: self._stub.Evict(request, timeout=deadline.left_s()), timeout_s
+        )
+
+    async def claim_tier(self, timeout_s: float) -> log_pb2.EnableTier:
+        """Writes a tier's id into the empty store. Raises Rejected, Unavailable."""
+        request = core_pb2.ClaimTierRequest()
+        return await self._until_answered(
+            lambda deadline: self._stub.ClaimTier(request, timeout=deadline.left_s()), timeout_s
+        )
+
+    async def store(self, request: core_pb2.CoreStoreRequest, timeout_s: float) -> log_pb2.Stored:
+        """Stores the next files of a repository. Raises Rejected, Unavailable."""
+        return await self._until_answered(
+            lambda deadline: self._stub.Store(request, timeout=deadline.left_s()), timeout_s
         )
 
     async def status(

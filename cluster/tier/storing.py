@@ -1,0 +1,87 @@
+"""Stores files of the backlog, by the rules S1 to S4 of DESIGN.md, for core and archiver."""
+
+from __future__ import annotations
+
+import logging
+import sqlite3
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from quorepo.cluster.state.machine import load_position
+from quorepo.cluster.state.tier_lookups import Tier, backlog_of, holder_of, tier_of
+from quorepo.cluster.tier.cached_disk import CachedDisk, StoreFails, Stores
+from quorepo.internal.v1 import log_pb2
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.lfs_files import lfs_oid
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_FILES_MAX = 500  # of one command
+_BYTES_MAX = 256 * 1024**2  # a full disk waits for the command
+
+
+class Batch(NamedTuple):
+    """Files of the backlog, and the tier as it was before any look at the store (rule S1)."""
+
+    tier: Tier
+    files: list[tuple[str, log_pb2.PackAddition]]  # each with a repository that has it
+    unneeded: list[bytes]
+
+
+def next_batch(connection: sqlite3.Connection, waiting: Iterable[log_pb2.PackAddition]) -> Batch:
+    """As many of the files as one command should name. Raises StoreFails without a tier."""
+    if (tier := tier_of(connection)) is None:
+        raise StoreFails("the tier is not enabled", next_step="quorepo tier enable")
+    batch, size, now_ms = Batch(tier, [], []), 0, load_position(connection).log_time_ms
+    for file in waiting:
+        if (holder := holder_of(connection, file.digest, now_ms)) is None:
+            batch.unneeded.append(file.digest)
+        else:
+            batch.files.append((holder, file))
+            size += file.pack_bytes + file.index_bytes
+        if size >= _BYTES_MAX or len(batch.files) + len(batch.unneeded) >= _FILES_MAX:
+            break
+    return batch
+
+
+def store(batch: Batch, stores: Stores, layout: GroupLayout, cluster_id: str) -> log_pb2.Stored:
+    """Returns the command to propose. It leaves out a file that this disk has lost, or that a
+    replacement has just removed. Raises StoreFails."""
+    tier = batch.tier
+    stores.check(tier.tier_id, cluster_id)
+    names = stores.store([(file, _places(layout, holder, file)) for holder, file in batch.files])
+    if len(names) < len(batch.files):
+        lacking = len(batch.files) - len(names)
+        log.info("this disk lacks files of the backlog", extra=fields(files=lacking))
+    return log_pb2.Stored(
+        tier_id=tier.tier_id, epoch=tier.epoch, names=names, unneeded=batch.unneeded
+    )
+
+
+class Storer:
+    """Does the operator's commands on this node. Lives in the core's event loop."""
+
+    def __init__(self, disk: CachedDisk, cluster_id: str) -> None:
+        self._disk, self._cluster_id = disk, cluster_id
+
+    async def claim(self) -> log_pb2.EnableTier:
+        """Raises StoreFails."""
+        tier_id = await self._disk.store_threads.read(self._disk.stores.claim, self._cluster_id)
+        return log_pb2.EnableTier(tier_id=tier_id)
+
+    async def store(self, repository_id: str) -> log_pb2.Stored:
+        """The next batch of a repository. Raises StoreFails."""
+        disk = self._disk
+        batch = await disk.read(lambda state: next_batch(state, backlog_of(state, repository_id)))
+        return await disk.store_threads.read(
+            store, batch, disk.stores, disk.layout, self._cluster_id
+        )
+
+
+def _places(layout: GroupLayout, holder: str, file: log_pb2.PackAddition) -> list[Sequence[Path]]:
+    if oid := lfs_oid(file.digest):
+        return [[layout.lfs_path(oid)]]
+    key = holder, file.digest
+    return [layout.pack_paths(*key), *layout.pack_paths_elsewhere(*key)]

@@ -1,0 +1,84 @@
+"""`quorepo tier`: cold packs in object storage."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import click
+from click.core import ParameterSource
+
+from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.command_groups import CommandGroup
+from quorepo.rpc.cli.common.completers import complete_repository
+from quorepo.rpc.cli.common.confirm import confirm
+from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.output import emit, emit_done, emit_one, print_table
+
+_WAIT_S = 600.0
+_yes_option = click.option("--yes", is_flag=True, help="Do not ask.")
+
+
+@click.group("tier", cls=CommandGroup)
+def command() -> None:
+    """Keep cold packs in object storage.
+
+    \b
+    Example:
+      quorepo tier status
+    """
+
+
+@command.command("status")
+@common_options
+def status(settings: Settings) -> None:
+    """Shows how much is stored, and how much waits.
+
+    \b
+    Example:
+      quorepo tier status -o json
+    """
+    with api_client(settings) as client:
+        emit_one(dataclasses.asdict(client.tier.status()), settings.output)
+
+
+@command.command("enable")
+@_yes_option
+@common_options
+def enable(yes: bool, settings: Settings) -> None:
+    """Makes the empty place at tier.url this cluster's tier. Only a restore leads back.
+
+    \b
+    Example:
+      quorepo tier enable
+    """
+    with api_client(settings) as client:
+        before = client.tier.status()
+        if not (before.enabled or before.has_backup):
+            question = "there is no backup, so cold data will have one copy; enable the tier?"
+            confirm(question, yes=yes, again="quorepo tier enable --yes")
+        after = client.tier.enable()
+    emit_done(dataclasses.asdict(after), settings.output, "the tier is enabled")
+
+
+@command.command("evict")
+@click.argument("repository", shell_complete=complete_repository)
+@_yes_option
+@common_options
+def evict(repository: str, yes: bool, settings: Settings) -> None:
+    """Stores a repository now, and returns when all reachable nodes have freed its files.
+
+    The nodes cut their logs for this, so a node that is away may need a snapshot. The next request
+    loads the repository again. Without --timeout the command waits ten minutes.
+
+    \b
+    Example:
+      quorepo tier evict team/app --yes
+    """
+    again = "repeat the command with --yes"
+    confirm(f"free the files of {repository} on all nodes?", yes=yes, again=again)
+    source = click.get_current_context().get_parameter_source("timeout_s")
+    wait_s = _WAIT_S if source is ParameterSource.DEFAULT else settings.timeout_s
+    with api_client(settings) as client:
+        nodes = [dataclasses.asdict(one) for one in client.tier.evict(repository, timeout_s=wait_s)]
+    rows = [list(node.values()) for node in nodes]
+    emit(nodes, settings.output, lambda: print_table("", ("node", "freed bytes", "problem"), rows))

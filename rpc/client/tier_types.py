@@ -1,0 +1,28 @@
+"""The results about the tier."""
+
+from __future__ import annotations
+
+import dataclasses
+
+__all__ = ["NodeEviction", "TierStatus"]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class TierStatus:
+    """The backlog is the packs and LFS files that are not stored yet."""
+
+    enabled: bool
+    has_backup: bool
+    stored_bytes: int
+    stored_files: int
+    backlog_bytes: int
+    backlog_files: int
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class NodeEviction:
+    """The bytes that one node freed. `problem` says why the node was not reached."""
+
+    node: str
+    evicted_bytes: int
+    problem: str
