@@ -39,7 +39,17 @@ from quorepo.storage.errors import ConfigError
 
 DEFAULT_BASE_PORT = 7420
 NODES_MAX = 9
-_OVERRIDABLE = ("raft", "storage", "limits", "workers", "git", "callbacks", "imports", "backup")
+_OVERRIDABLE = (
+    "raft",
+    "storage",
+    "limits",
+    "workers",
+    "git",
+    "callbacks",
+    "imports",
+    "backup",
+    "tier",
+)
 _PORTS_PER_NODE = 10
 _LAST_PORT = 5  # of a node, counted from its first
 _SPARES = 2
@@ -349,7 +359,7 @@ def _override_toml(overrides: Sequence[str]) -> str:
                 f"cannot set {name.strip()!r}: expected SECTION.KEY=VALUE with a section of "
                 f"{', '.join(_OVERRIDABLE)}; nothing was changed"
             )
-        is_text = f"{section}.{key}" in ("backup.url", "backup.key_file", "imports.ca_file")
+        is_text = key == "url" or key.endswith("_file")
         has_unit = takes_unit(key) and value[-1:].isalpha()
         if (is_text or has_unit) and value[:1] not in ('"', "'"):
             value = json.dumps(value, ensure_ascii=False)  # a shell removes the quotes
