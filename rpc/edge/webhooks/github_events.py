@@ -1,0 +1,138 @@
+"""The bodies of webhooks, as GitHub's events. The caller decides who may hear of an event.
+
+GitHub's ids and the times of a repository are left out: receivers want integers there.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any, NamedTuple
+from urllib.parse import quote
+
+from quorepo.rpc.config.listener_config import AdvertiseSection
+from quorepo.rpc.edge.reads.history import HistoryReads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.webhooks.pushed_commits import commit_entry, listed_commits
+from quorepo.storage.errors import NotFound
+from quorepo.storage.history.history_source import History
+from quorepo.storage.history.revisions import peel
+from quorepo.storage.packs.packfile import COMMIT
+from quorepo.v1.event_pb2 import Event
+
+_BUDGET = 5000  # commits and trees that the lists of files may look at
+_ACTIONS = {
+    Event.KIND_REPOSITORY_CREATED: "created",
+    Event.KIND_REPOSITORY_FORKED: "created",
+    Event.KIND_REPOSITORY_UNDELETED: "created",
+    Event.KIND_REPOSITORY_DELETED: "deleted",
+    Event.KIND_REPOSITORY_RENAMED: "renamed",
+    Event.KIND_REPOSITORY_UPDATED: "edited",
+    Event.KIND_HEAD_CHANGED: "edited",
+}
+
+
+class Message(NamedTuple):
+    """What one request says."""
+
+    kind: str  # for X-GitHub-Event
+    body: bytes
+
+
+class GithubEvents:
+    """Lives in the edge's event loop."""
+
+    def __init__(self, history: HistoryReads, advertise: AdvertiseSection) -> None:
+        self._history = history
+        self._advertise = advertise
+
+    async def push(
+        self, view: RepositoryView | None, event: Event, change: Event.RefChange
+    ) -> Message:
+        """The change of one ref. `view` is the repository now; None if it was deleted since."""
+        zero = "0" * len(change.old_oid or change.new_oid)
+        body = {
+            "ref": _text(change.name),
+            "before": change.old_oid or zero,
+            "after": change.new_oid or zero,
+            "created": not change.old_oid,
+            "deleted": not change.new_oid,
+            "forced": False,
+            "base_ref": None,
+            "commits": [],
+            "head_commit": None,
+            "repository": self._repository(view, event.path),
+            "pusher": {"name": event.actor, "email": ""},
+            "sender": {"login": event.actor},
+        }
+        if view is not None and change.new_oid:
+            old, new = bytes.fromhex(change.old_oid), bytes.fromhex(change.new_oid)
+            body |= await self._history.read(view, lambda one: self._commits(view, one, old, new))
+        return _message("push", body)
+
+    def other(self, view: RepositoryView | None, event: Event) -> Message | None:
+        """The `repository` event; None if GitHub has none of this kind."""
+        if event.kind not in _ACTIONS:
+            return None
+        repository = self._repository(view, event.new_path or event.path)
+        body: dict[str, Any] = {"action": _ACTIONS[event.kind], "repository": repository}
+        if event.kind == Event.KIND_HEAD_CHANGED:
+            repository["default_branch"] = _branch(event.head)
+        if event.old_path:
+            former = {"name": {"from": event.old_path.rpartition("/")[2]}}
+            body["changes"] = {"repository": {**former, "full_name": {"from": event.old_path}}}
+        return _message("repository", {**body, "sender": {"login": event.actor}})
+
+    def ping(self, path: str) -> Message:
+        """The test of the webhook on a repository or a folder."""
+        body: dict[str, Any] = {"zen": f"This is a test of the webhook on {path}."}
+        if not path.endswith("/"):
+            body["repository"] = self._repository(None, path)
+        return _message("ping", body)
+
+    def _commits(
+        self, view: RepositoryView, history: History, old: bytes, new: bytes
+    ) -> dict[str, Any]:
+        found: dict[str, Any] = {}
+        try:
+            tip, kind = peel(history, new)
+            if kind != COMMIT:
+                return found
+            found["head_commit"] = commit_entry(history, tip)
+            if old:
+                base, kind = peel(history, old)
+                found["forced"] = kind != COMMIT or not history.leads_to(tip, base)
+                bounded = self._history.history(view, _BUDGET)
+                if not found["forced"] and (commits := listed_commits(bounded, base, tip)):
+                    found |= {"commits": commits, "head_commit": commits[-1]}
+        except NotFound:
+            # A prune took a tip while the receiver was down. If the new tip is here, it would
+            # have kept an ancestor.
+            found["forced"] = "head_commit" in found
+        return found
+
+    def _repository(self, view: RepositoryView | None, path: str) -> dict[str, Any]:
+        folder, _, name = path.rpartition("/")
+        url, ssh = f"{self._advertise.base_url}/{quote(path)}", self._advertise.ssh_address
+        return {
+            "name": name,
+            "full_name": path,
+            "owner": {"name": folder, "login": folder},
+            "html_url": url,
+            "url": url,
+            "clone_url": f"{url}.git",
+            "ssh_url": ssh and f"ssh://git@{ssh}/{quote(path)}.git",
+            "default_branch": "" if view is None else _branch(view.head),
+        }
+
+
+def _text(name: bytes) -> str:
+    """No ref's name has a backslash, so an escaped name cannot be that of another ref."""
+    return name.decode(errors="backslashreplace")
+
+
+def _branch(head: bytes) -> str:
+    return _text(head.removeprefix(b"refs/heads/"))
+
+
+def _message(kind: str, body: dict[str, Any]) -> Message:
+    return Message(kind, json.dumps(body, separators=(",", ":")).encode())

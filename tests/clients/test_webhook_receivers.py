@@ -1,0 +1,115 @@
+"""The libraries of receivers take a webhook's body and headers unmodified."""
+
+import base64
+import json
+import subprocess
+import time
+
+import pytest
+import standardwebhooks
+from support.git import WorkTree
+from support.grpc_api import serving_api
+from support.other_clients import installed
+
+from quorepo.rpc.edge.webhooks.github_events import GithubEvents
+from quorepo.rpc.edge.webhooks.signatures import signed_headers, signing_key
+from quorepo.storage.errors import InvalidArgument
+from quorepo.v1.event_pb2 import Event
+
+APP, SECRET = "team/app", "whsec_" + base64.b64encode(b"k" * 32).decode()
+
+
+def received(message):
+    """The body as Argo CD's library read it, after both libraries checked their signatures."""
+    headers = signed_headers(message, "id-1", SECRET.encode(), int(time.time()))
+    standardwebhooks.Webhook(SECRET).verify(message.body, headers)
+    command = [installed("hookreceiver"), SECRET, *map("=".join, headers.items())]
+    return json.loads(subprocess.check_output(command, input=message.body, timeout=30))
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
+        yield api.under_test
+
+
+@pytest.fixture(scope="module")
+def bodies(node):
+    return GithubEvents(node.edge.history, node.edge.config.advertise)
+
+
+@pytest.fixture(scope="module")
+def told(node, bodies, tmp_path_factory):
+    """The function gives the event of a ref that moved between two revisions, and their ids."""
+    work = WorkTree(tmp_path_factory.mktemp("pushes") / "work")
+    work.commit("first", {"a": "1", "b": "1"})
+    work.git("tag", "first")
+    work.commit("second", {"a": "2"})
+    work.git("rm", "-q", "b")
+    work.commit("third", {"dir/ü": "1"})
+    work.git("tag", "-am", "a release", "third")
+    undoing = work.git("commit-tree", "-m", "undo", "-p", "first", "-p", "main", "first^{tree}")
+    work.git("tag", "undoing", undoing.stdout.strip())
+    work.commit("odd", {"\udcff": "1"})
+    work.git("push", "--tags", node.url(APP), "main")
+
+    def event(old, new):
+        old, new = (one and work.git("rev-parse", one).stdout.strip() for one in (old, new))
+        change = Event.RefChange(name=b"refs/heads/main", old_oid=old, new_oid=new)
+
+        async def made():
+            view = await node.edge.reads.open(APP)
+            return await bodies.push(view, Event(path=APP, actor="ann"), change)
+
+        return received(node.do(made())), old, new
+
+    return event
+
+
+def test_a_push_names_its_repository_and_every_changed_file(told, node):
+    push, old, new = told("first", "main~")
+    assert (push["ref"], push["before"], push["after"]) == ("refs/heads/main", old, new)
+    assert push["repository"]["html_url"] == f"{node.edge.config.advertise.base_url}/{APP}"
+    assert (push["repository"]["default_branch"], push["pusher"]["name"]) == ("main", "ann")
+    files = [(one["added"], one["modified"], one["removed"]) for one in push["commits"]]
+    assert files == [([], ["a"], []), (["dir/ü"], [], ["b"])]
+    assert push["head_commit"]["id"] == new
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "flags", "head"),
+    [
+        ("", "third", ["created"], "third"),  # an annotated tag
+        ("main", "", ["deleted"], ""),
+        ("main", "first", ["forced"], "first"),
+        ("main~", "undoing", [], "undo"),
+        ("main~", "main", [], "odd"),  # a file that is not UTF-8
+        ("1" * 40, "main", ["forced"], "odd"),  # pruned since
+        ("main", "1" * 40, [], ""),
+    ],
+)
+def test_no_file_is_listed_unless_all_are(told, old, new, flags, head):
+    push = told(old, new)[0]
+    assert [flag for flag in ("created", "deleted", "forced") if push[flag]] == flags
+    assert (push["commits"], push["head_commit"]["message"]) == ([], head)
+
+
+@pytest.mark.parametrize("limit", ["_COMMITS_MAX", "_PATH_BYTES_MAX"])
+def test_a_large_push_lists_no_files(told, monkeypatch, limit):
+    monkeypatch.setattr(f"quorepo.rpc.edge.webhooks.pushed_commits.{limit}", 1)
+    assert told("first", "main~")[0]["commits"] == []
+
+
+def test_the_other_events(bodies):
+    assert received(bodies.ping(APP))["repository"]["full_name"] == APP
+    renamed = Event(kind=Event.KIND_REPOSITORY_RENAMED, old_path="team/old", new_path=APP)
+    body = received(bodies.other(None, renamed))
+    assert (body["action"], body["repository"]["name"]) == ("renamed", "app")
+    assert bodies.other(None, Event(kind=Event.KIND_PACKS_CHANGED)) is None
+
+
+def test_only_an_encoded_secret_is_decoded():
+    assert signing_key(b"plain") == b"plain"
+    for secret in (b"whsec_", b"whsec_no base64"):
+        with pytest.raises(InvalidArgument, match="base64"):
+            signing_key(secret)
