@@ -91,6 +91,7 @@ from_debian() { # PACKAGE VERSION
 from_debian git-lfs 3.3.0
 from_conda_forge git-lfs-3.7.1
 program_in_go gogit .
+program_in_go hookreceiver .
 program_in_go grpcurl github.com/fullstorydev/grpcurl/cmd/grpcurl
 jgit
 from_conda_forge git-2.12.2

@@ -89,6 +89,7 @@ def test_the_rehearsal(tmp_path):
         git("fsck", cwd=clone(new.url("n3", PATH), tmp_path / "clone"))
         assert lfs_at(new, "n3", PATH).download(b"content") == b"content"
         assert lock(new, "n2") == 409
+        assert len(list(new.directory.glob("n?/**/rehearsal"))) == 3
         # The restore filled n1. n3 began empty.
         assert 'msg="snapshot installed" group=1 ' in (new.directory / "logs/n3.log").read_text()
         check_work_tables(new, "n1")

@@ -201,3 +201,22 @@ def test_a_cut_that_hides_another_timelines_revocations_is_told(lost, node):
         second.directory.apply(log_pb2.CutHistory(before_ms=2**62))
         second.save()
     assert "cut its history" in node.restore("--timeline", "1")["revoked"][0]
+
+
+def test_webhooks_and_mirrors_that_were_removed_stay_removed(lost, node):
+    def store(name, record):
+        for kind in ("webhook", "mirror"):
+            lost.access(set_policy={"kind": kind, "scope": "/", "name": name, "record": record})
+
+    for name in ("kept", "changed", "removed", "again"):
+        store(name, b"old")
+    moment = lost.save()
+    for name, record in (("changed", b"new"), ("removed", b""), ("again", b""), ("again", b"new")):
+        store(name, record)
+    lost.save()
+    node.restore("--at", moment)
+    assert node.rows("SELECT kind, name FROM policies ORDER BY kind, name") == [
+        ("mirror", "changed"),
+        ("mirror", "kept"),
+        ("webhook", "kept"),
+    ]

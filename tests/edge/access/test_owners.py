@@ -1,0 +1,94 @@
+"""A webhook or a mirror has no right that its admin lacks, and a copy of a cluster is silent."""
+
+import pytest
+from support.access import add_user, create, grant, mint, revoke_token
+from support.edge import TOKEN
+
+from quorepo.cluster.backup.site.fence_record import REHEARSAL_FILE
+from quorepo.internal.v1.core_pb2 import CoreCondition
+from quorepo.rpc.edge.access.silence import Silence
+from quorepo.rpc.edge.request.rights import Place
+from quorepo.storage.errors import PermissionDenied
+from quorepo.v1 import user_pb2
+
+
+def record(api, token):
+    async def ask(edge):
+        return edge.owners.record(await edge.logins.by_header(f"Bearer {token}"))
+
+    return api.under_test.do(ask(api.under_test.edge))
+
+
+def acts_as(api, owner, path):
+    """The user, or why its right has ended."""
+
+    async def ask(edge):
+        await edge.directory.confirm()
+        try:
+            return edge.owners.admin_of(owner, Place(path)).user
+        except PermissionDenied as error:
+            return error.message
+
+    return api.under_test.do(ask(api.under_test.edge))
+
+
+def test_the_right_ends_with_that_of_the_user(api, team):
+    folder = f"{team}/"
+    made = add_user(api, "admin", folder)
+    owner, user = record(api, made.token), made.user
+    revoke_token(api, made)
+    assert acts_as(api, owner, folder) == user
+    grant(api, user, "write", folder)
+    assert "is no admin of" in acts_as(api, owner, folder)
+    api.call(api.users.DisableUser, user_pb2.DisableUserRequest(user=user))
+    assert acts_as(api, owner, folder).endswith("is disabled")
+    api.call(api.users.RemoveUser, user_pb2.RemoveUserRequest(user=user))
+    assert acts_as(api, owner, folder).endswith("was removed")
+    api.call(api.users.AddUser, user_pb2.AddUserRequest(user=user))
+    grant(api, user, "admin", folder)
+    assert "another user has that name" in acts_as(api, owner, folder)
+
+
+def test_only_an_admin_of_everything_outlasts_its_token(api, team, monkeypatch):
+    users = [add_user(api, "admin", path) for path in (f"{team}/", "/")]
+    narrow, wide = (record(api, made.token) for made in users)
+    monkeypatch.setattr(api.under_test.edge.directory, "now_ms", lambda: 2**60)
+    assert "has expired" in acts_as(api, narrow, f"{team}/")
+    assert acts_as(api, wide, f"{team}/") == users[1].user
+
+
+def test_a_user_of_the_file(api, monkeypatch):
+    owner = record(api, TOKEN)
+    assert acts_as(api, owner, "/") == "admin"
+    monkeypatch.delitem(api.under_test.edge.users_file.users.roles, "admin")
+    assert "auth.tokens_file" in acts_as(api, owner, "/")
+
+
+def test_a_signed_token_owns_nothing(api, team):
+    create(api, f"{team}/app")
+    with pytest.raises(PermissionDenied, match="signed token"):
+        record(api, mint(api, f"{team}/app"))
+
+
+@pytest.mark.parametrize(
+    ("condition", "reason"),
+    [
+        ({"superseded_by": 2}, "was superseded"),
+        ({"awaits_archive": True}, "still asking"),
+        ({"lease_problem": "late"}, "no lease"),
+    ],
+)
+def test_a_site_that_may_be_superseded_is_silent(api, monkeypatch, condition, reason):
+    node = api.under_test
+    silence = Silence(node.edge.core, node.edge.config.node)
+    with monkeypatch.context() as patch:
+        patch.setattr(node.core, "condition", CoreCondition(**condition))
+        assert reason in node.do(silence.reason())
+    assert node.do(silence.reason()) == ""
+
+
+def test_a_rehearsal_is_silent(api, tmp_path):
+    node = api.under_test
+    (tmp_path / REHEARSAL_FILE).touch()
+    section = node.edge.config.node.model_copy(update={"data_dir": tmp_path})
+    assert "rehearsal" in node.do(Silence(node.edge.core, section).reason())
