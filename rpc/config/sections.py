@@ -245,6 +245,9 @@ class ApiSection(Section):
     fsck_timeout_s: float = Field(
         1800.0, gt=0, description="Longest time that FsckRepository may keep a worker, in seconds."
     )
+    over_http: bool = Field(
+        False, description="Whether listen.http serves the API too, by the Connect protocol."
+    )
     channelz: bool = Field(
         False,
         description="Whether readers of `/` may use grpc.channelz.v1, which describes connections.",

@@ -87,6 +87,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 from collections.abc import AsyncIterator, Callable, Coroutine
 from pathlib import Path
@@ -132,11 +133,12 @@ from quorepo.rpc.edge.grpc.blob_service import BlobService
 from quorepo.rpc.edge.grpc.callback_service import CallbackService
 from quorepo.rpc.edge.grpc.cluster_service import ClusterService
 from quorepo.rpc.edge.grpc.commit_service import CommitService
+from quorepo.rpc.edge.grpc.connect import connect_routes
 from quorepo.rpc.edge.grpc.diff_service import DiffService
 from quorepo.rpc.edge.grpc.event_paths import EventPaths
 from quorepo.rpc.edge.grpc.event_service import EventService
 from quorepo.rpc.edge.grpc.foreign_revisions import ForeignRevisions
-from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
+from quorepo.rpc.edge.grpc.grpc_server import GrpcServer, add_service
 from quorepo.rpc.edge.grpc.import_service import ImportService
 from quorepo.rpc.edge.grpc.interceptor import Methods
 from quorepo.rpc.edge.grpc.lfs_service import LfsService
@@ -655,6 +657,8 @@ class Edge:
             self.config.limits,
         )
         routes = smart_http.routes(self._lfs_routes())
+        if self.config.api.over_http:
+            routes = [*connect_routes(self._methods), *routes]
         application = git_application(routes, self.failures, self.metrics, self.config.limits)
         if site is not None:
             application.on_response_prepare.append(site.on_prepare)
@@ -710,13 +714,21 @@ class Edge:
             self.config.metrics,
         )
 
-    def grpc_server(self, address: str, tls: grpc.ServerCredentials | None = None) -> GrpcServer:
-        """The public API."""
+    @functools.cached_property
+    def _methods(self) -> Methods:
+        """One for gRPC and HTTP, which so share api.calls_max."""
         methods = Methods(
             self.auditor, self.cookies, self.directory, self.guard, self.logins, self.push_slots,
             self.reads, self.refused_logins, self.repeats, self.failures, self.stopping,
             self.metrics, self.config.api, self.config,
         )
+        for service in self.services:
+            add_service(service, methods)
+        return methods
+
+    def grpc_server(self, address: str, tls: grpc.ServerCredentials | None = None) -> GrpcServer:
+        """The public API."""
+        methods = self._methods
         return GrpcServer(
             methods, self.services, self.transfers, self.readiness, self.config.api, address, tls
         )

@@ -150,6 +150,9 @@ ca_key_file = "tls/ca.key"
 certificate_file = "tls/node.pem"
 key_file = "tls/node.key"
 
+[api]
+over_http = true
+
 [listen]
 http = "0.0.0.0:{port}"
 grpc = "0.0.0.0:{port + 1}"

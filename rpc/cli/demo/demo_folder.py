@@ -330,6 +330,9 @@ ca_file = {_toml_string(secrets_dir / "ca.pem")}
 certificate_file = {_toml_string(secrets_dir / f"{node.name}.pem")}
 key_file = {_toml_string(secrets_dir / f"{node.name}.key")}
 
+[api]
+over_http = true
+
 [listen]
 http = "{node.http}"
 grpc = "{node.grpc}"

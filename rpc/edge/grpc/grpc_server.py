@@ -153,7 +153,7 @@ class GrpcServer:
 
     def _add_services(self, methods: Methods, services: Sequence[object], api: ApiSection) -> None:
         server = cast(grpc.aio.Server, methods)  # as generated code sees it
-        names = [_add_service(service, server) for service in services]
+        names = [add_service(service, server) for service in services]
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         names.append(health_pb2.DESCRIPTOR.services_by_name["Health"].full_name)
         if api.channelz:  # behind authentication, as every service but health
@@ -166,7 +166,7 @@ class GrpcServer:
         self._server.add_generic_rpc_handlers((methods,))
 
 
-def _add_service(service: object, server: grpc.aio.Server) -> str:
+def add_service(service: object, server: object) -> str:
     """Registers a servicer through the module of its generated base class. Returns the service's
     full name."""
     (base,) = type(service).__bases__

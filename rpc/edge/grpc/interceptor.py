@@ -142,6 +142,10 @@ class Methods(grpc.GenericRpcHandler):
         """The handler of a call."""
         return self._handlers.get(handler_call_details.method)
 
+    def handler(self, path: str) -> Any:
+        """The handler of a call that came over HTTP."""
+        return self._handlers[path]
+
     def add_generic_rpc_handlers(self, handlers: object) -> None:
         """Generated code registers each service twice."""
 
