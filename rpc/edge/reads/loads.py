@@ -30,6 +30,7 @@ log = logging.getLogger(__name__)
 
 _LOOK_S = 0.5  # whether a renewal is due, or a tier was enabled
 _UNLEASED_MS = 6000  # stands for a lease of files that are here, while the core does not answer
+_REPLACED_MAX = 1000  # digests that a busy repository's lease keeps for readers of older views
 _CALL_TIMEOUT_S = 10.0
 _WARM_TIMEOUT_S = 1.0  # for the lease of files that are here
 _NEXT_STEP = "try again; if it persists, tell the operator: quorepo tier status"
@@ -87,6 +88,8 @@ class Loads:
             new = set(repository.packs) - lease.here
             if not _exist(_pack_files(repository, new)):
                 return False
+            if len(lease.here) > len(repository.packs) + _REPLACED_MAX:
+                lease.here = set(repository.packs)
             lease.here |= new
             lease.checked = repository.packs
         lease.is_used = True
