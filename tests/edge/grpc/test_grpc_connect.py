@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -69,3 +72,13 @@ def test_every_method_passes_the_guard(api: Api) -> None:
             status, body = post(api, method.name, envelope(0, b"{}"), headers)
             assert (status, body[0]) == (200, 2)
             assert json.loads(body[5:])["error"]["code"] == "unauthenticated"
+
+
+def test_the_curl_page_makes_a_commit_in_one_request(api: Api) -> None:
+    page = (Path(__file__).parents[3] / "docs/curl.md").read_text()
+    script = page.split("```sh\n")[1].split("```")[0]
+    env = {"PATH": os.environ["PATH"], "URL": f"http://{api.under_test.address}", "TOKEN": TOKEN}
+    done = subprocess.run(["sh", "-ec", script], env=env, capture_output=True, check=False)
+    assert done.returncode == 0, done.stdout
+    commit, ref = done.stdout.decode().splitlines()
+    assert json.loads(commit)["commit_oid"] in ref
