@@ -15,6 +15,7 @@ from quorepo.rpc.edge.webhooks.github_events import GithubEvents
 from quorepo.rpc.edge.webhooks.signatures import signed_headers, signing_key
 from quorepo.storage.errors import InvalidArgument
 from quorepo.v1.event_pb2 import Event
+from quorepo.v1.repository_pb2 import CreateRepositoryRequest
 
 APP, SECRET = "team/app", "whsec_" + base64.b64encode(b"k" * 32).decode()
 
@@ -28,9 +29,14 @@ def received(message):
 
 
 @pytest.fixture(scope="module")
-def node(tmp_path_factory):
+def api(tmp_path_factory):
     with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
-        yield api.under_test
+        yield api
+
+
+@pytest.fixture(scope="module")
+def node(api):
+    return api.under_test
 
 
 @pytest.fixture(scope="module")
@@ -98,6 +104,20 @@ def test_no_file_is_listed_unless_all_are(told, old, new, flags, head):
 def test_a_large_push_lists_no_files(told, monkeypatch, limit):
     monkeypatch.setattr(f"quorepo.rpc.edge.webhooks.pushed_commits.{limit}", 1)
     assert told("first", "main~")[0]["commits"] == []
+
+
+def test_a_repository_of_sha256(api, bodies, tmp_path):
+    node, work = api.under_test, WorkTree(tmp_path / "work", object_format="sha256")
+    request = CreateRepositoryRequest(path="long", object_format="OBJECT_FORMAT_SHA256")
+    api.call(api.repositories.CreateRepository, request)
+    work.commit("first", {"a": "1"})
+    work.git("push", node.url("long"), "main")
+    oid = work.git("rev-parse", "main").stdout.strip()
+    change = Event.RefChange(name=b"refs/heads/\xff", new_oid=oid)
+    view = node.do(node.edge.reads.open("long"))
+    push = received(node.do(bodies.push(view, Event(path="long"), change)))
+    assert (push["before"], push["head_commit"]["id"]) == ("0" * 64, oid)
+    assert push["ref"] == "refs/heads/\\xff"
 
 
 def test_the_other_events(bodies):

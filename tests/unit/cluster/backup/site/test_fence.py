@@ -87,6 +87,8 @@ async def test_the_first_write_waits_for_the_answer(start, archive):
     claim(archive, NEXT)
     fence = start()
     assert "still asking" in str(await fence.admit(0))
+    fence.describe(condition := core_pb2.CoreCondition())
+    assert condition.awaits_archive  # so that the edge calls no webhook yet
     refusal, _ = await asyncio.gather(fence.admit(60), asyncio.to_thread(fence.ask))
     assert "superseded" in str(refusal)
 
