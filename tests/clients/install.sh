@@ -96,3 +96,10 @@ program_in_go grpcurl github.com/fullstorydev/grpcurl/cmd/grpcurl
 jgit
 from_conda_forge git-2.12.2
 from_conda_forge git-2.56.0
+
+# Only the tools: the test builds the package from the protos of its own checkout.
+mkdir -p "$target/typescript"
+cp "$here"/../../protos/typescript/package{,-lock}.json "$target/typescript"
+if needs typescript npm && download typescript npm ci --prefix "$target/typescript" --include=dev --ignore-scripts; then
+    ready typescript
+fi

@@ -1,0 +1,8 @@
+// The public names of the package.
+export { timestampDate, timestampFromDate } from "@bufbuild/protobuf/wkt";
+export { type CallOptions, type Client, type ClientOptions, createClient } from "./client.js";
+export { type Conclusion, errorOfItem, QuorepoError } from "./errors.js";
+export * from "./gen/api.js";
+export type { Reason } from "./gen/tables.js";
+export { newRequestId } from "./request_ids.js";
+export { fromText, toText } from "./text.js";
