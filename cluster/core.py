@@ -65,6 +65,7 @@ from quorepo.cluster.tier.cached_disk import CachedDisk
 from quorepo.cluster.tier.eviction import Evictor
 from quorepo.cluster.tier.loading import Loader
 from quorepo.cluster.tier.storing import Storer
+from quorepo.cluster.tier.tier_state import TierState
 from quorepo.cluster.wrong_disk import read_wrong_disk
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve, keep_spare
@@ -314,6 +315,8 @@ class _Core:
         evictor = self._service.evictor = Evictor(cached, upkeep.sweeper, lock, cluster_id)
         loader = self._service.loader = Loader(cached, evictor, packs, self._pack_sources)
         self._service.storer = Storer(cached, cluster_id)
+        if settings.tier_stores is not None:
+            self._service.tier = TierState(evictor, self._metrics)
         stack.push_async_callback(loader.close)
         self._background.spawn(evictor.run(), "evict")
 

@@ -35,6 +35,7 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.tier.eviction import Evictor
 from quorepo.cluster.tier.loading import Loader
 from quorepo.cluster.tier.storing import Storer
+from quorepo.cluster.tier.tier_state import TierState
 from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
 from quorepo.storage.errors import (
     CorruptPack,
@@ -132,6 +133,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         self.storer: Storer | None = None
         self.loader: Loader | None = None
         self.evictor: Evictor | None = None
+        self.tier: TierState | None = None  # only with a tier.url
         self.feed: ArchiveFeed | None = None  # only with a backup.url
 
     def serve(
@@ -329,7 +331,10 @@ class CoreService(core_pb2_grpc.CoreServicer):
     async def Load(self, request: core_pb2.LoadRequest, context: Context) -> core_pb2.LoadResponse:
         if self.loader is None:
             return core_pb2.LoadResponse(problem=self._not_serving(request.group))
-        return await self.loader.answer(request)
+        answer = await self.loader.answer(request)
+        if answer.problem and self.tier is not None:
+            self.tier.note_failed_load(answer.problem)
+        return answer
 
     async def RenewLeases(
         self, request: core_pb2.RenewLeasesRequest, context: Context
@@ -406,6 +411,13 @@ class CoreService(core_pb2_grpc.CoreServicer):
             await feed.report(request)
         return archiver_pb2.ReportBackupResponse()
 
+    async def ReportTier(
+        self, request: archiver_pb2.TierReport, context: Context
+    ) -> archiver_pb2.ReportBackupResponse:
+        if self.tier is not None:
+            self.tier.report(request)
+        return archiver_pb2.ReportBackupResponse()
+
     @contextlib.asynccontextmanager
     async def _feeding(self, context: Context) -> AsyncIterator[ArchiveFeed]:
         try:
@@ -446,6 +458,8 @@ class CoreService(core_pb2_grpc.CoreServicer):
             if request.HasField("backup_wish"):
                 self.feed.wish(request.backup_wish)
             status.backup.CopyFrom(self.feed.describe())
+        if self.tier is not None:
+            status.tier.CopyFrom(self.tier.describe())
         if self._host is not None:
             groups = [self._host.status(group) for group in sorted(self._stores)]
             status.groups.extend(group_status_message(g, status.replica_id) for g in groups)
@@ -571,6 +585,8 @@ def node_view(status: core_pb2.CoreStatus) -> core_pb2.CoreNodeView:
         view.condition.CopyFrom(status.condition)
     if status.HasField("backup"):
         view.backup.CopyFrom(status.backup)
+    if status.HasField("tier"):
+        view.tier.CopyFrom(status.tier)
     for group in status.groups:
         own = view.groups.add()
         own.CopyFrom(group)

@@ -435,3 +435,166 @@ class ReadAppliedResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReadAppliedResponse: _TypeAlias = ReadAppliedResponse  # noqa: Y015
+
+@_typing.final
+class LostFile(_message.Message):
+    """---- the tier. Times are Unix ms; 0: none since the process started.
+
+    A stored file of which neither the tier nor the archive nor a reachable disk has a sound copy.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    REPOSITORY_IDS_FIELD_NUMBER: _builtins.int
+    name: _builtins.bytes
+    """a pack's digest, or `L` and an oid"""
+    @_builtins.property
+    def repository_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """at most 10"""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.bytes = ...,
+        repository_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "repository_ids", b"repository_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LostFile: _TypeAlias = LostFile  # noqa: Y015
+
+@_typing.final
+class TierCheck(_message.Message):
+    """The last comparison of the tier with the stored files."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENDED_MS_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
+    HEALED_FILES_FIELD_NUMBER: _builtins.int
+    LOST_FILES_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
+    ended_ms: _builtins.int
+    files: _builtins.int
+    healed_files: _builtins.int
+    lost_files: _builtins.int
+    @_builtins.property
+    def lost(self) -> _containers.RepeatedCompositeFieldContainer[Global___LostFile]:
+        """at most 100 of them"""
+
+    def __init__(
+        self,
+        *,
+        ended_ms: _builtins.int = ...,
+        files: _builtins.int = ...,
+        healed_files: _builtins.int = ...,
+        lost_files: _builtins.int = ...,
+        lost: _abc.Iterable[Global___LostFile] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended_ms", b"ended_ms", "files", b"files", "healed_files", b"healed_files", "lost", b"lost", "lost_files", b"lost_files"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TierCheck: _TypeAlias = TierCheck  # noqa: Y015
+
+@_typing.final
+class TierReport(_message.Message):
+    """What a node's archiver tells of the tier."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROBLEMS_FIELD_NUMBER: _builtins.int
+    REACHED_MS_FIELD_NUMBER: _builtins.int
+    STORED_MS_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
+    BACKLOG_BYTES_MAX_FIELD_NUMBER: _builtins.int
+    reached_ms: _builtins.int
+    """when this node last read the right id in the store"""
+    stored_ms: _builtins.int
+    """when this node last stored files"""
+    backlog_bytes_max: _builtins.int
+    """this node's limit"""
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiverProblem]:
+        """lost files are one of them"""
+
+    @_builtins.property
+    def check(self) -> Global___TierCheck:
+        """only on the storage group's leader, after its first check"""
+
+    def __init__(
+        self,
+        *,
+        problems: _abc.Iterable[Global___ArchiverProblem] | None = ...,
+        reached_ms: _builtins.int = ...,
+        stored_ms: _builtins.int = ...,
+        check: Global___TierCheck | None = ...,
+        backlog_bytes_max: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_bytes_max", b"backlog_bytes_max", "check", b"check", "problems", b"problems", "reached_ms", b"reached_ms", "stored_ms", b"stored_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TierReport: _TypeAlias = TierReport  # noqa: Y015
+
+@_typing.final
+class CoreTier(_message.Message):
+    """The state of the tier on one node. A node without tier.url has none. Counters begin at the core's start."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPORT_FIELD_NUMBER: _builtins.int
+    SILENT_MS_FIELD_NUMBER: _builtins.int
+    EVICTION_PROBLEM_FIELD_NUMBER: _builtins.int
+    LOAD_PROBLEM_FIELD_NUMBER: _builtins.int
+    LOAD_FAILED_MS_FIELD_NUMBER: _builtins.int
+    LOADS_FIELD_NUMBER: _builtins.int
+    FAILED_LOADS_FIELD_NUMBER: _builtins.int
+    LOADED_BYTES_FIELD_NUMBER: _builtins.int
+    EVICTIONS_FIELD_NUMBER: _builtins.int
+    EVICTED_BYTES_FIELD_NUMBER: _builtins.int
+    silent_ms: _builtins.int
+    """since the archiver's last call; it calls every few seconds"""
+    eviction_problem: _builtins.str
+    """why the node cannot free the room that it lacks"""
+    load_problem: _builtins.str
+    """of the last load that failed, for every user"""
+    load_failed_ms: _builtins.int
+    loads: _builtins.int
+    failed_loads: _builtins.int
+    loaded_bytes: _builtins.int
+    evictions: _builtins.int
+    evicted_bytes: _builtins.int
+    @_builtins.property
+    def report(self) -> Global___TierReport:
+        """not set before the archiver's first call"""
+
+    def __init__(
+        self,
+        *,
+        report: Global___TierReport | None = ...,
+        silent_ms: _builtins.int = ...,
+        eviction_problem: _builtins.str = ...,
+        load_problem: _builtins.str = ...,
+        load_failed_ms: _builtins.int = ...,
+        loads: _builtins.int = ...,
+        failed_loads: _builtins.int = ...,
+        loaded_bytes: _builtins.int = ...,
+        evictions: _builtins.int = ...,
+        evicted_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["report", b"report"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted_bytes", b"evicted_bytes", "eviction_problem", b"eviction_problem", "evictions", b"evictions", "failed_loads", b"failed_loads", "load_failed_ms", b"load_failed_ms", "load_problem", b"load_problem", "loaded_bytes", b"loaded_bytes", "loads", b"loads", "report", b"report", "silent_ms", b"silent_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CoreTier: _TypeAlias = CoreTier  # noqa: Y015

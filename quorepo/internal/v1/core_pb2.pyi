@@ -1050,6 +1050,7 @@ class CoreStatus(_message.Message):
     SERVES_WITHOUT_MAJORITY_FIELD_NUMBER: _builtins.int
     ACCESS_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
+    TIER_FIELD_NUMBER: _builtins.int
     kept_learner: _builtins.bool
     """added with --learner, and not promoted"""
     may_serve_old: _builtins.bool
@@ -1091,6 +1092,8 @@ class CoreStatus(_message.Message):
     def access(self) -> Global___CoreAccess: ...
     @_builtins.property
     def backup(self) -> _archiver_pb2.CoreBackup: ...
+    @_builtins.property
+    def tier(self) -> _archiver_pb2.CoreTier: ...
     def __init__(
         self,
         *,
@@ -1114,10 +1117,11 @@ class CoreStatus(_message.Message):
         serves_without_majority: _builtins.bool = ...,
         access: Global___CoreAccess | None = ...,
         backup: _archiver_pb2.CoreBackup | None = ...,
+        tier: _archiver_pb2.CoreTier | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "backup", b"backup", "condition", b"condition"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "backup", b"backup", "condition", b"condition", "tier", b"tier"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "backup", b"backup", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "condition", b"condition", "draining", b"draining", "groups", b"groups", "kept_learner", b"kept_learner", "level", b"level", "may_serve_old", b"may_serve_old", "node", b"node", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "ssh_address", b"ssh_address", "version", b"version", "views", b"views"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "backup", b"backup", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "condition", b"condition", "draining", b"draining", "groups", b"groups", "kept_learner", b"kept_learner", "level", b"level", "may_serve_old", b"may_serve_old", "node", b"node", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "ssh_address", b"ssh_address", "tier", b"tier", "version", b"version", "views", b"views"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1141,6 +1145,7 @@ class CoreNodeView(_message.Message):
     SERVES_WITHOUT_MAJORITY_FIELD_NUMBER: _builtins.int
     ACCESS_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
+    TIER_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     replica_id: _builtins.str
     phase: _builtins.str
@@ -1159,6 +1164,8 @@ class CoreNodeView(_message.Message):
     def access(self) -> Global___CoreAccess: ...
     @_builtins.property
     def backup(self) -> _archiver_pb2.CoreBackup: ...
+    @_builtins.property
+    def tier(self) -> _archiver_pb2.CoreTier: ...
     def __init__(
         self,
         *,
@@ -1176,10 +1183,11 @@ class CoreNodeView(_message.Message):
         serves_without_majority: _builtins.bool = ...,
         access: Global___CoreAccess | None = ...,
         backup: _archiver_pb2.CoreBackup | None = ...,
+        tier: _archiver_pb2.CoreTier | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "backup", b"backup", "condition", b"condition"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "backup", b"backup", "condition", b"condition", "tier", b"tier"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "backup", b"backup", "condition", b"condition", "draining", b"draining", "groups", b"groups", "level", b"level", "node", b"node", "phase", b"phase", "problem", b"problem", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "ssh_address", b"ssh_address", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "backup", b"backup", "condition", b"condition", "draining", b"draining", "groups", b"groups", "level", b"level", "node", b"node", "phase", b"phase", "problem", b"problem", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "ssh_address", b"ssh_address", "tier", b"tier", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -116,6 +116,11 @@ class CoreStub:
                 request_serializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.ArchiverReport.SerializeToString,
                 response_deserializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.ReportBackupResponse.FromString,
                 _registered_method=True)
+        self.ReportTier = channel.unary_unary(
+                '/quorepo.internal.v1.Core/ReportTier',
+                request_serializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.TierReport.SerializeToString,
+                response_deserializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.ReportBackupResponse.FromString,
+                _registered_method=True)
         self.CreateJoinToken = channel.unary_unary(
                 '/quorepo.internal.v1.Core/CreateJoinToken',
                 request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.CoreJoinTokenRequest.SerializeToString,
@@ -260,6 +265,13 @@ class CoreServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportTier(self, request, context):
+        """Tells how the archiver fares with the tier. The core shows it in its status until the next report.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CreateJoinToken(self, request, context):
         """Makes a token with which one node may join, and records it in the directory.
         """
@@ -376,6 +388,11 @@ def add_CoreServicer_to_server(servicer, server):
             'ReportBackup': grpc.unary_unary_rpc_method_handler(
                     servicer.ReportBackup,
                     request_deserializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.ArchiverReport.FromString,
+                    response_serializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.ReportBackupResponse.SerializeToString,
+            ),
+            'ReportTier': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportTier,
+                    request_deserializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.TierReport.FromString,
                     response_serializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.ReportBackupResponse.SerializeToString,
             ),
             'CreateJoinToken': grpc.unary_unary_rpc_method_handler(
@@ -835,6 +852,33 @@ class Core:
             target,
             '/quorepo.internal.v1.Core/ReportBackup',
             quorepo_dot_internal_dot_v1_dot_archiver__pb2.ArchiverReport.SerializeToString,
+            quorepo_dot_internal_dot_v1_dot_archiver__pb2.ReportBackupResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportTier(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.internal.v1.Core/ReportTier',
+            quorepo_dot_internal_dot_v1_dot_archiver__pb2.TierReport.SerializeToString,
             quorepo_dot_internal_dot_v1_dot_archiver__pb2.ReportBackupResponse.FromString,
             options,
             channel_credentials,

@@ -70,6 +70,8 @@ class CoreStub:
     """For the archiver: committed entries that this node has applied."""
     ReportBackup: _grpc.UnaryUnaryMultiCallable[_archiver_pb2.ArchiverReport, _archiver_pb2.ReportBackupResponse]
     """Tells how far the archiver is. The core shows it in its status until the next report."""
+    ReportTier: _grpc.UnaryUnaryMultiCallable[_archiver_pb2.TierReport, _archiver_pb2.ReportBackupResponse]
+    """Tells how the archiver fares with the tier. The core shows it in its status until the next report."""
     CreateJoinToken: _grpc.UnaryUnaryMultiCallable[_core_pb2.CoreJoinTokenRequest, _core_pb2.CoreJoinTokenResponse]
     """Makes a token with which one node may join, and records it in the directory."""
     IdentifyNode: _grpc.UnaryUnaryMultiCallable[_core_pb2.IdentifyNodeRequest, _core_pb2.IdentifyNodeResponse]
@@ -121,6 +123,8 @@ class CoreAsyncStub(CoreStub):
     """For the archiver: committed entries that this node has applied."""
     ReportBackup: _aio.UnaryUnaryMultiCallable[_archiver_pb2.ArchiverReport, _archiver_pb2.ReportBackupResponse]  # type: ignore[assignment]
     """Tells how far the archiver is. The core shows it in its status until the next report."""
+    ReportTier: _aio.UnaryUnaryMultiCallable[_archiver_pb2.TierReport, _archiver_pb2.ReportBackupResponse]  # type: ignore[assignment]
+    """Tells how the archiver fares with the tier. The core shows it in its status until the next report."""
     CreateJoinToken: _aio.UnaryUnaryMultiCallable[_core_pb2.CoreJoinTokenRequest, _core_pb2.CoreJoinTokenResponse]  # type: ignore[assignment]
     """Makes a token with which one node may join, and records it in the directory."""
     IdentifyNode: _aio.UnaryUnaryMultiCallable[_core_pb2.IdentifyNodeRequest, _core_pb2.IdentifyNodeResponse]  # type: ignore[assignment]
@@ -265,6 +269,14 @@ class CoreServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_archiver_pb2.ReportBackupResponse, _abc.Awaitable[_archiver_pb2.ReportBackupResponse]]:
         """Tells how far the archiver is. The core shows it in its status until the next report."""
+
+    @_abc_1.abstractmethod
+    def ReportTier(
+        self,
+        request: _archiver_pb2.TierReport,
+        context: _ServicerContext,
+    ) -> _typing.Union[_archiver_pb2.ReportBackupResponse, _abc.Awaitable[_archiver_pb2.ReportBackupResponse]]:
+        """Tells how the archiver fares with the tier. The core shows it in its status until the next report."""
 
     @_abc_1.abstractmethod
     def CreateJoinToken(

@@ -1,0 +1,46 @@
+"""The tier's part of a core's status."""
+
+from __future__ import annotations
+
+import time
+
+from prometheus_client import Counter
+
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.tier.eviction import Evictor
+from quorepo.internal.v1 import archiver_pb2
+
+
+class TierState:
+    """Lives in the core's event loop."""
+
+    def __init__(self, evictor: Evictor, metrics: ClusterMetrics) -> None:
+        self._evictor, self._metrics = evictor, metrics
+        self._told = archiver_pb2.CoreTier()
+        self._called_at = time.monotonic()
+
+    def report(self, report: archiver_pb2.TierReport) -> None:
+        self._told.report.CopyFrom(report)
+        self._called_at = time.monotonic()
+
+    def note_failed_load(self, problem: str) -> None:
+        self._told.load_problem, self._told.load_failed_ms = problem, time.time_ns() // 1_000_000
+
+    def describe(self) -> archiver_pb2.CoreTier:
+        metrics = self._metrics
+        tier = archiver_pb2.CoreTier(
+            silent_ms=int((time.monotonic() - self._called_at) * 1000),
+            eviction_problem=self._evictor.problem,
+            loads=_total(metrics.tier_loads.labels("loaded")),
+            failed_loads=_total(metrics.tier_loads.labels("failed")),
+            loaded_bytes=_total(metrics.tier_loaded_bytes),
+            evictions=_total(metrics.tier_evictions),
+            evicted_bytes=_total(metrics.tier_evicted_bytes),
+        )
+        tier.MergeFrom(self._told)
+        return tier
+
+
+def _total(counter: Counter) -> int:
+    samples = (sample for metric in counter.collect() for sample in metric.samples)
+    return int(sum(sample.value for sample in samples if sample.name.endswith("_total")))
