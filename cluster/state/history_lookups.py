@@ -61,6 +61,18 @@ def ref_changes(
     ).fetchall()
 
 
+def former_values(
+    connection: Connection, repository_id: str, names: set[bytes]
+) -> dict[bytes, set[bytes]]:
+    """The values that these refs had, as far as the history goes back."""
+    found: dict[bytes, set[bytes]] = {}
+    query = "SELECT name, old_oid FROM ref_changes WHERE repository_id = ? AND old_oid IS NOT NULL"
+    for name, old in connection.execute(query, (repository_id,)):
+        if name in names:
+            found.setdefault(name, set()).add(old)
+    return found
+
+
 def former_paths(connection: Connection, repository_id: str) -> list[tuple[int, str]]:
     """(until when, path) of a repository, the oldest first. Format 2 records none."""
     if not has_access_tables(connection):

@@ -60,6 +60,7 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                lfs_locks             core, guard, lfs_files, reads
     imports    imports               disk, guard, lfs_files, new_repositories, reads, repeats,
                                      visible_repositories, workers
+               mirror_sender         disk, lfs_files, reads, workers
     upkeep     pack_switch           core, disk, reads
                expiry                core, directory, reads, repositories
                pruning               core, disk, pack_switch, reads, room
@@ -182,6 +183,7 @@ from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
 from quorepo.rpc.edge.members.member_changes import Members
 from quorepo.rpc.edge.members.peer_channels import PeerChannels
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.mirrors.sending import MirrorSender
 from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
@@ -443,6 +445,10 @@ class Edge:
     def _wire_imports(self, config: NodeConfig) -> None:
         lfs_imports = LfsImports(
             self.disk, self.lfs_files, self.reads, self.workers, config.imports, config.limits
+        )
+        self.mirror_sender = MirrorSender(
+            self.disk, self.lfs_files, self.reads, self.workers, config.imports,
+            config.git.hidden_prefixes,
         )
         self.imports = Imports(
             self.disk, self.guard, lfs_imports, self.new_repositories, self.reads, self.repeats,

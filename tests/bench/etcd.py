@@ -8,7 +8,6 @@ client is built from etcd_load/ with `go`, both into `$QUOREPO_BENCH_CACHE` (def
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import subprocess
 import time
@@ -17,6 +16,7 @@ from typing import Any
 
 import grpc
 from support.demo import free_base_port
+from support.program_cache import cache_folder
 
 from bench import etcd_kv
 
@@ -24,13 +24,6 @@ _MEMBERS = ("e1", "e2", "e3")
 _READY_TIMEOUT_S = 30.0
 
 Figures = dict[str, Any]  # calls, seconds, p50_ms, p99_ms
-
-
-def cache_folder() -> Path:
-    """Where the programs of comparisons are kept between runs."""
-    path = Path(os.environ.get("QUOREPO_BENCH_CACHE", Path.home() / ".cache/quorepo-bench"))
-    path.mkdir(parents=True, exist_ok=True)
-    return path
 
 
 def _server() -> Path:

@@ -16,8 +16,7 @@ from pathlib import Path
 from support.demo import Demo
 from support.git import WorkTree
 from support.git_lfs import LfsTree
-
-from bench.gitea import Gitea
+from support.gitea import Gitea
 
 _AIMS = {"upload": 1.5, "download": 1.0}  # of Gitea's time
 _MIB = 1024 * 1024

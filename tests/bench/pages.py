@@ -21,9 +21,8 @@ from urllib.parse import quote, urljoin
 
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, git
+from support.gitea import Gitea
 from support.waiting import eventually
-
-from bench.gitea import Gitea
 
 _AIM = 1.0  # of Gitea's time
 _PATIENCE_S = 3600.0

@@ -22,6 +22,7 @@ from urllib.parse import urlsplit
 
 from quorepo.rpc.edge.imports.source_common import Failed, Tally, connections, failure_of, short
 from quorepo.rpc.edge.imports.source_lfs import download_files
+from quorepo.rpc.edge.imports.source_push import serve_push
 from quorepo.storage.logs import LogLevel, configure_logging, fields
 from quorepo.storage.process import die_with_parent
 from quorepo.storage.sampler import offer_samples
@@ -76,6 +77,8 @@ def _serve(request: dict[str, Any], send: Callable[[dict[str, Any]], None]) -> N
     try:
         if "files" in request:
             send({"done": True, **download_files(request, send)})
+        elif "push" in request:
+            send({"done": True, **serve_push(request)})
         else:
             send({"done": True, "received": _fetch(request, send)})
     except Failed as error:

@@ -1,4 +1,4 @@
-"""Downloads one batch of LFS files, in the process of an import (git-lfs's docs/api/batch.md).
+"""Moves one batch of LFS files, in the process of an import (git-lfs's docs/api/batch.md).
 
 It asks only the LFS API below the source's own URL. The links in the answer may lead anywhere, so
 they pass the same address checks, and the import's credential stays with the source's origin. A
@@ -12,7 +12,7 @@ import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, BinaryIO
 
 import msgspec
 import urllib3
@@ -43,6 +43,8 @@ class _Problem(msgspec.Struct):
 
 class _Actions(msgspec.Struct):
     download: _Link | None = None
+    upload: _Link | None = None
+    verify: _Link | None = None
 
 
 class _Object(msgspec.Struct):
@@ -59,16 +61,18 @@ def download_files(
     request: dict[str, Any], send: Callable[[dict[str, Any]], None]
 ) -> dict[str, Any]:
     """Writes each of `request["files"]`, an id, a size and a path. The answer's `reasons` tell for
-    each file why it did not come. Raises Failed for a cause that the next batch would meet too."""
+    each file why it did not come. Raises Failed for a cause that the next batch would meet too.
+
+    With `request["upload"]` it sends the files that the server lacks, and any failure raises.
+    """
     tally = Tally(sys.maxsize, send)
     batch = _Batch(request, tally)
     threading.stack_size(_STACK_BYTES)
     threads = ThreadPoolExecutor(_THREADS)
     try:
         found = batch.ask()
-        reasons = threads.map(
-            lambda file: batch.get(found.get(file[0]), *file[1:]), request["files"]
-        )
+        move = batch.put if request.get("upload") else batch.get
+        reasons = threads.map(lambda file: move(found.get(file[0]), *file[1:]), request["files"])
         return {"reasons": list(reasons), "received": tally.received}
     except URLSchemeUnknown:
         raise Failed("SourceNotAllowed", "an LFS link has a scheme that is not allowed") from None
@@ -90,7 +94,8 @@ class _Batch:
 
     def ask(self) -> dict[str, _Object]:
         objects = [{"oid": oid, "size": size} for oid, size, _path in self._request["files"]]
-        body = {"operation": "download", "transfers": ["basic"], "objects": objects}
+        operation = "upload" if self._request.get("upload") else "download"
+        body = {"operation": operation, "transfers": ["basic"], "objects": objects}
         headers = {"Accept": _TYPE, "Content-Type": _TYPE}
         with self._open("POST", self._url, headers, msgspec.json.encode(body)) as response:
             if response.status != 200:
@@ -116,12 +121,37 @@ class _Batch:
                     self._tally.add(len(piece))
         return ""
 
+    def put(self, found: _Object | None, size: int, path: str) -> str:
+        """An answer without a link means that the server has the file. Raises Failed."""
+        if found is None or found.error:
+            code = found.error.code if found and found.error else "no answer"
+            raise Failed("SourceFailed", f"{self.host} refuses an LFS file ({code})")
+        actions = found.actions or _Actions()
+        if actions.upload:
+            with open(path, "rb") as file:
+                self._deliver("PUT", actions.upload, "application/octet-stream", file, size)
+            if actions.verify:
+                body = msgspec.json.encode({"oid": found.oid, "size": size})
+                self._deliver("POST", actions.verify, _TYPE, body, len(body))
+        return ""
+
+    def _deliver(
+        self, method: str, link: _Link, kind: str, body: bytes | BinaryIO, size: int
+    ) -> None:
+        headers = {"content-type": kind, "accept": _TYPE}
+        headers |= {name.lower(): value for name, value in (link.header or {}).items()}
+        headers.pop("transfer-encoding", None)  # Gitea asks for chunks, and takes a length too
+        headers["content-length"] = str(size)
+        with self._open(method, link.href, headers, body) as response:
+            if response.status // 100 != 2:
+                raise Failed("SourceFailed", f"an LFS upload failed ({response.status})")
+
     def _open(
-        self, method: str, url: str, headers: dict[str, str], body: bytes | None = None
+        self, method: str, url: str, headers: dict[str, str], body: bytes | BinaryIO | None = None
     ) -> contextlib.closing[urllib3.BaseHTTPResponse]:
         """urllib3 drops `Authorization` when a redirect leaves the origin."""
         credential = self._request["authorization"]
-        if credential and _origin(url) != _origin(self._url):  # a source may echo it in a link
+        if credential and origin_of(url) != origin_of(self._url):  # a source may echo it in a link
             headers = {name: value for name, value in headers.items() if credential not in value}
         elif credential and "authorization" not in map(str.lower, headers):
             headers = {**headers, "Authorization": credential}
@@ -141,7 +171,7 @@ class _Batch:
         return contextlib.closing(response)
 
 
-def _origin(url: str) -> tuple[str | None, str | None, int]:
+def origin_of(url: str) -> tuple[str | None, str | None, int]:
     """By the parser that also decides where the connection goes."""
     parts = parse_url(url)
     return parts.scheme, parts.host, parts.port or (443 if parts.scheme == "https" else 80)

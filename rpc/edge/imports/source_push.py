@@ -51,7 +51,7 @@ def _list(request: dict[str, Any]) -> dict[str, Any]:
     refs, offers = [], []
     for line in _packets(body):
         if line.startswith(b"ERR "):
-            raise Failed("SourceFailed", f"the remote says: {_words(line[4:])}")
+            raise Failed("SourceFailed", f"the remote says: {_words(request, line[4:])}")
         if found := _REF.fullmatch(line):
             offers += (found[3] or b"").decode("ascii", "replace").split()
             if found[2].startswith(b"refs/"):
@@ -90,13 +90,15 @@ def _push(request: dict[str, Any]) -> dict[str, Any]:
         verdict, _, rest = line.rstrip(b"\n").partition(b" ")
         name, _, reason = rest.partition(b" ")
         if verdict in (b"ok", b"ng"):
-            verdicts[name] = "" if verdict == b"ok" else _words(reason) or "no reason given"
+            verdicts[name] = (
+                "" if verdict == b"ok" else _words(request, reason) or "no reason given"
+            )
         elif verdict == b"unpack" and rest != b"ok":
             said += b" " + rest
     if not verdicts.keys() >= set(names):
-        words = f"the remote did not report which refs it changed: {_words(said) or 'no reason'}"
-        raise Failed("SourceFailed", words)
-    return {"refused": [verdicts[name] for name in names], "said": _words(said)}
+        why = _words(request, said) or "no reason given"
+        raise Failed("SourceFailed", f"the remote did not report which refs it changed: {why}")
+    return {"refused": [verdicts[name] for name in names], "said": _words(request, said)}
 
 
 @contextlib.contextmanager
@@ -140,7 +142,9 @@ def _packets(body: bytes) -> Iterator[bytes]:
         start += size
 
 
-def _words(text: bytes) -> str:
-    """The remote's own words, as one short line."""
+def _words(request: dict[str, Any], text: bytes) -> str:
+    """The remote's own words, as one short line. They may quote the credential."""
+    for secret in request["authorization"].split()[-1:]:
+        text = text.replace(secret.encode(), b"***")
     line = " ".join(text.decode(errors="replace").split())[:_CHARACTERS_TOLD]
     return "".join(filter(str.isprintable, line))

@@ -13,9 +13,8 @@ from pathlib import Path
 
 from support.demo import free_base_port
 from support.git import ENVIRONMENT
+from support.program_cache import cache_folder
 from support.waiting import eventually
-
-from bench.etcd import cache_folder
 
 VERSION = "1.25.5"
 _USER = "bench"

@@ -1,0 +1,1 @@
+"""Mirrors: repositories that follow another git server, or send each change to one."""

@@ -1,0 +1,209 @@
+"""Brings another server's refs up to a repository's: the transfer of a push mirror.
+
+Owns which refs are sent, deleted or left alone, and the order: LFS files, then objects and refs.
+Must not know who runs a mirror, or when. The process of an import talks to the other server.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from quorepo.cluster.state.history_lookups import former_values
+from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.config.sections import ImportsSection
+from quorepo.rpc.edge.imports.fetching import Ask, Source, SourceFailed, source_process
+from quorepo.rpc.edge.lfs.files import LfsFiles
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.errors import Unavailable
+from quorepo.storage.git.fetch_jobs import BuildPack, Negotiate
+from quorepo.storage.git.fetch_request import FetchRequest
+from quorepo.storage.history.history_source import History
+from quorepo.storage.history.lfs_jobs import FindPointers
+from quorepo.storage.history.merge_base import is_ancestor
+from quorepo.storage.logs import fields
+from quorepo.storage.workers.worker_pool import WorkerPool
+
+log = logging.getLogger(__name__)
+
+_REFS_PER_PUSH = 1000
+_FILES_PER_BATCH = 100  # as git-lfs asks
+# A hook may refuse a whole push because of one ref. Halving finds three such refs among 1,000.
+_SPLITS_MAX = 32
+_COMMIT = 1  # the type of an object in a pack
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class MirrorSender:
+    """The parts that all transfers of a node use."""
+
+    disk: DiskReserve
+    files: LfsFiles
+    reads: Reads
+    workers: WorkerPool
+    config: ImportsSection
+    hidden: tuple[bytes, ...]
+
+    async def send(
+        self, view: RepositoryView, to: Source, matches: Callable[[bytes], bool], overwrite: bool
+    ) -> tuple[int, dict[bytes, str]]:
+        """The number of changed refs, and the reason for each ref that was left alone.
+
+        Raises SourceFailed, SourceNotAllowed, LimitExceeded, StorageFull, Unavailable. Some refs
+        may have changed then.
+        """
+        to.check(self.config)
+        async with source_process(to, self.config) as ask:
+            listing = await ask({"push": []}, _ignore)
+            # Our refs are read after the remote's. An older view would undo newer pushes if the
+            # remote is this very repository, and each undoing would cause another run.
+            fresh = await self.reads.open(view.path)
+            if fresh.repository_id != view.repository_id:
+                raise Unavailable(f"{view.path} was renamed while its mirror ran")
+            transfer = _Transfer(self, fresh, ask, listing)
+            await transfer.run(lambda n: matches(n) and not is_hidden(n, self.hidden), overwrite)
+        return transfer.changed, transfer.left_alone
+
+
+class _Transfer:
+    def __init__(
+        self, parts: MirrorSender, view: RepositoryView, ask: Ask, listing: dict[str, Any]
+    ) -> None:
+        self._parts, self._view, self._ask, self._listing = parts, view, ask, listing
+        self._offers = set(listing["offers"])
+        self._theirs: dict[bytes, bytes] = {}
+        self._splits = 0
+        self._files_sent: set[bytes] = set()
+        self.changed = 0
+        self.left_alone: dict[bytes, str] = {}
+
+    async def run(self, is_mirrored: Callable[[bytes], bool], overwrite: bool) -> None:
+        view, reads = self._view, self._parts.reads
+        theirs = "sha256" if "object-format=sha256" in self._offers else "sha1"
+        if theirs != view.object_format.value:
+            raise SourceFailed(
+                f"the remote has {theirs} ids, and {view.path} has {view.object_format.value} ids",
+                next_step="mirror to a repository with the same object format",
+            )
+        updates, extra = await reads.in_thread(lambda: self._compare(is_mirrored, overwrite))
+        # Deletions go first, because `a` must make way for `a/b`.
+        for names in (await self._deletions(extra, overwrite), updates):
+            for start in range(0, len(names), _REFS_PER_PUSH):
+                await self._send(names[start : start + _REFS_PER_PUSH])
+
+    def _compare(
+        self, is_mirrored: Callable[[bytes], bool], overwrite: bool
+    ) -> tuple[list[bytes], set[bytes]]:
+        """The refs to send, and the refs that only the remote has."""
+        view, updates = self._view, []
+        self._theirs = {bytes.fromhex(n): bytes.fromhex(o) for n, o in self._listing["listed"]}
+        for name, new in view.refs.items():
+            old = self._theirs.get(name)
+            if old == new or not is_mirrored(name):
+                continue
+            if old is None or overwrite or self._is_fast_forward(name, old, new):
+                updates.append(name)
+            else:
+                self.left_alone[name] = f"diverged: the remote has {old.hex()}"
+        # Some servers make the first branch that they get their default branch.
+        updates.sort(key=lambda name: name != view.head)
+        return updates, {n for n in self._theirs if n not in view.refs and is_mirrored(n)}
+
+    def _is_fast_forward(self, name: bytes, old: bytes, new: bytes) -> bool:
+        if name.startswith(b"refs/tags/"):
+            return False
+        packs = self._view.packs
+        are_commits = all(o in packs and packs.object_type(o) == _COMMIT for o in (old, new))
+        return are_commits and is_ancestor(History(packs), old, new)
+
+    async def _deletions(self, extra: set[bytes], overwrite: bool) -> list[bytes]:
+        """Only refs that were deleted here. A ref that we never had is the remote's own."""
+        if not extra:
+            return []
+        view, names = self._view, []
+        former = await self._parts.reads.in_group(
+            view.group, lambda state: former_values(state, view.repository_id, extra)
+        )
+        for name, values in sorted(former.items()):
+            if not overwrite and self._theirs[name] not in values:
+                told = f"deleted here, and the remote has {self._theirs[name].hex()}"
+                self.left_alone[name] = f"diverged: {told}"
+            elif "delete-refs" not in self._offers:
+                self.left_alone[name] = "refused: the remote deletes no refs"
+            else:
+                names.append(name)
+        return names
+
+    async def _send(self, names: Sequence[bytes]) -> None:
+        answer = await self._push(names)
+        if all(answer["refused"]) and len(names) > 1 and self._splits < _SPLITS_MAX:
+            self._splits += 1
+            await self._send(names[: len(names) // 2])
+            await self._send(names[len(names) // 2 :])
+            return
+        for name, reason in zip(names, answer["refused"], strict=True):
+            if reason:
+                said = f" ({answer['said']})" if answer["said"] else ""
+                self.left_alone[name] = f"refused: {reason}{said}"
+                continue
+            self.changed += 1
+            if name in self._view.refs:
+                self._theirs[name] = self._view.refs[name]
+            else:
+                del self._theirs[name]
+
+    async def _push(self, names: Sequence[bytes]) -> dict[str, Any]:
+        """One push. The remote compares each old value, so no work of others is overwritten."""
+        parts, view = self._parts, self._view
+
+        def value(refs: Mapping[bytes, bytes], name: bytes) -> str:
+            return refs.get(name, view.object_format.zero).hex()
+
+        asks = {"side-band-64k", "quiet", f"object-format={view.object_format.value}"}
+        request = {
+            "push": [[n.hex(), value(self._theirs, n), value(view.refs, n)] for n in names],
+            "asks": ["report-status", *sorted(asks & self._offers)],
+            "base": self._listing["base"],
+            "pack_file": "",
+        }
+        tips = list(dict.fromkeys(view.refs[name] for name in names if name in view.refs))
+        if not tips:
+            return await self._ask(request, _ignore)
+        haves = tuple(set(self._theirs.values()))
+        fetch = FetchRequest(2, tuple(tips), haves, True, ofs_delta="ofs-delta" in self._offers)
+        run, packs, timeout_s = parts.workers.run, view.describe(), parts.config.timeout_s
+        found = await run(Negotiate(fetch, tips, []), packs, timeout_s)
+        pointers = await run(FindPointers([], tips, found.common), packs, timeout_s)
+        await self._send_files({one.oid for one in pointers if one.size} - self._files_sent)
+        parts.disk.check_new(0 if found.common else sum(p.pack_bytes for p in view.pack_rows))
+        pack = view.layout.new_upload()
+        try:
+            await run(BuildPack(fetch, found, tips, [], pack), packs, timeout_s)
+            return await self._ask(request | {"pack_file": str(pack)}, _ignore)
+        finally:
+            pack.unlink(missing_ok=True)
+
+    async def _send_files(self, oids: set[bytes]) -> None:
+        view, files = self._view, self._parts.files
+        sizes = await files.sizes(view, oids) if oids else {}
+        if lacking := len(oids) - len(sizes):  # as after an import without its files
+            told = fields(repository=view.path, files=lacking)
+            log.warning("a mirror sends pointers whose LFS files are not here", extra=told)
+        wanted = list(sizes)
+        for start in range(0, len(wanted), _FILES_PER_BATCH):
+            batch = wanted[start : start + _FILES_PER_BATCH]
+            async with contextlib.AsyncExitStack() as opened:
+                for oid in batch:  # loads an evicted file
+                    await opened.enter_async_context(files.open_in(view, oid))
+                named = [[oid.hex(), sizes[oid], str(view.layout.lfs_path(oid))] for oid in batch]
+                await self._ask({"files": named, "upload": True}, _ignore)
+        self._files_sent |= oids
+
+
+def _ignore(_received: int, _objects: int) -> None:
+    """Nobody watches a mirror's progress."""

@@ -1,0 +1,160 @@
+"""The transfer of a push mirror, against git's own server and against quorepo."""
+
+import pytest
+from support.edge import TOKEN
+from support.git import WorkTree, git, refs_in
+from support.grpc_api import serving_api
+from support.http_backend import backend
+from support.importing import answer
+from support.levels import raise_level
+from support.lfs_http import Lfs
+from support.lfs_pointers import pointer
+
+from quorepo.rpc.edge.imports.fetching import Source, SourceFailed
+
+pytestmark = pytest.mark.thorough  # each transfer starts a process
+
+SECRET = "Basic c2VjcmV0"
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    imports = {"allow_http": True, "allow_private": True}
+    with serving_api(tmp_path_factory.mktemp("node") / "data", imports=imports) as api:
+        raise_level(api.under_test)
+        yield api
+
+
+class Pair:
+    """A repository of the node, a clone of it, and an empty repository of git's server."""
+
+    def __init__(self, api, client, path, remote, object_format="sha1"):
+        self.node, self.path, self.url = api.under_test, path, remote.url("app.git")
+        client.repositories.create(path, object_format=object_format)
+        self.work = WorkTree(remote.root / "work", object_format=object_format)
+        self.bare = remote.root / "app.git"
+        git("init", "--quiet", "--bare", f"--object-format={object_format}", str(self.bare))
+        git("-C", str(self.bare), "config", "http.receivepack", "true")
+        self.work.commit("first", {"a": "a"})
+        self.push("main")
+
+    def push(self, *refs):
+        self.work.git("push", "--quiet", self.node.url(self.path), *refs)
+
+    def push_there(self, *refs):
+        self.work.git("push", "--quiet", str(self.bare), *refs)
+
+    def send(self, url="", authorization="", overwrite=False):
+        edge, to = self.node.edge, Source(url or self.url, authorization)
+        view = self.node.do(edge.reads.open(self.path))
+        sent = edge.mirror_sender.send(view, to, lambda name: b"/local/" not in name, overwrite)
+        try:
+            return self.node.do(sent)
+        finally:
+            assert self.node.uploads() == []
+
+    def there(self):
+        return {name.split("/", 2)[2]: oid for name, oid in refs_in(self.bare).items()}
+
+
+@pytest.fixture
+def remote(tmp_path):
+    with backend(tmp_path) as served:
+        yield served
+
+
+@pytest.fixture
+def pair(api, client, path, remote):
+    return Pair(api, client, path, remote)
+
+
+@pytest.mark.parametrize("object_format", ["sha1", "sha256"])
+def test_only_new_objects_of_chosen_refs_go(api, client, path, remote, object_format, monkeypatch):
+    pair = Pair(api, client, path, remote, object_format)
+    monkeypatch.setattr(pair.node.edge.mirror_sender, "hidden", (b"refs/heads/hidden",))
+    git("-C", str(pair.bare), "config", "receive.unpackLimit", "1")
+    pair.work.git("tag", "--annotate", "--message=release", "v1")
+    pair.push("v1")
+    assert pair.send() == (2, {})
+    second = pair.work.commit("second", {"b": "b"})
+    pair.work.commit("secret", {"c": "c"})
+    pair.push(f"{second}:refs/heads/main", "HEAD:refs/heads/hidden", "HEAD:refs/heads/local/a")
+    assert pair.send() == (1, {})
+    assert (pair.there().keys(), pair.there()["main"]) == ({"main", "v1"}, second)
+    packs = pair.bare.glob("objects/pack/*.pack")
+    assert sorted(int.from_bytes(pack.read_bytes()[8:12]) for pack in packs) == [3, 4]
+    git("-C", str(pair.bare), "fsck", "--strict")
+
+
+def test_work_of_the_remote_stays_unless_the_mirror_may_overwrite(pair):
+    pair.push("main:gone", "main:busy")
+    pair.push_there("main", "main:gone")
+    theirs = pair.work.commit("theirs")
+    pair.push_there("main", "main:busy", "main:own")
+    pair.work.git("reset", "--hard", "HEAD~")
+    ours = pair.work.commit("ours")
+    pair.push(":gone", ":busy")
+    pair.push("main", "main:gone/new")
+    changed, left_alone = pair.send()
+    assert (changed, left_alone.keys()) == (2, {b"refs/heads/main", b"refs/heads/busy"})
+    assert pair.there() == {"main": theirs, "busy": theirs, "own": theirs, "gone/new": ours}
+    assert pair.send(overwrite=True) == (2, {})
+    assert pair.there() == {"main": ours, "own": theirs, "gone/new": ours}
+
+
+def test_a_ref_that_moves_meanwhile_is_not_overwritten(pair, remote):
+    theirs = pair.work.commit("theirs")
+    remote.instead = lambda handler: handler.command == "POST" and pair.push_there("main")
+    assert list(pair.send(overwrite=True)[1]) == [b"refs/heads/main"]
+    assert pair.there() == {"main": theirs}
+
+
+def test_a_refused_ref_stops_no_other(pair):
+    hook = pair.bare / "hooks/pre-receive"
+    hook.parent.mkdir(exist_ok=True)
+    hook.write_text("#!/bin/sh\nif grep -q heads/b; then echo b is not for c2VjcmV0; exit 1; fi\n")
+    hook.chmod(0o755)
+    pair.push("main:a", "main:b", "main:c")
+    words = "refused: pre-receive hook declined (b is not for ***)"
+    assert pair.send(authorization=SECRET) == (3, {b"refs/heads/b": words})
+    assert pair.there().keys() == {"main", "a", "c"}
+
+
+def test_the_credential_follows_no_redirect_to_another_origin(pair, remote, tmp_path):
+    with backend(tmp_path) as first:
+        first.instead = lambda it: answer(it, 302, Location=remote.url(it.path[1:])) or True
+        assert pair.send(first.url("app.git"), SECRET) == (1, {})
+    assert [given for _path, given in first.seen] == [SECRET]
+    assert [given for _path, given in remote.seen] == ["", ""]
+
+
+def test_lfs_files_go_before_the_refs(pair, client, path):
+    content, address = b"large" * 100_000, pair.node.address
+    Lfs(address, path).upload(content)
+    pair.work.commit("large", {"a.bin": pointer(content)})
+    pair.push("main")
+    with pytest.raises(SourceFailed, match="serves no LFS"):
+        pair.send()
+    assert pair.there() == {}
+    client.repositories.create(f"{path}-2")
+    assert pair.send(f"http://{address}/{path}-2", f"Bearer {TOKEN}") == (1, {})
+    assert Lfs(address, f"{path}-2").download(content) == content
+
+
+def test_a_mirror_to_itself_undoes_nothing(pair):
+    node = pair.node
+    old = node.do(node.edge.reads.open(pair.path))
+    pair.work.commit("second")
+    pair.push("main")
+    itself = Source(f"http://{node.address}/{pair.path}", f"Bearer {TOKEN}")
+    assert node.do(node.edge.mirror_sender.send(old, itself, lambda _: True, True)) == (0, {})
+
+
+@pytest.mark.slow
+def test_ten_thousand_refs(pair):
+    head = pair.work.head()
+    lines = "".join(f"{head} refs/tags/t{number:05}\n" for number in range(9_999))
+    (pair.work.path / ".git/packed-refs").write_text(lines)
+    pair.push("--tags")
+    assert pair.send() == (10_000, {})
+    assert len(pair.there()) == 10_000
