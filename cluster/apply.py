@@ -26,7 +26,7 @@ from quorepo.cluster.state.shared_entries import results_in
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.fork_folders import Fork, make_forks
-from quorepo.storage.disk.inventory import repository_ids, repository_packs
+from quorepo.storage.disk.inventory import is_stored, repository_ids, repository_packs
 from quorepo.storage.disk.layout import (
     GroupLayout,
     PackNowhere,
@@ -74,8 +74,9 @@ class DiskActions:
         on_stored: Callable[[log_pb2.PackAddition], None] = lambda pack: None,
         on_placed: Callable[[bytes], None] = lambda digest: None,
         on_lost: Callable[[bytes], bool] = lambda digest: False,
+        is_held: Callable[[bytes], bool] = lambda digest: False,
     ) -> None:
-        """Takes three callbacks.
+        """Takes four callbacks.
 
         `on_stored(pack)` is called once a pack that came in its entry can be read.
 
@@ -84,11 +85,14 @@ class DiskActions:
 
         `on_lost(digest)` is called for a pack that is not on this disk. It returns whether the pack
         will be fetched again; if not, apply fails.
+
+        `is_held(digest)` tells whether a pack is anywhere on this disk.
         """
         self._layout = layout
         self._on_stored = on_stored
         self._on_placed = on_placed
         self._on_lost = on_lost
+        self._is_held = is_held
         self.batch: Sequence[Entry] = ()  # the entries being applied, for log lines
         self._ensured: set[str] = set()  # repositories whose folder is there, durably
         self._lock = threading.Lock()
@@ -122,6 +126,15 @@ class DiskActions:
         if len(self._places) > _PLACES_MAX:
             del self._places[next(iter(self._places))]
         self._on_placed(digest)
+
+    def evicted(self, stored: Fork) -> set[bytes]:
+        layout, repository_id = self._layout, stored.repository_id
+        if (layout.retired / layout.repository(repository_id).name).is_dir():
+            self._ensure(repository_id, stored.object_format)  # with all that eviction has left
+        owner = stored.source_id or repository_id
+        absent = {one for one in stored.digests if not is_stored(layout.repositories, owner, one)}
+        # A fork is as cold as its source. A push or a replacement has brought its pack.
+        return absent if stored.source_id else set(itertools.filterfalse(self._is_held, absent))
 
     def fork(self, forks: Sequence[Fork]) -> set[str]:
         made = make_forks(self._layout, forks)
@@ -251,6 +264,7 @@ class ApplyThread:
                 functools.partial(self._stored, group),
                 functools.partial(held.add, group),
                 functools.partial(self._note_lost, group),
+                functools.partial(held.has, group),
             )
             for group, layout in layouts.items()
         }

@@ -10,6 +10,7 @@ import contextlib
 import hashlib
 import itertools
 import os
+import sqlite3
 import threading
 import uuid
 from collections.abc import Iterable, Iterator
@@ -17,6 +18,7 @@ from pathlib import Path
 
 from quorepo.cluster.state.pack_table import pack_holders
 from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.tier_lookups import stored_among
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.layout import (
     GroupLayout,
@@ -29,6 +31,7 @@ from quorepo.storage.errors import CorruptPack, InvalidArgument, NotFound, Quore
 from quorepo.storage.failpoints import failpoint
 
 _DIGEST_BYTES = 32
+_HOLDERS_MAX = 100  # that are looked at for a pack which may be evicted
 
 
 def check_header(header: peer_pb2.PackHeader, pack_bytes_max: int) -> None:
@@ -256,7 +259,25 @@ def _places(layout: GroupLayout, header: peer_pb2.PackHeader, part: int) -> Iter
         yield layout.deleted_pack_paths(header.repository_id, header.digest)[part]
     # Removed since, but a replica that catches up by the log needs it first.
     yield layout.retired_pack_paths(header.digest)[part]
-    yield from (paths[part] for paths in pack_copies(layout, header.digest))
+    yield from (paths[part] for paths in _copies(layout, header.digest))
+
+
+def _copies(layout: GroupLayout, digest: bytes) -> Iterable[tuple[Path, Path]]:
+    """The pack in other repositories. A pack that a tier has is not worth a search of all."""
+
+    def holders_if_stored(connection: sqlite3.Connection) -> list[str] | None:
+        holders = itertools.islice(pack_holders(connection, digest), _HOLDERS_MAX)
+        return list(holders) if stored_among(connection, [digest]) else None
+
+    try:
+        with contextlib.closing(StateReader(layout)) as reader:
+            holders = reader.read(holders_if_stored)
+    except QuorepoError:  # no state just now
+        holders = None
+    if holders is None:
+        return pack_copies(layout, digest)
+    places = layout.pack_paths, layout.deleted_pack_paths
+    return (paths(holder, digest) for holder in holders for paths in places)
 
 
 def _open_part(layout: GroupLayout, header: peer_pb2.PackHeader, part: int) -> int:

@@ -4,7 +4,8 @@ that has them.
 A replica holds the packs of every entry that it applied (cluster/DESIGN.md, invariant 2), unless
 its disk lost files. Apply reports such a pack at once. A lost pack is on record (status, metric)
 until it is back. Owns that record. Does not check the bytes of files that exist. Must not move
-folders of repositories that are deleted: apply does. An LFS file counts as a pack.
+folders of repositories that are deleted: apply does. An LFS file counts as a pack. A pack that
+a tier has is never missing: its next use loads it.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from quorepo.cluster.state.pack_table import (
     pack_holders,
 )
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.stored_files import must_hold, stored_page, stored_totals
+from quorepo.cluster.state.stored_files import must_hold, outside_tier, stored_page, stored_totals
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.inventory import is_stored
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository, promote_pack, retire_packs
@@ -177,12 +178,14 @@ class PackRepair:
             return
         log.warning("packs are missing", extra=fields(group=group, packs=len(known.missing)))
         for place in list(known.missing):
+            look = functools.partial(self._in_thread, self._missing_among, group, [place])
             try:
-                is_missing = await self._in_thread(self._missing_among, group, [place])
+                # The second look: the peers may have evicted a pack whose row has just come here.
+                is_missing = await look() and not await self._restore(group, place) and await look()
             except QuorepoError as error:
                 log.info("missing packs not fetched", extra=fields(group=group, error=str(error)))
                 return
-            if not is_missing or await self._restore(group, place):
+            if not is_missing:
                 known.discard(place)
                 gauge.set(len(self._known[group].missing))  # a newer look may have ended meanwhile
 
@@ -194,7 +197,7 @@ class PackRepair:
         return self._readers[group].read(
             lambda connection: [
                 place
-                for place in absent
+                for place in outside_tier(connection, absent)
                 if not _there(layout, place, deleted=_is_deleted(connection, place))
                 and must_hold(connection, place)
             ]

@@ -6,6 +6,7 @@ Owns the record of the running and of the last pass. A damaged file is moved to
 groups/<group>/damaged/ for diagnosis; it stays in its place until a good copy is here, since most
 of it may be readable. pack_repair.py handles missing files, and is triggered at the end of a pass.
 An LFS file counts as a pack, but its damaged bytes are not kept: they may be gigabytes.
+An evicted pack is left out, and is not loaded.
 Reads and hashes on threads; must not hold up the event loop.
 """
 
@@ -20,8 +21,9 @@ import itertools
 import logging
 import math
 import os
+import sqlite3
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -35,8 +37,10 @@ from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.state.pack_table import PackPlace
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.stored_files import must_hold, stored_page, stored_totals
+from quorepo.cluster.state.stored_files import must_hold, outside_tier, stored_page, stored_totals
+from quorepo.cluster.state.tier_lookups import stored_among
 from quorepo.internal.v1 import core_pb2
+from quorepo.storage.disk.inventory import is_stored
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, write_durably
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.disk.links import CopyFailed, share
@@ -92,6 +96,8 @@ class Scrubber:
         # By inode and time of change. A pass reads a file that forks share only once.
         self._shared_digests: dict[tuple[int, int], bytes] = {}
         self._report = core_pb2.CoreNodeVerification(node=node)
+        # Fetches a stored file from a store as from a peer. False: the file is not stored.
+        self.from_store: Callable[[bytes], Awaitable[bool]] | None = None
 
     async def verify(self, request: core_pb2.CoreVerifyRequest) -> core_pb2.CoreNodeVerification:
         """The progress of the pass; `start` begins a pass unless one is running. Returns a copy, so
@@ -190,11 +196,16 @@ class Scrubber:
                 continue
             last_s.update(dict.fromkeys(due, now_s))
             self._shared_digests.clear()
+            checked = set()
             with _skipping("suspect packs not checked", group):
                 for digest in sorted(due):
                     async for place in self._places(group, digest):
+                        checked.add(digest)
                         await self._check(group, place, self._report)
-            await self._repair_missing(self._report)
+            for digest in due - checked:  # an eviction must not hide damage that comes later
+                del last_s[digest]
+            if checked:
+                await self._repair_missing(self._report)
 
     async def _repair_missing(self, report: core_pb2.CoreNodeVerification) -> int:
         """After checks; returns how many packs are still at fault."""
@@ -205,6 +216,8 @@ class Scrubber:
                 layout = self._layouts[fault.group]
                 paths = _paths(layout, fault.repository_id, fault.digest)
                 fault.healed = all(path.exists() for path in paths)
+                with _skipping("tier not asked", fault.group):
+                    fault.healed = fault.healed or await self._is_stored(fault.group, fault.digest)
         unhealed = {fault.group for fault in report.faults if not fault.healed}
         for group, layout in self._layouts.items():
             if group not in unhealed:
@@ -222,6 +235,8 @@ class Scrubber:
         read = self._readers[group].read
         if not kind or not await self._in_thread(read, functools.partial(must_hold, place=place)):
             return  # it is right, or a transaction took it out meanwhile
+        if kind == "missing" and await self._is_stored(group, place.digest):
+            return  # evicted meanwhile
         self._metrics.scrub_faults.labels(group, kind).inc()
         log.error(
             f"a stored pack is {kind}",
@@ -246,6 +261,10 @@ class Scrubber:
             report.faults[known.index(name)].CopyFrom(fault)
         elif len(known) < _FAULTS_MAX:
             report.faults.append(fault)
+
+    async def _is_stored(self, group: int, digest: bytes) -> bool:
+        lookup = functools.partial(stored_among, names=[digest])
+        return bool(await self._in_thread(self._readers[group].read, lookup))
 
     async def _fault_of(self, paths: Sequence[Path], place: PackPlace) -> str:
         """The kind of the fault; empty if the files are right."""
@@ -310,16 +329,21 @@ class Scrubber:
             self._host.run_on(group, lambda _: self._held.discard(group, place.digest))
         )
         header = pack_header(group, place)
-        await self._packs.fetch(self._sources(group, ""), header, pace=self._pace)
+        try:
+            await self._packs.fetch(self._sources(group, ""), header, pace=self._pace)
+        except Unavailable:
+            if self.from_store is None or not await self.from_store(place.digest):
+                raise
 
     async def _places(self, group: int, digest: bytes | None = None) -> AsyncIterator[PackPlace]:
-        """The live packs, or those with one digest. Holds one page, and no transaction."""
-        after = None
+        """The live packs that are not evicted, or those with one digest. Holds one page, and no
+        transaction."""
+        after, read = None, self._readers[group].read
         while page := await self._in_thread(
-            self._readers[group].read,
-            functools.partial(stored_page, after=after, digest=digest),
+            read, functools.partial(stored_page, after=after, digest=digest)
         ):
-            for place in page:
+            not_evicted = functools.partial(_not_evicted, self._layouts[group], page)
+            for place in await self._in_thread(read, not_evicted):
                 yield place
             after = page[-1]
 
@@ -343,6 +367,19 @@ def _paths(layout: GroupLayout, repository_id: str, digest: bytes) -> Sequence[P
     if layout.repository(repository_id).is_dir():
         return layout.pack_paths(repository_id, digest)
     return layout.deleted_pack_paths(repository_id, digest)
+
+
+def _not_evicted(
+    layout: GroupLayout, places: Sequence[PackPlace], connection: sqlite3.Connection
+) -> list[PackPlace]:
+    def is_here(place: PackPlace) -> bool:
+        if oid := lfs_oid(place.digest):
+            return layout.lfs_path(oid).exists()
+        key = place.repository_id, place.digest
+        return is_stored(layout.repositories, *key) or is_stored(layout.retired, *key)
+
+    unstored = set(outside_tier(connection, places))
+    return [place for place in places if place in unstored or is_here(place)]
 
 
 def _hash_block(descriptor: int, hasher: Any) -> int:

@@ -23,7 +23,7 @@ from quorepo.cluster.snapshot.staging import FORMAT_VERSION
 from quorepo.cluster.state.database import connect_reader
 from quorepo.cluster.state.machine import Position
 from quorepo.cluster.state.store import StateStore
-from quorepo.cluster.state.stored_files import stored_files
+from quorepo.cluster.state.stored_files import outside_tier, stored_files
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
@@ -44,6 +44,7 @@ _BUSY_TIMEOUT_S = 5.0
 class _Copy:
     path: Path
     manifest: peer_pb2.SnapshotManifest
+    files: frozenset[bytes]  # that a puller fetches
     made_at: float
     used_at: float
     readers: int = 0
@@ -78,6 +79,11 @@ class SnapshotSource:
         self._expire(group)
         return min((copy.manifest.index for copy in self._copies[group]), default=None)
 
+    def pinned_files(self, group: int) -> frozenset[bytes]:
+        """The packs and LFS files that pullers still fetch: not to be evicted."""
+        self._expire(group)
+        return frozenset().union(*(copy.files for copy in self._copies[group]))
+
     async def open(self, request: peer_pb2.OpenSnapshotRequest) -> peer_pb2.SnapshotManifest:
         """A snapshot at or behind `index_min`. Raises NotFound, StorageFull, Unavailable."""
         group = request.group
@@ -104,43 +110,48 @@ class SnapshotSource:
     async def _make(self, group: int, store: StateStore) -> _Copy:
         started = time.perf_counter()
         loop = asyncio.get_running_loop()
-        path, manifest = await loop.run_in_executor(None, self._make_files, group, store)
+        path, manifest, files = await loop.run_in_executor(None, self._make_files, group, store)
         self._metrics.snapshot_made(group, manifest.database_bytes, time.perf_counter() - started)
         log.info(
             "snapshot made",
             extra=fields(group=group, index=manifest.index, bytes=manifest.database_bytes),
         )
         now = self._monotonic()
-        return _Copy(path, manifest, now, now)
+        return _Copy(path, manifest, files, now, now)
 
-    def _make_files(self, group: int, store: StateStore) -> tuple[Path, peer_pb2.SnapshotManifest]:
+    def _make_files(
+        self, group: int, store: StateStore
+    ) -> tuple[Path, peer_pb2.SnapshotManifest, frozenset[bytes]]:
         folder = _folder(self._layouts[group])
         folder.mkdir(mode=0o700, exist_ok=True)
         self._space.check_new(store.path.stat().st_size)
         path = folder / f"{uuid.uuid4().hex}.sqlite3"
         try:
             position = store.copy_to(path)
-            return path, self._describe(path, position)
+            return path, *self._describe(path, position)
         except FatalError as error:
             # It only read the state; whatever is wrong with this disk, nothing was lost by it.
             path.unlink(missing_ok=True)
             raise Unavailable(f"the snapshot could not be made: {error}") from error
 
-    def _describe(self, path: Path, position: Position) -> peer_pb2.SnapshotManifest:
+    def _describe(
+        self, path: Path, position: Position
+    ) -> tuple[peer_pb2.SnapshotManifest, frozenset[bytes]]:
         digest = hashlib.sha256()
         with open(path, "rb") as file:
             while block := file.read(_HASH_BYTES):
                 digest.update(block)
         connection = connect_reader(path, _BUSY_TIMEOUT_S)
         try:
-            sizes = {p.digest: p.pack_bytes + p.index_bytes for p in stored_files(connection)}
+            places = outside_tier(connection, stored_files(connection))
+            sizes = {p.digest: p.pack_bytes + p.index_bytes for p in places}
         finally:
             connection.close()
         if position.configuration is None:
             configuration = self._founding
         else:
             configuration = log_pb2.Configuration.FromString(position.configuration)
-        return peer_pb2.SnapshotManifest(
+        manifest = peer_pb2.SnapshotManifest(
             format_version=FORMAT_VERSION,
             group=position.group,
             index=position.applied_index,
@@ -152,6 +163,7 @@ class SnapshotSource:
             pack_count=len(sizes),
             pack_bytes=sum(sizes.values()),
         )
+        return manifest, frozenset(sizes)
 
     async def read(
         self,

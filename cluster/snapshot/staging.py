@@ -34,7 +34,7 @@ from quorepo.cluster.state.generations import install
 from quorepo.cluster.state.machine import load_position
 from quorepo.cluster.state.pack_table import PackPlace, live_packs
 from quorepo.cluster.state.store import StateStore
-from quorepo.cluster.state.stored_files import stored_files
+from quorepo.cluster.state.stored_files import outside_tier, stored_files
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.layout import (
     GroupLayout,
@@ -160,7 +160,7 @@ class StagedSnapshot:
         return position.applied_index, position.applied_term
 
     def packs(self) -> list[PackPlace]:
-        """The packs without which the snapshot must not come into force.
+        """The packs without which the snapshot must not come into force: those that no tier has.
 
         Raises CorruptPack, and InvalidArgument for a state that this program doesn't know.
         """
@@ -176,7 +176,7 @@ class StagedSnapshot:
     ) -> Iterator[PackPlace]:
         try:
             with self._reading() as connection:
-                yield from places(connection)
+                yield from outside_tier(connection, places(connection))
         except sqlite3.Error as error:
             self.discard()
             raise CorruptPack(f"the snapshot's pack table cannot be read: {error}") from error

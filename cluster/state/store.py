@@ -23,9 +23,10 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
 import sqlite3
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Protocol, TypeVar
 
@@ -48,10 +49,12 @@ from quorepo.cluster.state.generations import (
 from quorepo.cluster.state.machine import Position, apply_entries, load_position
 from quorepo.cluster.state.pack_table import has_pack, pack_holders
 from quorepo.cluster.state.recovery_schema import repository_cut
+from quorepo.cluster.state.tier_lookups import stored_among
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.disk_space import make_room
 from quorepo.storage.disk.fork_folders import Fork
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file
+from quorepo.storage.disk.lfs_files import lfs_name
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.objectformat import ObjectFormat
@@ -63,6 +66,10 @@ T = TypeVar("T")
 
 class FileActions(Protocol):
     """What apply does to files; all are idempotent, and repeated after a crash."""
+
+    def evicted(self, stored: Fork) -> set[bytes]:
+        """Those of a repository's new packs, which a tier has, that this disk cannot give to the
+        repository without a search. They stay absent. The source's id is empty except in a fork."""
 
     def fork(self, forks: Sequence[Fork]) -> set[str]:
         """Gives forks their packs, durably, before the commit. Returns the ids of the forks that
@@ -92,9 +99,9 @@ class FileActions(Protocol):
         """Moves removed packs (repository id, digest) away, after the commit is durable."""
 
 
-def _fork_of(effect: Applied) -> Fork:
+def _fork_of(effect: Applied, evicted: Container[tuple[str, bytes]]) -> Fork:
     repository_id, _, object_format = effect.promote[0]
-    digests = tuple(digest for _, digest, _ in effect.promote)
+    digests = tuple(one for _, one, _ in effect.promote if (repository_id, one) not in evicted)
     return Fork(repository_id, effect.source, object_format, digests)
 
 
@@ -118,7 +125,7 @@ class StateStore:
         self.sync_files: Callable[[], None] = lambda: None
         # Told of a repository that is not as on the node that proposed a change of it.
         self.on_difference: Callable[[str], None] = lambda repository_id: None
-        # Told of the LFS files that a committed entry has added.
+        # Told of the LFS files that a committed entry has added, unless a tier has them.
         self.on_lfs_files: Callable[[Sequence[bytes]], None] = lambda oids: None
         self._position = load_position(connection)
 
@@ -210,18 +217,21 @@ class StateStore:
                     if effect.differs:
                         self.on_difference(effect.differs)
                     if effect.lfs_oids:
-                        self.on_lfs_files(effect.lfs_oids)
+                        self.on_lfs_files(self._unstored(effect.lfs_oids))
             return [effect.result for effect in effects]
 
     def _commit(self, entries: Sequence[Entry], files: FileActions) -> list[Applied]:
         with self._transaction():
             effects = apply_entries(self._connection, entries)
             position = load_position(self._connection)
-            forks = [_fork_of(effect) for effect in effects if effect.source and effect.promote]
+            evicted = {pack for effect in effects for pack in self._evicted(effect, files)}
+            forks = [_fork_of(one, evicted) for one in effects if one.source and one.promote]
             forked = files.fork(forks) if forks else set()
             for effect in effects:
                 for repository_id, digest, object_format in effect.promote:
                     if effect.source and repository_id in forked:
+                        continue
+                    if (repository_id, digest) in evicted:
                         continue
                     failpoint("state.apply.before_promote")
                     holders = self._holders(digest, effect.source, effects)
@@ -233,6 +243,20 @@ class StateStore:
         failpoint("state.apply.after_commit")
         self._position = position
         return effects
+
+    def _evicted(self, effect: Applied, files: FileActions) -> Iterator[tuple[str, bytes]]:
+        """The packs (repository id, digest) of `effect.promote` that a load will bring."""
+        for (repository_id, object_format), packs in itertools.groupby(
+            effect.promote, lambda pack: (pack[0], pack[2])
+        ):
+            if stored := stored_among(self._connection, (digest for _, digest, _ in packs)):
+                digests = tuple(file.digest for file in stored)
+                absent = files.evicted(Fork(repository_id, effect.source, object_format, digests))
+                yield from ((repository_id, digest) for digest in absent)
+
+    def _unstored(self, oids: Sequence[bytes]) -> list[bytes]:
+        stored = {file.digest for file in stored_among(self._connection, map(lfs_name, oids))}
+        return [oid for oid in oids if lfs_name(oid) not in stored]
 
     def _holders(self, digest: bytes, source: str, effects: Iterable[Applied]) -> Iterator[str]:
         """Repositories whose folders should have the pack while this batch is not committed."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from sqlite3 import Connection
 
 from quorepo.cluster.state.lfs_lookups import live_lfs_files, live_lfs_page, live_lfs_totals
@@ -14,7 +14,10 @@ from quorepo.cluster.state.pack_table import (
     live_packs_page,
     live_totals,
 )
+from quorepo.cluster.state.tier_lookups import stored_among
 from quorepo.storage.disk.lfs_files import lfs_oid
+
+_PAGE_PLACES = 1000
 
 
 def stored_files(connection: Connection) -> Iterator[PackPlace]:
@@ -33,6 +36,14 @@ def stored_page(
         return live_lfs_page(connection, after_oid or b"")
     only = lfs_oid(digest)
     return [] if only is None else live_lfs_page(connection, after_oid or b"", only)
+
+
+def outside_tier(connection: Connection, places: Iterable[PackPlace]) -> Iterator[PackPlace]:
+    """The places whose file no tier has. Only such a file is missing when it is absent."""
+    rest = iter(places)
+    while page := list(itertools.islice(rest, _PAGE_PLACES)):
+        stored = {file.digest for file in stored_among(connection, {one.digest for one in page})}
+        yield from (place for place in page if place.digest not in stored)
 
 
 def must_hold(connection: Connection, place: PackPlace) -> bool:

@@ -1,12 +1,14 @@
 """Makes the folders of many forks with one round of syncs.
 
-A fork's folder has no file of its own: HEAD, config, packs and derived files are links to the
-source's files. Must not know the state. OSError passes through.
+A fork's folder has no file of its own: HEAD, config, packs, derived files and peeled tags are
+links to the source's files. Must not know the state. OSError passes through.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import os
 import shutil
 from collections.abc import Iterable
 from pathlib import Path
@@ -25,6 +27,7 @@ from quorepo.storage.disk.syncing import fsync_paths
 from quorepo.storage.objectformat import ObjectFormat
 
 _SETTINGS = ("HEAD", "config")
+_PEELED = "peeled"  # storage/git/peeled_file.py
 
 
 class Fork(NamedTuple):
@@ -47,7 +50,8 @@ def make_forks(layout: GroupLayout, forks: Iterable[Fork]) -> list[Fork]:
     """Makes the folders with all their packs, durably, and returns the forks that it made.
 
     Leaves a fork out if it has a folder already, or if a file of its source cannot be linked.
-    `ensure_repository` and `promote_pack` handle those cases.
+    `ensure_repository` and `promote_pack` handle those cases. A fork that takes neither packs nor
+    peeled tags from an evicted source gets no folder.
     """
     made: dict[Path, Fork] = {}
     files_of = functools.cache(functools.partial(_files_of, layout))
@@ -55,6 +59,10 @@ def make_forks(layout: GroupLayout, forks: Iterable[Fork]) -> list[Fork]:
     for fork in forks:
         home = layout.repository(fork.repository_id)
         if home.exists() or (layout.retired / home.name).exists():
+            continue
+        peeled = layout.repository(fork.source_id) / _PEELED
+        has_peeled = peeled.exists()
+        if not (fork.digests or has_peeled):
             continue
         building = begin_repository(home)
         files = files_of(fork.source_id, fork.object_format, fork.digests)
@@ -64,6 +72,9 @@ def make_forks(layout: GroupLayout, forks: Iterable[Fork]) -> list[Fork]:
         except OSError:  # the slow way needs fewer links, and reports what it cannot do
             shutil.rmtree(building)
             continue
+        if has_peeled:
+            with contextlib.suppress(OSError):  # without the file, the first listing loads
+                os.link(peeled, building / _PEELED)
         made[home] = fork
         # `store_pack` may have written the source's packs a moment ago.
         unsynced.update((file.path, None) for file in files if file.is_pack)
