@@ -12,6 +12,7 @@ from quorepo.rpc.client import (
     tier_types,
     types,
     undo_types,
+    webhook_types,
 )
 from quorepo.rpc.client.access_types import *  # noqa: F403
 from quorepo.rpc.client.audit_types import *  # noqa: F403
@@ -24,10 +25,12 @@ from quorepo.rpc.client.profile_types import *  # noqa: F403
 from quorepo.rpc.client.tier_types import *  # noqa: F403
 from quorepo.rpc.client.types import *  # noqa: F403
 from quorepo.rpc.client.undo_types import *  # noqa: F403
+from quorepo.rpc.client.webhook_types import *  # noqa: F403
 
 __all__ = [
     *types.__all__,
     *access_types.__all__,
+    *webhook_types.__all__,
     *audit_types.__all__,
     *backup_types.__all__,
     *cluster_types.__all__,

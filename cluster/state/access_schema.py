@@ -12,6 +12,9 @@ import sqlite3
 
 ACCESS_FORMAT = 3
 BINDING = "binding"  # a kind in `policies`, on the scope `/` and with the name ISSUER/BINDING
+# Kinds in `policies`. A webhook's name is its id, and the name of a skip is WEBHOOK/DELIVERY.
+WEBHOOK, WEBHOOK_SKIP = "webhook", "webhook skip"
+WEBHOOK_CURSOR, WEBHOOK_STATE = "webhook cursor", "webhook state"
 ID_BYTES = 8  # the start of a credential's digest names it among the credentials of its user
 
 # Single statements, because `executescript` would commit the batch that is being applied.

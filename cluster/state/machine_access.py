@@ -14,6 +14,10 @@ from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_schema import (
     BINDING,
     ID_BYTES,
+    WEBHOOK,
+    WEBHOOK_CURSOR,
+    WEBHOOK_SKIP,
+    WEBHOOK_STATE,
     add_access_tables,
     has_access_tables,
 )
@@ -203,9 +207,27 @@ def _set_policy(context: Context, command: access_pb2.SetPolicy) -> Applied:
         _write(context, "INSERT OR REPLACE INTO policies VALUES (?, ?, ?, ?)", *key, command.record)
         return _done(context, f"{command.kind} set", command.name, command.scope, command.summary)
     if _write(context, "DELETE FROM policies WHERE kind = ? AND scope = ? AND name = ?", *key):
+        if command.kind == WEBHOOK:
+            _write(
+                context,
+                "DELETE FROM policies WHERE kind IN (?, ?, ?) AND scope = ? AND name GLOB ?",
+                *(WEBHOOK_CURSOR, WEBHOOK_SKIP, WEBHOOK_STATE, command.scope, f"{command.name}*"),
+            )
         return _done(context, f"{command.kind} remove", command.name, command.scope)
     named = f" for {command.name!a}" if command.name else ""
     return _missing(f"there is no {command.kind}{named} on exactly {path!a}")
+
+
+def _note_deliveries(context: Context, command: access_pb2.NoteDeliveries) -> Applied:
+    statement = (
+        "INSERT OR REPLACE INTO policies SELECT ?, scope, name, ? FROM policies"
+        " WHERE kind = ? AND scope = ? AND name = ?"
+    )
+    for note in command.notes:
+        _write(context, statement, WEBHOOK_CURSOR, note.cursor, WEBHOOK, note.scope, note.name)
+        if note.HasField("state"):
+            _write(context, statement, WEBHOOK_STATE, note.state, WEBHOOK, note.scope, note.name)
+    return _result(context)
 
 
 def _set_issuer(context: Context, command: access_pb2.SetIssuer) -> Applied:
@@ -263,6 +285,7 @@ _KINDS: Mapping[str, Callable[[Context, Any], Applied]] = {
     "set_grant": _set_grant,
     "revoke_below": _revoke_below,
     "set_policy": _set_policy,
+    "note_deliveries": _note_deliveries,
     "set_issuer": _set_issuer,
     "revoke_issued": _revoke_issued,
     "set_signing_key": _set_signing_key,

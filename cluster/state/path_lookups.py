@@ -45,6 +45,14 @@ def first_change(connection: Connection, repository_id: str) -> PathChange | Non
     return next(iter(_changes(connection, "repository_id = ?", (repository_id,), 1)), None)
 
 
+def path_at(connection: Connection, repository_id: str, index: int) -> str:
+    """A repository's path at an entry of the storage group; empty if no rename followed."""
+    wanted = "repository_id = ? AND new_path != '' AND after_index >= ?"
+    return "".join(
+        each.old_path for each in _changes(connection, wanted, (repository_id, index), 1)
+    )
+
+
 def release_after(connection: Connection, repository_id: str, counter: int) -> PathChange | None:
     """The release of the path that a repository had at the deletion with this revision counter."""
     wanted = "repository_id = ? AND new_path = '' AND tombstone >= ?"

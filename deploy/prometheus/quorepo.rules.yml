@@ -256,6 +256,12 @@ groups:
         annotations:
           summary: "auth.tokens_file differs between the nodes of {{ $labels.job }}: a token may work on some nodes only"
           action: "quorepo cluster health names the nodes; copy the right file to every node"
+      - alert: QuorepoWebhookStuck
+        expr: max by (job) (quorepo_health_problems{kind="webhook_stuck"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A webhook of {{ $labels.job }} has not delivered an event for five minutes, has lost its owner, or has lost events to a cut"
+          action: "quorepo cluster health names the webhook and the cause; quorepo webhook deliveries PATH shows what waits"
       - alert: QuorepoIssuerKeysOld
         expr: max by (job) (quorepo_health_problems{kind="issuer_keys_old"}) > 0
         labels: {severity: warning}

@@ -61,6 +61,7 @@ _COMMANDS = {
     ),
     "user": ("quorepo.rpc.cli.user", "Manage users, their tokens and keys, and groups."),
     "access": ("quorepo.rpc.cli.access.command", "Control access to repositories."),
+    "webhook": ("quorepo.rpc.cli.webhook", "Tell other servers of pushes."),
     "audit": ("quorepo.rpc.cli.audit", "List the changes, refusals and reads of a path."),
     "cluster": ("quorepo.rpc.cli.cluster.command", "Check and repair the whole cluster."),
     "backup": ("quorepo.rpc.cli.backup.command", "Watch, verify and expire the backup."),

@@ -140,6 +140,7 @@ class NodeStatus:
     behind_s: float | None = added(None)  # how old a kept learner may be
     of_other_site: bool = added(False)  # removed by a take-over or recovery at the other site
     failing_issuers: tuple[str, ...] = added(())  # their keys were not refreshed for an hour
+    stuck_webhooks: tuple[str, ...] = added(())  # only of the node that answers
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -163,6 +163,11 @@ class EdgeMetrics:
             "kind",
             "result",
         )
+        self.webhook_requests = self._counter(
+            "quorepo_webhook_requests",
+            "Requests to the receivers of webhooks, by result: delivered; failed.",
+            "result",
+        )
         self.issuer_refreshes = self._counter(
             "quorepo_issuer_refreshes",
             "Refreshes of an issuer's keys, by result: unchanged; changed; failed; overtaken: by"

@@ -61,6 +61,11 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
     imports    imports               disk, guard, lfs_files, new_repositories, reads, repeats,
                                      visible_repositories, workers
                mirror_sender         disk, lfs_files, reads, workers
+    webhooks   webhook_pages         directory, guard, reads, visible_refs, visible_repositories
+               courier               directory, guard, history, owners, reads, silence,
+                                     webhook_sender
+               dispatch              access_changes, core, courier, directory, reads, silence,
+                                     webhook_pages
     upkeep     pack_switch           core, disk, reads
                expiry                core, directory, reads, repositories
                pruning               core, disk, pack_switch, reads, room
@@ -68,7 +73,7 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                derivation            reads
                history_cuts          core, reads
     members    members               core, reads
-    health     node_reports          core, directory, issuer_keys, stale_reads, users_file
+    health     node_reports          core, directory, dispatch, issuer_keys, stale_reads, users_file
                own_status            core, derivation, directory, fetch_cache, imports, pack_switch,
                                      push_slots, stale_reads, workers
                readiness             core, node_reports, own_status, push_slots, stale_reads
@@ -122,6 +127,7 @@ from quorepo.rpc.edge.callbacks.previews import Previews
 from quorepo.rpc.edge.callbacks.ref_changes import Callbacks
 from quorepo.rpc.edge.config_watch import FsckRules
 from quorepo.rpc.edge.core_client.client import Core, CoreClient
+from quorepo.rpc.edge.events.event_paths import EventPaths
 from quorepo.rpc.edge.fetch.bundle_urls import BundleUrls
 from quorepo.rpc.edge.fetch.bundles import Bundles
 from quorepo.rpc.edge.fetch.fetch import Fetches
@@ -136,7 +142,6 @@ from quorepo.rpc.edge.grpc.cluster_service import ClusterService
 from quorepo.rpc.edge.grpc.commit_service import CommitService
 from quorepo.rpc.edge.grpc.connect import connect_routes
 from quorepo.rpc.edge.grpc.diff_service import DiffService
-from quorepo.rpc.edge.grpc.event_paths import EventPaths
 from quorepo.rpc.edge.grpc.event_service import EventService
 from quorepo.rpc.edge.grpc.foreign_revisions import ForeignRevisions
 from quorepo.rpc.edge.grpc.grpc_server import GrpcServer, add_service
@@ -159,6 +164,7 @@ from quorepo.rpc.edge.grpc.tier_service import TierService
 from quorepo.rpc.edge.grpc.transfer_service import TransferService
 from quorepo.rpc.edge.grpc.user_service import UserService
 from quorepo.rpc.edge.grpc.views import Views
+from quorepo.rpc.edge.grpc.webhook_service import WebhookService
 from quorepo.rpc.edge.health.activity import Activity
 from quorepo.rpc.edge.health.cluster_status import ClusterStatus
 from quorepo.rpc.edge.health.health_watch import HealthWatch
@@ -227,6 +233,10 @@ from quorepo.rpc.edge.web.search_page import SearchPage
 from quorepo.rpc.edge.web.sign_in import SignIn
 from quorepo.rpc.edge.web.site import Site
 from quorepo.rpc.edge.web.spots import Spots
+from quorepo.rpc.edge.webhooks.courier import Courier
+from quorepo.rpc.edge.webhooks.dispatch import Dispatch
+from quorepo.rpc.edge.webhooks.github_events import GithubEvents
+from quorepo.rpc.edge.webhooks.pages import AllPaths, Pages
 from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
 from quorepo.rpc.edge.writes.fork_room import ForkRoom
 from quorepo.rpc.edge.writes.landing import Landings
@@ -281,6 +291,7 @@ class Edge:
         self._wire_writes(config)
         self._wire_lfs(config)
         self._wire_imports(config)
+        self._wire_webhooks(config)
         self._wire_upkeep(config)
         self._wire_health(config)
         self.wire_api(config)
@@ -456,6 +467,22 @@ class Edge:
             config.imports, config.limits, config.node,
         )
 
+    def _wire_webhooks(self, config: NodeConfig) -> None:
+        # A sender of their own, so that a receiver's slow name server delays no push's callback.
+        self.webhook_sender = Sender(self.clock, self.metrics, config.callbacks)
+        self.webhook_pages = Pages(
+            AllPaths(self.directory, self.guard, self.visible_repositories), self.reads,
+            self.visible_refs, self.visible_repositories, config.git.hidden_prefixes,
+        )
+        self.courier = Courier(
+            GithubEvents(self.history, config.advertise), self.directory, self.guard, self.owners,
+            self.reads, self.webhook_sender, self.silence, self.clock, self.metrics,
+        )
+        self.dispatch = Dispatch(
+            self.access_changes, self.core, self.courier, self.directory, self.webhook_pages,
+            self.reads, self.silence, self.origins, config.node,
+        )
+
     def _wire_upkeep(self, config: NodeConfig) -> None:
         self.pack_switch = PackSwitch(
             self.core, self.disk, self.reads, self.clock, self.metrics, config.limits
@@ -481,7 +508,8 @@ class Edge:
         self.peers = PeerChannels(config)
         self.members = Members(self.core, self.reads)
         self.node_reports = NodeReports(
-            self.core, self.directory, self.issuer_keys, self.stale_reads, self.users_file,
+            self.core, self.directory, self.dispatch,
+            self.issuer_keys, self.stale_reads, self.users_file,
             config.node,
         )
         self.own_status = OwnStatus(
@@ -621,6 +649,10 @@ class Edge:
                 self.reads, self.visible_refs,
             ),
             CallbackService(access_calls, self.directory, self.guard, config.callbacks),
+            WebhookService(
+                access_calls, self.courier, self.directory, self.guard, self.owners,
+                self.webhook_pages, config.callbacks,
+            ),
             AuditService(
                 self.guard, self.peers, self.reads, self.trail, self.visible_refs, config.node
             ),
@@ -795,6 +827,7 @@ async def open_edge(
             remove_abandoned_uploads(edge.reads.layout(group))
         stack.callback(edge.reads.close)
         stack.callback(edge.sender.close)
+        stack.callback(edge.webhook_sender.close)
         stack.push_async_callback(edge.peers.close)
         stack.push_async_callback(edge.workers.close)
         stack.push_async_callback(edge.pack_switch.close)

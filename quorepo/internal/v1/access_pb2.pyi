@@ -38,6 +38,7 @@ class ChangeAccess(_message.Message):
     REVOKE_ISSUED_FIELD_NUMBER: _builtins.int
     SET_SIGNING_KEY_FIELD_NUMBER: _builtins.int
     REVOKE_BELOW_FIELD_NUMBER: _builtins.int
+    NOTE_DELIVERIES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def add_user(self) -> Global___AddUser: ...
     @_builtins.property
@@ -66,6 +67,10 @@ class ChangeAccess(_message.Message):
     def revoke_below(self) -> Global___RevokeBelow:
         """level 7"""
 
+    @_builtins.property
+    def note_deliveries(self) -> Global___NoteDeliveries:
+        """level 10"""
+
     def __init__(
         self,
         *,
@@ -82,12 +87,13 @@ class ChangeAccess(_message.Message):
         revoke_issued: Global___RevokeIssued | None = ...,
         set_signing_key: Global___SetSigningKey | None = ...,
         revoke_below: Global___RevokeBelow | None = ...,
+        note_deliveries: Global___NoteDeliveries | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_credential", b"add_credential", "add_user", b"add_user", "disable_user", b"disable_user", "kind", b"kind", "note_use", b"note_use", "remove_credential", b"remove_credential", "remove_user", b"remove_user", "revoke_below", b"revoke_below", "revoke_issued", b"revoke_issued", "set_grant", b"set_grant", "set_group_member", b"set_group_member", "set_issuer", b"set_issuer", "set_policy", b"set_policy", "set_signing_key", b"set_signing_key"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_credential", b"add_credential", "add_user", b"add_user", "disable_user", b"disable_user", "kind", b"kind", "note_deliveries", b"note_deliveries", "note_use", b"note_use", "remove_credential", b"remove_credential", "remove_user", b"remove_user", "revoke_below", b"revoke_below", "revoke_issued", b"revoke_issued", "set_grant", b"set_grant", "set_group_member", b"set_group_member", "set_issuer", b"set_issuer", "set_policy", b"set_policy", "set_signing_key", b"set_signing_key"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_credential", b"add_credential", "add_user", b"add_user", "disable_user", b"disable_user", "kind", b"kind", "note_use", b"note_use", "remove_credential", b"remove_credential", "remove_user", b"remove_user", "revoke_below", b"revoke_below", "revoke_issued", b"revoke_issued", "set_grant", b"set_grant", "set_group_member", b"set_group_member", "set_issuer", b"set_issuer", "set_policy", b"set_policy", "set_signing_key", b"set_signing_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_credential", b"add_credential", "add_user", b"add_user", "disable_user", b"disable_user", "kind", b"kind", "note_deliveries", b"note_deliveries", "note_use", b"note_use", "remove_credential", b"remove_credential", "remove_user", b"remove_user", "revoke_below", b"revoke_below", "revoke_issued", b"revoke_issued", "set_grant", b"set_grant", "set_group_member", b"set_group_member", "set_issuer", b"set_issuer", "set_policy", b"set_policy", "set_signing_key", b"set_signing_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["add_user", "disable_user", "remove_user", "add_credential", "remove_credential", "note_use", "set_group_member", "set_grant", "set_policy", "set_issuer", "revoke_issued", "set_signing_key", "revoke_below"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["add_user", "disable_user", "remove_user", "add_credential", "remove_credential", "note_use", "set_group_member", "set_grant", "set_policy", "set_issuer", "revoke_issued", "set_signing_key", "revoke_below", "note_deliveries"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -357,6 +363,57 @@ class SetPolicy(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SetPolicy: _TypeAlias = SetPolicy  # noqa: Y015
+
+@_typing.final
+class NoteDeliveries(_message.Message):
+    """Saves how far webhooks have come. Leaves no history, and skips a webhook that was removed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Note(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        SCOPE_FIELD_NUMBER: _builtins.int
+        NAME_FIELD_NUMBER: _builtins.int
+        CURSOR_FIELD_NUMBER: _builtins.int
+        STATE_FIELD_NUMBER: _builtins.int
+        scope: _builtins.str
+        name: _builtins.str
+        cursor: _builtins.bytes
+        state: _builtins.bytes
+        """a WebhookState; not set: the stored state stays"""
+        def __init__(
+            self,
+            *,
+            scope: _builtins.str = ...,
+            name: _builtins.str = ...,
+            cursor: _builtins.bytes = ...,
+            state: _builtins.bytes | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_state", b"_state", "state", b"state"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_state", b"_state", "cursor", b"cursor", "name", b"name", "scope", b"scope", "state", b"state"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        _WhichOneofReturnType__state: _TypeAlias = _typing.Literal["state"]  # noqa: Y015
+        _WhichOneofArgType__state: _TypeAlias = _typing.Literal["_state", b"_state"]  # noqa: Y015
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__state) -> _WhichOneofReturnType__state | None: ...
+
+    NOTES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NoteDeliveries.Note]: ...
+    def __init__(
+        self,
+        *,
+        notes: _abc.Iterable[Global___NoteDeliveries.Note] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["notes", b"notes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NoteDeliveries: _TypeAlias = NoteDeliveries  # noqa: Y015
 
 @_typing.final
 class SetIssuer(_message.Message):

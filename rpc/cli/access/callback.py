@@ -75,7 +75,7 @@ def set_(
       openssl rand -hex 32 > hook.secret
       quorepo access callback set team/ https://forge.example/hook --secret-file hook.secret
     """
-    secret = _read_secret(secret_file)
+    secret = read_secret(secret_file)
     with api_client(settings) as client:
         change = client.callbacks.set(path, url, secret=secret, timeout_s=within_s, **rest)
     emit_change(change, {"path": path, "url": url}, settings.output, f"set the callback of {path}")
@@ -112,7 +112,7 @@ def list_(path: str, settings: Settings) -> None:
     emit_rows(documents, settings.output, _COLUMNS)
 
 
-def _read_secret(name: str) -> str:
+def read_secret(name: str) -> str:
     """The error does not quote the name, which may be the secret itself by mistake."""
     try:
         with click.open_file(name, encoding="utf-8") as file:

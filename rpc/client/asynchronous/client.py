@@ -30,6 +30,7 @@ from quorepo.rpc.client.asynchronous.tier import Tier
 from quorepo.rpc.client.asynchronous.transfers import Transfers
 from quorepo.rpc.client.asynchronous.transport import Transport
 from quorepo.rpc.client.asynchronous.users import Users
+from quorepo.rpc.client.asynchronous.webhooks import Webhooks
 from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.options import ClientOptions, make_options
 from quorepo.rpc.client.session import Session
@@ -101,6 +102,7 @@ class Client:
         self.rules = Rules(calls)
         self.users = Users(calls)
         self.callbacks = Callbacks(calls)
+        self.webhooks = Webhooks(calls)
         self.access = Access(calls)
         self.audit = Audit(calls)
         self.backup = Backup(calls)

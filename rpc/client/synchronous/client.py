@@ -34,6 +34,7 @@ from quorepo.rpc.client.synchronous.tier import Tier
 from quorepo.rpc.client.synchronous.transfers import Transfers
 from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.rpc.client.synchronous.users import Users
+from quorepo.rpc.client.synchronous.webhooks import Webhooks
 
 
 class Client:
@@ -102,6 +103,7 @@ class Client:
         self.rules = Rules(calls)
         self.users = Users(calls)
         self.callbacks = Callbacks(calls)
+        self.webhooks = Webhooks(calls)
         self.access = Access(calls)
         self.audit = Audit(calls)
         self.backup = Backup(calls)

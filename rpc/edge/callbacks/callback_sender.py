@@ -148,6 +148,16 @@ class Sender:
         except (_Unusable, aiohttp.ClientError, OSError, ValueError) as error:
             raise Unavailable(_reason(error, timeout_s, Answer)) from None
 
+    async def post(
+        self, url: str, headers: Mapping[str, str], body: bytes, timeout_s: float
+    ) -> None:
+        """Takes any status 2xx, and reads no answer. Raises as `get`."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._request(urlsplit(url), headers, body, timeout_s, 0)
+        except (_Unusable, aiohttp.ClientError, OSError, ValueError) as error:
+            raise Unavailable(_reason(error, timeout_s, Answer)) from None
+
     async def _post(self, callback: Callback, body: bytes) -> bytes:
         signature = hmac.new(callback.secret.encode(), body, "sha256").hexdigest()
         headers = {"Content-Type": "application/json", "Quorepo-Signature": f"sha256={signature}"}
@@ -220,6 +230,8 @@ class Sender:
             ssl=self._tls or True,
             server_hostname=url.hostname if url.scheme == "https" else None,
         ) as response:
+            if not bytes_max and HTTPStatus.OK <= response.status < HTTPStatus.MULTIPLE_CHOICES:
+                return b""
             if response.status != HTTPStatus.OK:
                 raise _Unusable(f"it answered with the status {response.status}, not 200")
             content = bytearray()

@@ -28,6 +28,7 @@ _TOLD = {
     "past_open": "past_open",
     **{name: name for name in ("new_path", "repository_id", "group", "change_id", "read_only")},
     "separate": "separate",
+    **{name: name for name in ("webhook", "delivery")},
     **dict.fromkeys(("user", "subject", "issuer_name", "ref_pattern"), "subject"),
     "node": "member",
     "to_node": "to_member",

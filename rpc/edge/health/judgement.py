@@ -34,6 +34,7 @@ KINDS = (
     *("next_failure", "node_silent", "node_not_ready", "disk_full", "disk_stalled", "clock_off"),
     *("packs_missing", "replica_behind", "learner_behind", "disconnected", "versions"),
     *("users_files_differ", "users_file_unusable", "file_users_only", "issuer_keys_old"),
+    "webhook_stuck",
     *("backup_behind", "backup_backlog", "backup_gap", "backup_failing", "backup_differs"),
     *("backup_unsound", "backup_unverified"),
     *("removed_member", "drained", "learner"),
@@ -315,6 +316,13 @@ def _of_users(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
                 f"auth.tokens_file of {node.name} is not usable: its former users stay in force, "
                 "and the node would not start",
                 f"on {node.name}: quorepo config validate; it says what to mend",
+            )
+        if node.stuck_webhooks:
+            yield Problem(
+                "webhook_stuck",
+                "warning",
+                f"webhooks need an admin: {'; '.join(node.stuck_webhooks)}",
+                "quorepo webhook deliveries PATH --id ID; then mend the receiver",
             )
         if node.failing_issuers:
             yield Problem(

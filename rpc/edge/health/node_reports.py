@@ -17,6 +17,7 @@ from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
+from quorepo.rpc.edge.webhooks.dispatch import Dispatch
 from quorepo.v1 import cluster_pb2
 
 _EDIT_KNOWN_S = 2.0  # by then a node has read its edited file and told its core
@@ -30,6 +31,7 @@ class NodeReports:
         self,
         core: Core,
         directory: Directory,
+        dispatch: Dispatch,
         issuer_keys: IssuerKeys,
         stale_reads: StaleReads,
         users_file: UsersFile,
@@ -37,6 +39,7 @@ class NodeReports:
     ) -> None:
         self._core = core
         self._directory = directory
+        self._dispatch = dispatch
         self._issuer_keys = issuer_keys
         self._stale_reads = stale_reads
         self._users_file = users_file
@@ -59,6 +62,8 @@ class NodeReports:
         reports[self._node.name] = self._own_report()
         variants = list(dict.fromkeys(reports[name].users_digest for name in sorted(reports)))
         for node in nodes:
+            if node.name == self._node.name:
+                node.stuck_webhooks[:] = self._dispatch.stuck
             if (report := reports.get(node.name)) is not None:
                 node.users_file_variant = variants.index(report.users_digest) + 1
                 node.users_file_unusable = report.users_file_unusable

@@ -11,6 +11,7 @@ from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, Reads
 from quorepo.rpc.edge.request.origin import Clock, Origin, Origins
+from quorepo.rpc.edge.webhooks.records import waiting_since
 from quorepo.storage.errors import OutcomeUnknown, QuorepoError, Rejected, Unavailable
 from quorepo.storage.logs import fields
 
@@ -93,6 +94,8 @@ class HistoryCuts:
                     # Log time, so that one clock that jumps ahead ends no retention.
                     now_ms = await self._reads.in_thread(self._reads.newest_log_time_ms)
                     before_ms = now_ms - int(settings.history_retention_s * 1000)
+                    waiting = await self._reads.in_group(GROUP_DIRECTORY, waiting_since)
+                    before_ms = min([before_ms, *waiting])  # keeps the events that webhooks need
                     origin = self._origins.new(f"node:{self._node.name}")
                     rows, _ = await self.cut(origin, before_ms)
                     if rows:

@@ -14,7 +14,7 @@ from support.waiting import PATIENCE_S
 
 import quorepo
 from quorepo import errors
-from quorepo.rpc.edge.grpc import event_history, event_service
+from quorepo.rpc.edge.events import event_history, event_stream
 from quorepo.types import RefUpdate
 from quorepo.v1 import event_pb2
 
@@ -104,7 +104,7 @@ def keep(paths, events):
 def test_an_import_in_parts_is_told_under_its_path_and_resumes_anywhere(
     api, admin, connect, team, start, news, bundles, monkeypatch
 ):
-    monkeypatch.setattr(event_service, "_CHANGES_PER_MESSAGE", 3)
+    monkeypatch.setattr(event_stream, "_CHANGES_PER_MESSAGE", 3)
     tenant, path = connect(add_user(api, "read", f"{team}/").token), f"{team}/big"
     admin.imports.from_bundle(path, bundles[1])
     refs = {ref.name: ref.oid for ref in admin.refs.list(path)}
@@ -171,7 +171,7 @@ def test_a_deletion_keeps_its_path_after_an_undelete_elsewhere(
 def test_events_keep_the_list_of_repositories(
     api, admin, connect, team, start, news, work, bundles, seed, monkeypatch
 ):
-    for module in (event_history, event_service):
+    for module in (event_history, event_stream):
         monkeypatch.setattr(module, "PAGE", 2 * seed)
     chance, repositories = random.Random(seed), admin.repositories
     paths = [f"{team}/{folder}/{name}" for folder in "ab" for name in "xyz"]

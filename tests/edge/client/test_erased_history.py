@@ -19,8 +19,8 @@ from support.waiting import eventually
 import quorepo
 from quorepo import errors
 from quorepo.cluster.state import machine_erasure
+from quorepo.rpc.edge.events.event_cursors import WHOLE, Cursor, Mark
 from quorepo.rpc.edge.grpc.conversions import PageKey
-from quorepo.rpc.edge.grpc.event_cursors import WHOLE, Cursor, Mark
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.types import RefUpdate, Revision
 from quorepo.v1.repository_pb2 import GetRepositoryRequest

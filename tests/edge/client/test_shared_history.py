@@ -13,8 +13,8 @@ import quorepo
 from quorepo.cluster.state import caller_lookups, history_lookups
 from quorepo.cluster.state.shared_entries import share_entry
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.grpc import event_service
-from quorepo.rpc.edge.grpc.event_cursors import Cursor, Mark
+from quorepo.rpc.edge.events import event_stream
+from quorepo.rpc.edge.events.event_cursors import Cursor, Mark
 
 APP = "team/app"
 ENTRIES = (["a", "bcd", "e"], ["f", "g"])  # each letter is a tag, and each word a transaction
@@ -58,8 +58,8 @@ def events(client, count, cursor=b""):
 
 
 def test_a_watcher_resumes_after_every_message(client, monkeypatch):
-    monkeypatch.setattr(event_service, "PAGE", 2)
-    monkeypatch.setattr(event_service, "_CHANGES_PER_MESSAGE", 2)
+    monkeypatch.setattr(event_stream, "PAGE", 2)
+    monkeypatch.setattr(event_stream, "_CHANGES_PER_MESSAGE", 2)
     seen = events(client, 8)
     told = ["".join(chr(change.name[-1]) for change in one.ref_changes) for one in seen[2:]]
     assert told == ["a", "bc", "d", "e", "f", "g"]

@@ -15,7 +15,7 @@ from quorepo.cluster.state.path_lookups import PathChange
 from quorepo.cluster.state.recovery_schema import repository_cut
 from quorepo.cluster.state.rows import TransactionRow
 from quorepo.cluster.state.undo_lookups import former_values
-from quorepo.rpc.edge.grpc.event_cursors import Mark
+from quorepo.rpc.edge.events.event_cursors import Mark
 
 PAGE = 100
 _COUNTER_MAX = 2**62

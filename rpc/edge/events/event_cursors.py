@@ -78,7 +78,7 @@ class Cursor(NamedTuple):
 def start_of(request: WatchRequest, storage: Connection, directory: Connection) -> Cursor:
     """The cursor after which a watch begins. Raises InvalidArgument too."""
     if request.cursor:
-        cursor = _parsed(request.cursor)
+        cursor = parsed(request.cursor)
         for mark, state, cut_index in (
             (cursor.transactions, storage, group_cut(storage)[0]),
             (cursor.renames, directory, renames_cut(directory)),
@@ -93,6 +93,23 @@ def start_of(request: WatchRequest, storage: Connection, directory: Connection) 
         index = applied_index_in(storage)
         rename = last_rename_before(directory, index + 1)
     return Cursor(_mark(storage, index), _mark(directory, rename))
+
+
+def continued(cursor: Cursor, storage: Connection, directory: Connection) -> tuple[Cursor, bool]:
+    """The nearest cursor that this cluster can continue, and whether a cut lies between the two."""
+    marks, was_cut = [], False
+    for mark, state, cut_index in (
+        (cursor.transactions, storage, group_cut(storage)[0]),
+        (cursor.renames, directory, renames_cut(directory)),
+    ):
+        starts = timeline_starts(state)
+        if mark.timeline != timeline_of_entry(starts, mark.log_index):  # a restore undid its entry
+            later = [start - 1 for timeline, start in starts.items() if timeline > mark.timeline]
+            mark = _mark(state, max(0, min([mark.log_index - 1, *later])))
+        if cut_index > max(mark.done, 0):
+            mark, was_cut = _mark(state, cut_index), True
+        marks.append(mark)
+    return Cursor(*marks), was_cut
 
 
 def check_kept(after_index: int, cut_index: int) -> None:
@@ -123,7 +140,8 @@ def _check_continued(mark: Mark, state: Connection) -> None:
         )
 
 
-def _parsed(cursor: bytes) -> Cursor:
+def parsed(cursor: bytes) -> Cursor:
+    """Reads what `Cursor.packed` wrote. Raises InvalidArgument."""
     form = _FORMS.get(cursor[0])
     if form is not None and len(cursor) == form.size:
         _, group, *values = form.unpack(cursor)

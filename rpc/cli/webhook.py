@@ -1,0 +1,186 @@
+"""`quorepo webhook`: servers that are told of pushes and of changes of repositories."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from quorepo.rpc.cli.access.callback import read_secret
+from quorepo.rpc.cli.access.reports import emit_change, emit_rows
+from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.command_groups import CommandGroup
+from quorepo.rpc.cli.common.failures import Failure
+from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
+from quorepo.rpc.cli.common.output import emit_done
+
+if TYPE_CHECKING:
+    from quorepo.types import Delivery
+
+_COLUMNS = ("id", "path", "url", "events", "ref_pattern", "owner", "problem")
+_DELIVERY_COLUMNS = ("id", "time", "event", "repository", "ref", "state", "attempts", "error")
+_id_option = click.option(
+    "--id", "webhook", default="", metavar="ID", help="Which webhook, if PATH has several."
+)
+
+
+@click.group("webhook", cls=CommandGroup)
+def command() -> None:
+    """Tell other servers of pushes.
+
+    \b
+    Example:
+      quorepo webhook add team/ https://ci.example/hook --secret-file hook.secret
+    """
+
+
+@command.command("add")
+@click.argument("path")
+@click.argument("url")
+@click.option(
+    "--secret-file",
+    metavar="FILE",
+    type=click.Path(allow_dash=True),
+    required=True,
+    help="Holds the text that signs the requests; - for standard input.",
+)
+@click.option(
+    "--event",
+    "events",
+    type=click.Choice(["push", "repository"]),
+    multiple=True,
+    help="A kind of event to send; repeat it for both.  [default: push]",
+)
+@click.option(
+    "--ref", "ref_pattern", default="", metavar="PATTERN", help="Only pushes to these refs."
+)
+@request_id_option
+@common_options
+def add(path: str, url: str, secret_file: str, settings: Settings, **rest: Any) -> None:
+    """Sends the events of PATH to URL, from now on.
+
+    PATH is one repository (team/app), all below a path (team/), or all (/).
+
+    \b
+    Example:
+      quorepo webhook add team/ https://ci.example/hook --secret-file hook.secret
+    """
+    secret = read_secret(secret_file)
+    with api_client(settings) as client:
+        added = client.webhooks.add(path, url, secret=secret, **rest)
+    emit_done(dataclasses.asdict(added), settings.output, f"added webhook {added.id} to {path}")
+
+
+@command.command("list")
+@click.argument("path", default="/")
+@common_options
+def list_(path: str, settings: Settings) -> None:
+    """Lists the webhooks on a path and below it, without secrets.
+
+    \b
+    Example:
+      quorepo webhook list team/
+    """
+    with api_client(settings) as client:
+        found = [dataclasses.asdict(each) for each in client.webhooks.list(path)]
+    emit_rows(
+        [{**each, "events": list(each["events"])} for each in found], settings.output, _COLUMNS
+    )
+
+
+@command.command("remove")
+@click.argument("path")
+@_id_option
+@request_id_option
+@common_options
+def remove(path: str, webhook: str, request_id: str | None, settings: Settings) -> None:
+    """Removes a webhook. Its waiting events are not sent.
+
+    \b
+    Example:
+      quorepo webhook remove team/
+    """
+    with api_client(settings) as client:
+        change = client.webhooks.remove(path, webhook, request_id=request_id)
+    emit_change(change, {"path": path}, settings.output, f"removed a webhook of {path}")
+
+
+@command.command("test")
+@click.argument("path")
+@_id_option
+@common_options
+def test(path: str, webhook: str, settings: Settings) -> None:
+    """Sends a ping, and fails unless the receiver takes it.
+
+    \b
+    Example:
+      quorepo webhook test team/
+    """
+    with api_client(settings) as client:
+        _emit_sent(client.webhooks.test(path, webhook), settings.output)
+
+
+@command.command("deliveries")
+@click.argument("path")
+@_id_option
+@common_options
+def deliveries(path: str, webhook: str, settings: Settings) -> None:
+    """Lists the oldest failing and the latest finished deliveries.
+
+    \b
+    Example:
+      quorepo webhook deliveries team/
+    """
+    with api_client(settings) as client:
+        documents = [_document(each) for each in client.webhooks.deliveries(path, webhook)]
+    emit_rows(documents, settings.output, _DELIVERY_COLUMNS)
+
+
+@command.command("redeliver")
+@click.argument("path")
+@click.argument("delivery")
+@_id_option
+@common_options
+def redeliver(path: str, delivery: str, webhook: str, settings: Settings) -> None:
+    """Sends a listed delivery once more, with the same id.
+
+    \b
+    Example:
+      quorepo webhook redeliver team/ 0b1e6a52-7c1d-5f0a-9d3e-2f4b8c6a1e07
+    """
+    with api_client(settings) as client:
+        _emit_sent(client.webhooks.redeliver(path, webhook, delivery=delivery), settings.output)
+
+
+@command.command("skip")
+@click.argument("path")
+@click.argument("delivery")
+@_id_option
+@request_id_option
+@common_options
+def skip(
+    path: str, delivery: str, webhook: str, request_id: str | None, settings: Settings
+) -> None:
+    """Gives up a failing delivery, or acknowledges a loss.
+
+    \b
+    Example:
+      quorepo webhook skip team/ 0b1e6a52-7c1d-5f0a-9d3e-2f4b8c6a1e07
+    """
+    with api_client(settings) as client:
+        change = client.webhooks.skip(path, webhook, delivery=delivery, request_id=request_id)
+    emit_change(change, {"path": path, "id": delivery}, settings.output, f"gave up {delivery}")
+
+
+def _document(delivery: Delivery) -> dict[str, Any]:
+    return {**dataclasses.asdict(delivery), "time": delivery.time.isoformat(timespec="seconds")}
+
+
+def _emit_sent(delivery: Delivery, output: str) -> None:
+    if delivery.error:
+        raise Failure(
+            f"the receiver did not take {delivery.id}: {delivery.error}",
+            next_step="look at the receiver's log",
+        )
+    emit_done(_document(delivery), output, f"the receiver took {delivery.id}")

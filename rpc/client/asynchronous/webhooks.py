@@ -1,0 +1,92 @@
+"""`client.webhooks`: servers that are told of changes (docs/webhooks.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from quorepo.rpc.client import codecs
+from quorepo.rpc.client.access_types import AccessChange
+from quorepo.rpc.client.asynchronous.calls import Calls
+from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
+from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.webhook_types import Delivery, Webhook
+from quorepo.v1 import webhook_pb2 as pb
+
+
+class Webhooks:
+    """Calls of WebhookService, for admins of the path. All raise `quorepo.errors.ApiError`.
+
+    `webhook` is an id. It may be left out if the path has only one webhook.
+    """
+
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
+
+    async def add(
+        self,
+        path: str,
+        url: str,
+        *,
+        secret: str,
+        events: Sequence[str] = ("push",),
+        ref_pattern: str = "",
+        request_id: str | None = None,
+    ) -> Webhook:
+        """Adds a webhook to `team/app`, `team/` or `/`. `events`: "push", "repository"."""
+        request = pb.AddWebhookRequest(
+            request_id=codecs.request_uuid(request_id),
+            path=path,
+            url=url,
+            secret=secret,
+            events=[events] if isinstance(events, str) else events,
+            ref_pattern=ref_pattern,
+        )
+        return taken(Webhook, await self._calls.unary(request))
+
+    async def remove(
+        self, path: str, webhook: str = "", *, request_id: str | None = None
+    ) -> AccessChange:
+        """Removes a webhook of exactly this path. Its waiting events are not sent."""
+        request = pb.RemoveWebhookRequest(
+            request_id=codecs.request_uuid(request_id), path=path, webhook=webhook
+        )
+        return taken(AccessChange, await self._calls.unary(request))
+
+    def list(self, path: str = "/", *, page_size: int = 1000) -> Listing[Webhook]:
+        """The webhooks on a path and below it."""
+        call = PagedCall(
+            self._calls,
+            pb.ListWebhooksResponse,
+            lambda: pb.ListWebhooksRequest(path=path, page_size=page_size),
+            lambda answer: (taken(Webhook, webhook) for webhook in answer.webhooks),
+        )
+        return Listing(call)
+
+    async def deliveries(self, path: str, webhook: str = "") -> tuple[Delivery, ...]:
+        """The oldest failing and the latest finished deliveries, as of a few seconds ago."""
+        request = pb.GetDeliveriesRequest(path=path, webhook=webhook)
+        answer: pb.GetDeliveriesResponse = await self._calls.unary(request)
+        return tuple(taken(Delivery, each) for each in answer.deliveries)
+
+    async def test(self, path: str, webhook: str = "") -> Delivery:
+        """Sends a ping. The result's `state` says whether the receiver took it."""
+        return await self.redeliver(path, webhook, delivery="")
+
+    async def redeliver(self, path: str, webhook: str = "", *, delivery: str) -> Delivery:
+        """Sends a listed delivery once more, with the same id."""
+        request = pb.SendDeliveryRequest(
+            request_id=codecs.request_uuid(None), path=path, webhook=webhook, delivery=delivery
+        )
+        return taken(Delivery, await self._calls.unary(request))
+
+    async def skip(
+        self, path: str, webhook: str = "", *, delivery: str, request_id: str | None = None
+    ) -> AccessChange:
+        """Gives up a failing delivery, or acknowledges a loss."""
+        request = pb.SkipDeliveryRequest(
+            request_id=codecs.request_uuid(request_id),
+            path=path,
+            webhook=webhook,
+            delivery=delivery,
+        )
+        return taken(AccessChange, await self._calls.unary(request))

@@ -1,0 +1,35 @@
+"""The results of `client.webhooks`. protos/quorepo/v1/webhook.proto says more of each field."""
+
+from __future__ import annotations
+
+import dataclasses
+from datetime import datetime
+
+__all__ = ["Delivery", "Webhook"]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Webhook:
+    """A server that is told of the changes of a path."""
+
+    id: str
+    path: str
+    url: str
+    events: tuple[str, ...]
+    ref_pattern: str
+    owner: str
+    problem: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Delivery:
+    """One event for one webhook. `state`: "delivered", "failing", "skipped" or "lost"."""
+
+    id: str
+    event: str
+    repository: str
+    ref: str
+    state: str
+    error: str
+    attempts: int
+    time: datetime

@@ -1,0 +1,1 @@
+"""The changes of both logs as one sequence of events, for watchers and webhooks."""

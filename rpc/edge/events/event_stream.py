@@ -1,0 +1,287 @@
+"""Reads the events after a cursor, a page at a time. Must not know where they are sent."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from sqlite3 import Connection
+from typing import TypeVar
+
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from quorepo.cluster.state.lookups import applied_index_in
+from quorepo.cluster.state.path_lookups import PathChange, renames_after, renames_cut
+from quorepo.cluster.state.recovery_schema import group_cut
+from quorepo.cluster.state.rows import TransactionRow
+from quorepo.cluster.state.timeline_lookups import timeline_of_entry, timeline_starts
+from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
+from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
+from quorepo.rpc.edge.events.event_cursors import (
+    WHOLE,
+    Cursor,
+    Mark,
+    check_kept,
+    positions_of,
+    start_of,
+)
+from quorepo.rpc.edge.events.event_history import PAGE, creates, filled_with, in_order
+from quorepo.rpc.edge.events.event_paths import EventPaths, Paths, whereabouts
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
+from quorepo.rpc.edge.request.rights import Identity
+from quorepo.storage.errors import RepositoryNotFound
+from quorepo.storage.names import normalize_path
+from quorepo.v1 import event_pb2
+
+_T = TypeVar("_T")
+_RefChange = tuple[int, bytes, bytes | None, bytes | None]  # position, name, old, new
+
+_CHANGES_PER_MESSAGE = 1000
+_KINDS = {
+    "create": event_pb2.Event.KIND_REPOSITORY_CREATED,
+    "update": event_pb2.Event.KIND_REFS_CHANGED,
+    "delete": event_pb2.Event.KIND_REPOSITORY_DELETED,
+    "undelete": event_pb2.Event.KIND_REPOSITORY_UNDELETED,
+    "fork": event_pb2.Event.KIND_REPOSITORY_FORKED,
+    "head": event_pb2.Event.KIND_HEAD_CHANGED,
+    "settings": event_pb2.Event.KIND_REPOSITORY_UPDATED,
+    "replace": event_pb2.Event.KIND_PACKS_CHANGED,
+    "prune": event_pb2.Event.KIND_PACKS_CHANGED,
+}
+_WITH_DETAILS = (event_pb2.Event.KIND_REPOSITORY_FORKED, event_pb2.Event.KIND_HEAD_CHANGED)
+
+
+class EventStream:
+    """One watcher's way through the history."""
+
+    def __init__(
+        self,
+        event_paths: EventPaths,
+        reads: Reads,
+        visible_refs: VisibleRefs,
+        visible_repositories: VisibleRepositories,
+        request: event_pb2.WatchRequest,
+        only: str,
+        who: Callable[[], Identity],
+    ) -> None:
+        """`only`: the id of the one repository that is watched; empty: all."""
+        self._event_paths = event_paths
+        self._reads = reads
+        self._visible_refs = visible_refs
+        self._visible_repositories = visible_repositories
+        self._storage = reads.reader(GROUP_STORAGE)
+        self._directory = reads.reader(GROUP_DIRECTORY)
+        self._request, self._only, self._who = request, only, who
+        self._timelines: dict[int, dict[int, int]] = {}  # `timeline_starts`, by group
+        self._time_ms = 0
+        self.cursor = Cursor(Mark())
+        self.directory_index = 0  # the directory's last entry that was looked at
+        self.has_more = False
+
+    async def begin(self) -> None:
+        """Raises what `start_of` raises."""
+        reads = self._reads
+        self.cursor = await self.read(partial(start_of, self._request))
+        for group in (GROUP_DIRECTORY, GROUP_STORAGE):
+            self._timelines[group] = await reads.in_group(group, timeline_starts)
+        self._time_ms = await reads.in_thread(self._storage.log_time_ms)
+        self.directory_index = await reads.in_group(GROUP_DIRECTORY, applied_index_in)
+
+    def progress(self) -> event_pb2.WatchResponse:
+        """The message that says only how far the stream has come."""
+        progress = event_pb2.WatchResponse.Progress(time=_timestamp(self._time_ms))
+        return event_pb2.WatchResponse(cursor=self.cursor.packed(), progress=progress)
+
+    async def next_page(self) -> AsyncIterator[event_pb2.WatchResponse]:
+        """The next events after `cursor`. Raises CursorOutOfRange, Unavailable."""
+        reads, mark = self._reads, self.cursor.transactions
+        rows, reached, self._time_ms = await reads.in_thread(self._transactions)
+        if any(self._only in ("", row.repository_id) for row in rows):
+            await reads.confirm()  # renames, paths and grants must be as new as the transactions
+        renames, self.directory_index = await reads.in_group(GROUP_DIRECTORY, self._renames)
+        changes, reached = in_order(rows, reached, renames, mark)
+        for change in changes:
+            group, end = GROUP_DIRECTORY, WHOLE
+            if isinstance(change, TransactionRow):
+                group, end = GROUP_STORAGE, positions_of(change).stop
+                if (change.log_index, end) <= (mark.log_index, mark.position):
+                    continue  # the watch resumed inside this shared entry
+            if self._only in ("", change.repository_id):
+                async for response in self._tell(change):
+                    yield response
+            self._advance(group, change.log_index, end)
+        self._advance(GROUP_STORAGE, max(mark.log_index, reached))
+        self.has_more = len(changes) >= PAGE
+
+    def _transactions(self) -> tuple[list[TransactionRow], int, int]:
+        """Blocks. The check comes last, because a cut can overtake a slow watcher at any time."""
+        done = self.cursor.transactions.done
+        page = self._storage.transactions(done, PAGE)
+        check_kept(done, self._storage.read(group_cut)[0])
+        return page
+
+    def _renames(self, directory: Connection) -> tuple[list[PathChange], int]:
+        done = self.cursor.renames.done
+        check_kept(done, renames_cut(directory))
+        return renames_after(directory, done, PAGE), applied_index_in(directory)
+
+    async def read(self, function: Callable[[Connection, Connection], _T]) -> _T:
+        """What `function(storage, directory)` reads, in a reader thread."""
+        return await self._reads.in_thread(
+            lambda: self._storage.read(lambda s: self._directory.read(partial(function, s)))
+        )
+
+    def _advance(self, group: int, index: int, position: int = WHOLE) -> None:
+        mark = Mark(index, position, timeline_of_entry(self._timelines[group], index))
+        if group == GROUP_STORAGE:
+            self.cursor = self.cursor._replace(transactions=mark)
+        else:
+            self.cursor = self.cursor._replace(renames=mark)
+
+    def _message(self, event: event_pb2.Event, position: int = WHOLE) -> event_pb2.WatchResponse:
+        self._advance(event.group, event.index, position)
+        return event_pb2.WatchResponse(cursor=self.cursor.packed(), event=event)
+
+    async def _tell(
+        self, change: TransactionRow | PathChange
+    ) -> AsyncIterator[event_pb2.WatchResponse]:
+        now = await self.read(partial(whereabouts, change))
+        if isinstance(change, TransactionRow) and change.counter < now.shown_from:
+            return
+        paths = self._event_paths.shown(self._who(), change, now)
+        if paths is None:
+            if self._only:
+                raise RepositoryNotFound(normalize_path(self._request.repository))
+            return
+        if isinstance(change, TransactionRow):
+            responses = self._transaction(change, paths)
+        elif now.is_filled_here:
+            responses = self._filling(change, paths)
+        else:
+            yield self._message(self._rename(change, paths))
+            return
+        async for response in responses:
+            yield response
+
+    def _rename(self, change: PathChange, paths: Paths) -> event_pb2.Event:
+        event = _event(event_pb2.Event.KIND_REPOSITORY_RENAMED, GROUP_DIRECTORY, change, paths)
+        starts = self._timelines[GROUP_STORAGE]
+        event.revision.incarnation = timeline_of_entry(starts, change.after_index)
+        event.revision.counter = max(change.tombstone - 1, 0)
+        return event
+
+    async def _filling(
+        self, change: PathChange, paths: Paths
+    ) -> AsyncIterator[event_pb2.WatchResponse]:
+        """An import or a restore got its path: it is told like a push that creates a repository."""
+        refs, request_id = await self._reads.in_group(GROUP_STORAGE, partial(filled_with, change))
+
+        async def page(start: int) -> list[_RefChange]:
+            part = refs[start : start + _CHANGES_PER_MESSAGE + 1]
+            return [(at, name, None, oid) for at, (name, oid) in enumerate(part, start)]
+
+        event = self._rename(change._replace(request_id=request_id), paths)
+        event.kind, mark = event_pb2.Event.KIND_REFS_CHANGED, self.cursor.renames
+        if mark.log_index != change.log_index:
+            yield self._message(_creation(event), 0)
+        if refs:
+            async for response in self._parts(event, mark, range(WHOLE), page):
+                yield response
+
+    async def _transaction(
+        self, row: TransactionRow, paths: Paths
+    ) -> AsyncIterator[event_pb2.WatchResponse]:
+        reads, mark = self._reads, self.cursor.transactions
+
+        def read(start: int) -> list[_RefChange]:
+            key, limit = row.repository_id, _CHANGES_PER_MESSAGE + 1
+            changes = self._storage.changes_of(key, row.counter, start - 1, limit)
+            if not changes:  # a cut may have taken them since the row was read
+                check_kept(row.log_index - 1, self._storage.read(group_cut)[0])
+            return changes
+
+        async def page(start: int) -> list[_RefChange]:
+            return await reads.in_thread(partial(read, start))
+
+        event = _event(_KINDS[row.kind], GROUP_STORAGE, row, paths)
+        event.revision.incarnation, event.revision.counter = row.incarnation, row.counter
+        if event.kind in _WITH_DETAILS:
+            await self._add_details(event)
+        is_first = row.counter == 1 and mark.log_index != row.log_index
+        if is_first and await reads.in_group(GROUP_STORAGE, partial(creates, row)):
+            yield self._message(_creation(event), 0)
+        async for response in self._parts(event, mark, positions_of(row), page):
+            yield response
+
+    async def _parts(
+        self,
+        whole: event_pb2.Event,
+        mark: Mark,
+        positions: range,
+        page: Callable[[int], Awaitable[list[_RefChange]]],
+    ) -> AsyncIterator[event_pb2.WatchResponse]:
+        """The messages of an event, without the ref changes that were handled before `mark`."""
+        handled = mark.position - positions.start if mark.log_index == whole.index else 0
+        prefix, hidden, more = (
+            self._request.ref_prefix,
+            self._visible_refs.hidden_from(self._who()),
+            True,
+        )
+        while more:
+            changes = await page(handled)
+            more = len(changes) > _CHANGES_PER_MESSAGE
+            event = event_pb2.Event(continued=more)
+            event.MergeFrom(whole)
+            for position, name, old, new in changes[:_CHANGES_PER_MESSAGE]:
+                handled = position + 1
+                if name.startswith(prefix) and not is_hidden(name, hidden):
+                    event.ref_changes.add(
+                        name=name, old_oid=(old or b"").hex(), new_oid=(new or b"").hex()
+                    )
+            if event.ref_changes or not changes:
+                yield self._message(event, positions.start + handled if more else positions.stop)
+
+    async def _add_details(self, event: event_pb2.Event) -> None:
+        """What is no change of a ref, from the repository as it is now."""
+        row = await self._reads.in_thread(lambda: self._storage.repository(event.repository_id))
+        if row is None:
+            return
+        hidden = self._visible_refs.hidden_from(self._who())
+        if event.kind == event_pb2.Event.KIND_REPOSITORY_FORKED:
+            if row.forked_from and self._visible_repositories.may_read(
+                self._who(), row.forked_from
+            ):
+                event.source_repository_id = row.forked_from
+        elif row.detached_head is None and not is_hidden(row.head, hidden):
+            event.head = row.head
+
+
+def _event(
+    kind: event_pb2.Event.Kind.ValueType,
+    group: int,
+    change: TransactionRow | PathChange,
+    paths: Paths,
+) -> event_pb2.Event:
+    return event_pb2.Event(
+        kind=kind,
+        group=group,
+        index=change.log_index,
+        time=_timestamp(change.time_ms),
+        actor=change.actor,
+        request_id=str(uuid.UUID(bytes=change.request_id)),
+        repository_id=change.repository_id,
+        **paths._asdict(),
+    )
+
+
+def _creation(first_refs: event_pb2.Event) -> event_pb2.Event:
+    """The event that goes before the first refs of a repository that was never seen empty."""
+    event = event_pb2.Event()
+    event.CopyFrom(first_refs)
+    event.kind, event.revision.counter = event_pb2.Event.KIND_REPOSITORY_CREATED, 0
+    return event
+
+
+def _timestamp(time_ms: int) -> Timestamp:
+    return Timestamp(seconds=time_ms // 1000, nanos=time_ms % 1000 * 1_000_000)

@@ -1,0 +1,234 @@
+"""WebhookService of quorepo.v1: adds, removes and lists webhooks, and shows their deliveries."""
+
+from __future__ import annotations
+
+import hashlib
+from urllib.parse import urlsplit
+
+from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.access_schema import WEBHOOK, WEBHOOK_SKIP
+from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
+from quorepo.internal.v1.webhook_pb2 import StoredWebhook, WebhookState
+from quorepo.rpc.config.sections import CallbacksSection
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.owners import Owners, owner_name
+from quorepo.rpc.edge.access.ref_patterns import checked_patterns
+from quorepo.rpc.edge.events.event_cursors import parsed
+from quorepo.rpc.edge.grpc.access_service import AccessCalls
+from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, request_uuid
+from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.imports.fetching import check_url
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.rights import Place
+from quorepo.rpc.edge.webhooks import records
+from quorepo.rpc.edge.webhooks.courier import Courier, delivery_of
+from quorepo.rpc.edge.webhooks.pages import Due, Pages
+from quorepo.rpc.edge.webhooks.signatures import signing_key
+from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound, Unavailable
+from quorepo.v1 import access_pb2, webhook_pb2_grpc
+from quorepo.v1 import webhook_pb2 as pb
+
+_PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
+_SECRET_CHARACTERS_MIN, _SECRET_CHARACTERS_MAX = 16, 1024
+_PER_PATH_MAX = 50
+_EVENTS = ("push", "repository")
+
+
+class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
+    """See protos/quorepo/v1/webhook.proto."""
+
+    def __init__(
+        self,
+        access_calls: AccessCalls,
+        courier: Courier,
+        directory: Directory,
+        guard: Guard,
+        owners: Owners,
+        pages: Pages,
+        callbacks_config: CallbacksSection,
+    ) -> None:
+        self._access_calls = access_calls
+        self._courier = courier
+        self._directory = directory
+        self._guard = guard
+        self._owners = owners
+        self._pages = pages
+        self._callbacks_config = callbacks_config
+
+    async def AddWebhook(self, request: pb.AddWebhookRequest, context: Context) -> pb.Webhook:
+        """Sends no request: the address is judged at each use."""
+        place = await self._guard.administered(caller(), request.path)
+        stored = _checked(request, self._callbacks_config)
+        stored.owner = self._owners.record(caller())
+        request.request_id = str(request_uuid(request.request_id))
+        name = hashlib.sha256(request.request_id.encode()).hexdigest()[:12]
+        others = self._ids(place)
+        if name not in others and len(others) >= _PER_PATH_MAX:
+            raise LimitExceeded(
+                f"{place.path!r} has {_PER_PATH_MAX} webhooks already",
+                limit="webhooks of a path",
+                next_step="remove one",
+            )
+        stored.start = (await self._pages.stream()).cursor.packed()
+        record = stored.SerializeToString()
+        policy = SetPolicy(
+            kind=WEBHOOK, scope=place.scopes[0], name=name, record=record, summary=stored.url
+        )
+        await self._access_calls.commit(request, context, ChangeAccess(set_policy=policy))
+        return _shown(place.path, name, stored)
+
+    async def RemoveWebhook(
+        self, request: pb.RemoveWebhookRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """The log judges whether it exists, so that a repeat gets the first answer."""
+        place = await self._guard.administered(caller(), request.path)
+        name = request.webhook[:64] or self._only(place)
+        change = ChangeAccess(set_policy=SetPolicy(kind=WEBHOOK, scope=place.scopes[0], name=name))
+        return (await self._access_calls.commit(request, context, change))[0]
+
+    async def ListWebhooks(
+        self, request: pb.ListWebhooksRequest, context: Context
+    ) -> pb.ListWebhooksResponse:
+        """A page in the order of paths and ids."""
+        directory = self._directory
+        place = await self._guard.administered(caller(), request.path or "/")
+        key = PageKey("webhooks", place.path)
+        path, _, name = key.key(request.page_token).decode(errors="replace").partition("\0")
+        size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
+        around = WEBHOOK, place.path, place.scopes[:1], (path, name), size + 1
+        rows = await directory.many_rows(access_lookups.policies_around, *around)
+        states = {name: state for _, name, state in await directory.many_rows(records.states)}
+        skips = set(await directory.many_rows(records.skipped))
+        answer = pb.ListWebhooksResponse()
+        for path, name, record in rows[:size]:
+            shown = _shown(path, name, StoredWebhook.FromString(record))
+            if name in states:
+                shown.problem = records.problem_of(states[name], skips, directory.now_ms())
+            answer.webhooks.append(shown)
+        if len(rows) > size:
+            answer.next_page_token = key.token(f"{path}\0{name}".encode())
+        return answer
+
+    async def GetDeliveries(
+        self, request: pb.GetDeliveriesRequest, context: Context
+    ) -> pb.GetDeliveriesResponse:
+        """From the saved state."""
+        _, _, state = await self._found(request.path, request.webhook)
+        lost = [state.lost] if state.lost.id else []
+        listed = [entry.delivery for entry in self._readable(state)]
+        return pb.GetDeliveriesResponse(deliveries=lost + listed)
+
+    async def SendDelivery(self, request: pb.SendDeliveryRequest, context: Context) -> pb.Delivery:
+        """A receiver's failure is the answer, not an error."""
+        place, webhook, state = await self._found(request.path, request.webhook)
+        due = await self._due(webhook, state, request.delivery) if request.delivery else None
+        ping = pb.Delivery(id=str(request_uuid(request.request_id)), event="ping")
+        ping.time.FromMilliseconds(self._directory.now_ms())
+        delivery = delivery_of(due) if due else ping
+        delivery.state, delivery.attempts = "delivered", 1
+        try:
+            if due is None:
+                await self._courier.ping(webhook, place.path, ping.id)
+            elif not await self._courier.send(webhook, due):
+                raise NotFound("the webhook's owner may not read that repository any more")
+        except Unavailable as error:
+            delivery.state, delivery.error = "failing", error.message
+        return delivery
+
+    async def SkipDelivery(
+        self, request: pb.SkipDeliveryRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """The delivering node notices the skip before its next attempt."""
+        _, webhook, state = await self._found(request.path, request.webhook)
+        known = {state.lost.id, *(entry.delivery.id for entry in self._readable(state))}
+        if not request.delivery or request.delivery not in known:
+            raise _unlisted()
+        name = f"{webhook.id}/{request.delivery}"
+        policy = SetPolicy(kind=WEBHOOK_SKIP, scope=webhook.scope, name=name, record=b"\1")
+        change = ChangeAccess(set_policy=policy)
+        return (await self._access_calls.commit(request, context, change))[0]
+
+    def _ids(self, place: Place) -> list[str]:
+        rows = self._directory.rows(access_lookups.policies_on, WEBHOOK, place.scopes[:1])
+        return [row.name for row in rows]
+
+    def _only(self, place: Place) -> str:
+        ids = self._ids(place)
+        if len(ids) > 1:
+            raise InvalidArgument(
+                f"{place.path!r} has {len(ids)} webhooks", next_step=f"name one: {', '.join(ids)}"
+            )
+        return "".join(ids)
+
+    async def _found(self, path: str, name: str) -> tuple[Place, records.Webhook, WebhookState]:
+        place = await self._guard.administered(caller(), path)
+        key = place.scopes[0], name or self._only(place)
+        for webhook, _, state in await self._directory.many_rows(records.saved, [key]):
+            return place, webhook, state
+        raise NotFound(
+            f"there is no such webhook on exactly {place.path!r}", next_step="quorepo webhook list"
+        )
+
+    def _readable(self, state: WebhookState) -> list[WebhookState.Entry]:
+        return [
+            entry
+            for entry in (*state.failing, *state.finished)
+            if self._guard.may(
+                caller(), "read", Place(entry.delivery.repository or "/", entry.repository_id)
+            )
+        ]
+
+    async def _due(self, webhook: records.Webhook, state: WebhookState, wanted: str) -> Due:
+        entry = next((each for each in self._readable(state) if each.delivery.id == wanted), None)
+        if entry is None:
+            raise _unlisted()
+        stream, cursor, has_more = await self._pages.stream(), parsed(entry.cursor), True
+        while has_more:
+            items, cursor, has_more = await self._pages.after(stream, cursor)
+            for item in items:
+                for due in self._pages.due(webhook, item):
+                    if due.id == wanted:
+                        return due
+                if item.event.time.seconds > entry.delivery.time.seconds + 60:
+                    has_more = False
+        raise NotFound("the history does not have the event of this delivery any more")
+
+
+def _unlisted() -> NotFound:
+    return NotFound("the webhook lists no such delivery", next_step="quorepo webhook deliveries")
+
+
+def _shown(path: str, name: str, stored: StoredWebhook) -> pb.Webhook:
+    return pb.Webhook(
+        id=name,
+        path=path,
+        url=stored.url,
+        events=stored.events,
+        ref_pattern=stored.ref_pattern,
+        owner=owner_name(stored.owner),
+    )
+
+
+def _checked(request: pb.AddWebhookRequest, config: CallbacksSection) -> StoredWebhook:
+    check_url(request.url, "check the signature of the requests instead")
+    if urlsplit(request.url).scheme == "http" and not config.allow_http:
+        raise InvalidArgument(
+            "webhooks are sent over https only",
+            next_step="use https://, or ask the operator for callbacks.allow_http",
+        )
+    if not _SECRET_CHARACTERS_MIN <= len(request.secret) <= _SECRET_CHARACTERS_MAX:
+        raise InvalidArgument(
+            f"a secret has {_SECRET_CHARACTERS_MIN} to {_SECRET_CHARACTERS_MAX} characters",
+            next_step="make one: openssl rand -hex 32",
+        )
+    signing_key(request.secret.encode())
+    if not set(request.events) <= set(_EVENTS):
+        raise InvalidArgument(f"the kinds of event are {' and '.join(_EVENTS)}")
+    checked_patterns([request.ref_pattern] if request.ref_pattern else [])
+    return StoredWebhook(
+        url=request.url,
+        secret=request.secret,
+        events=sorted(set(request.events)) or ["push"],
+        ref_pattern=request.ref_pattern,
+    )

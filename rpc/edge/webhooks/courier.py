@@ -1,0 +1,111 @@
+"""One attempt at one delivery, with the rights that the webhook's owner has at that moment."""
+
+from __future__ import annotations
+
+from quorepo.cluster.state import access_lookups
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.owners import Owners
+from quorepo.rpc.edge.access.silence import Silence
+from quorepo.rpc.edge.callbacks.callback_sender import Sender
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.request.origin import Clock
+from quorepo.rpc.edge.request.rights import Identity, Place
+from quorepo.rpc.edge.webhooks.github_events import GithubEvents, Message
+from quorepo.rpc.edge.webhooks.pages import Due
+from quorepo.rpc.edge.webhooks.records import Webhook
+from quorepo.rpc.edge.webhooks.signatures import signed_headers
+from quorepo.storage.errors import Unavailable
+from quorepo.v1.event_pb2 import Event
+from quorepo.v1.webhook_pb2 import Delivery
+
+_TIMEOUT_S = 10.0
+
+
+def delivery_of(due: Due) -> Delivery:
+    """A delivery as listings show it, before its first attempt."""
+    return Delivery(
+        id=due.id,
+        event="push" if due.change else "repository",
+        repository=due.event.path,
+        ref=due.change.name.decode(errors="backslashreplace") if due.change else "",
+        time=due.event.time,
+    )
+
+
+class Courier:
+    """Lives in the edge's event loop."""
+
+    def __init__(
+        self,
+        bodies: GithubEvents,
+        directory: Directory,
+        guard: Guard,
+        owners: Owners,
+        reads: Reads,
+        sender: Sender,
+        silence: Silence,
+        clock: Clock,
+        metrics: EdgeMetrics,
+    ) -> None:
+        self._bodies = bodies
+        self._directory = directory
+        self._guard = guard
+        self._owners = owners
+        self._reads = reads
+        self._sender = sender
+        self._silence = silence
+        self._clock = clock
+        self._metrics = metrics
+
+    def owner(self, webhook: Webhook, last_path: str = "") -> Identity:
+        """Raises PermissionDenied if the owner's right has ended, or Unavailable."""
+        place = Place(webhook.scope)
+        if not webhook.scope.endswith("/"):
+            place = Place(self._path(webhook.scope) or last_path or "/", webhook.scope)
+        return self._owners.admin_of(webhook.stored.owner, place)
+
+    async def send(self, webhook: Webhook, due: Due) -> bool:
+        """False: the owner may not know of the event. Raises a QuorepoError that says why not."""
+        event, key = Event(), due.event.repository_id
+        event.CopyFrom(due.event)
+        event.path = self._path(key) or event.path
+        owner = self.owner(webhook, event.path)
+        for name in ("path", "old_path", "new_path"):
+            path = getattr(event, name)
+            if path and not self._guard.may(owner, "read", Place(path, key)):
+                event.ClearField(name)
+        view = await self._reads.find(event.path, consistency="local") if event.path else None
+        if view is not None and view.repository_id != key:
+            view = None
+        if not (event.path or event.old_path):
+            return False
+        if due.change is None:
+            event.path = event.path or event.old_path
+            message = self._bodies.other(view, event)
+        else:
+            message = await self._bodies.push(view, event, due.change)
+        if message is not None:
+            await self._post(webhook, due.id, message)
+        return message is not None
+
+    async def ping(self, webhook: Webhook, path: str, delivery_id: str) -> None:
+        """Raises as `send`."""
+        self.owner(webhook)
+        await self._post(webhook, delivery_id, self._bodies.ping(path))
+
+    async def _post(self, webhook: Webhook, delivery_id: str, message: Message) -> None:
+        if reason := await self._silence.reason():
+            raise Unavailable(f"nothing is sent, because {reason}")
+        stored, now_s = webhook.stored, self._clock.now_ms() // 1000
+        headers = signed_headers(message, delivery_id, stored.secret.encode(), now_s)
+        try:
+            await self._sender.post(stored.url, headers, message.body, _TIMEOUT_S)
+        except Unavailable:
+            self._metrics.webhook_requests.labels("failed").inc()
+            raise
+        self._metrics.webhook_requests.labels("delivered").inc()
+
+    def _path(self, repository_id: str) -> str:
+        return min(self._directory.rows(access_lookups.paths_of, repository_id), default="")

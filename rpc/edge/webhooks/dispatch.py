@@ -1,0 +1,221 @@
+"""Fills the outboxes from the history and saves their cursors, while this node leads the directory.
+
+Must not know what a request looks like. See rpc/DESIGN.md, "Webhooks".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+import uuid
+from collections import defaultdict
+
+from quorepo.internal.v1.access_pb2 import ChangeAccess, NoteDeliveries
+from quorepo.rpc.config.sections import NodeSection
+from quorepo.rpc.edge.access.access_changes import AccessChanges
+from quorepo.rpc.edge.access.silence import Silence
+from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
+from quorepo.rpc.edge.events.event_cursors import Cursor, CursorOutOfRange, parsed
+from quorepo.rpc.edge.events.event_stream import EventStream
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, Reads
+from quorepo.rpc.edge.request.origin import Origins
+from quorepo.rpc.edge.webhooks import records
+from quorepo.rpc.edge.webhooks.courier import Courier
+from quorepo.rpc.edge.webhooks.outbox import Outbox
+from quorepo.rpc.edge.webhooks.pages import Page, Pages
+from quorepo.storage.errors import FatalError, PermissionDenied, QuorepoError, Unavailable
+from quorepo.storage.logs import fields
+from quorepo.v1.webhook_pb2 import Delivery
+
+log = logging.getLogger(__name__)
+
+_POLL_S = 0.025
+_LEAD_S = 0.5
+_HEALTH_S = 5.0
+_SAVE_S = 2.0
+_IDLE_SAVE_S = 30.0  # of a cursor that only passed the events of others
+_NOTES_PER_ENTRY_BYTES = 128 * 1024
+_STUCK_NAMED = 10
+
+
+class Dispatch:
+    """Lives in the edge's event loop."""
+
+    def __init__(
+        self,
+        access_changes: AccessChanges,
+        core: Core,
+        courier: Courier,
+        directory: Directory,
+        pages: Pages,
+        reads: Reads,
+        silence: Silence,
+        origins: Origins,
+        node: NodeSection,
+    ) -> None:
+        self._access_changes = access_changes
+        self._core = core
+        self._courier = courier
+        self._directory = directory
+        self._pages = pages
+        self._reads = reads
+        self._silence = silence
+        self._origins = origins
+        self._node = node
+        self._outboxes: dict[tuple[str, str], Outbox] = {}
+        self._skips: set[str] = set()
+        self._judged = -_HEALTH_S
+        self.stuck: list[str] = []  # by the saved states, so every node names the same webhooks
+
+    async def run(self) -> None:
+        """Runs for ever."""
+        while True:
+            try:
+                if await self._should_deliver():
+                    await self._deliver()
+            except* FatalError:
+                raise
+            except* QuorepoError as errors:
+                log.info("webhooks wait", extra=fields(why=str(errors.exceptions[0])))
+            except* Exception:  # the saved cursors are a safe place to begin again
+                log.exception("webhooks begin again")
+            await asyncio.sleep(_LEAD_S)
+
+    async def _should_deliver(self) -> bool:
+        directory = self._directory
+        if not await directory.many_rows(records.webhook_keys):
+            self.stuck = []
+            return False
+        if time.monotonic() - self._judged >= _HEALTH_S:
+            stuck = await directory.many_rows(records.stuck, directory.now_ms())
+            if more := stuck[_STUCK_NAMED:]:
+                stuck[_STUCK_NAMED:] = [f"{len(more)} more"]
+            self.stuck, self._judged = stuck, time.monotonic()
+        status = await self._core.status(CORE_TIMEOUT_S, this_node_only=True)
+        if not any(g.group == GROUP_DIRECTORY and g.role == "leader" for g in status.groups):
+            return False
+        await self._reads.confirm(2 * _LEAD_S)  # fails on a leader that is cut off
+        return not await self._silence.reason()
+
+    async def _deliver(self) -> None:
+        """Ends with an error, which cancels every request."""
+        self._outboxes = {}
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._read(tasks))
+            tasks.create_task(self._keep_saving())
+            while await self._should_deliver():  # noqa: ASYNC110
+                await asyncio.sleep(_LEAD_S)
+            raise Unavailable("this node does not deliver any more")
+
+    async def _read(self, tasks: asyncio.TaskGroup) -> None:
+        stream = await self._pages.stream()
+        seen: dict[int, int] = {}
+        current: set[Outbox] = set()  # they have all that was applied at `seen`
+        while True:
+            applied = await self._reads.applied()
+            if applied != seen:
+                current.clear()
+                if applied[GROUP_DIRECTORY] != seen.get(GROUP_DIRECTORY):
+                    await self._load(tasks, stream)
+                seen = applied
+            behind = [box for box in self._outboxes.values() if box not in current and box.has_room]
+            if not behind:
+                await asyncio.sleep(_POLL_S)
+            behind.sort(key=lambda box: box.read_to)
+            while behind:
+                start = behind[0].read_to
+                try:
+                    page = await self._pages.after(stream, start)
+                except CursorOutOfRange:
+                    await self._continue(stream, behind.pop(0))
+                    continue
+                takers = {box for box in behind if _reaches(start, page, box.read_to)}
+                self._hand_out(page, takers)
+                current.update(() if page.has_more else takers)
+                behind = [box for box in behind if box not in takers]
+
+    async def _load(self, tasks: asyncio.TaskGroup, stream: EventStream) -> None:
+        directory, outboxes = self._directory, self._outboxes
+        keys = set(await directory.many_rows(records.webhook_keys))
+        self._skips.update(await directory.many_rows(records.skipped))
+        for key in outboxes.keys() - keys:
+            outboxes.pop(key).close()
+        new = sorted(keys - outboxes.keys())
+        for webhook, cursor, state in await directory.many_rows(records.saved, new):
+            box = Outbox(self._courier, tasks, self._skips, webhook, parsed(cursor), state)
+            await self._continue(stream, box)
+            outboxes[webhook.scope, webhook.id] = box
+
+    async def _continue(self, stream: EventStream, box: Outbox) -> None:
+        box.read_to, was_cut = await self._pages.continued(stream, box.read_to)
+        if was_cut:
+            why = "a cut of the history took events that were not delivered"
+            box.lost = Delivery(id=str(uuid.uuid4()), state="lost", error=why)
+            box.lost.time.FromMilliseconds(self._directory.now_ms())
+            log.error("webhook lost events to a cut", extra=fields(webhook=box.webhook.id))
+
+    def _hand_out(self, page: Page, takers: set[Outbox]) -> None:
+        by_scope = defaultdict(list)
+        for box in takers:
+            by_scope[box.webhook.scope].append(box)
+        for item in page.items:
+            for box in (box for scope in item.scopes for box in by_scope.get(scope, ())):
+                if _later(item.after, box.read_to) != box.read_to:
+                    own = item._replace(before=_later(item.before, box.read_to))
+                    for due in self._pages.due(box.webhook, own):
+                        box.add(due)
+        for box in takers:
+            box.read_to = _later(page.end, box.read_to)
+
+    async def _keep_saving(self) -> None:
+        idle_saved = time.monotonic()
+        while True:
+            await asyncio.sleep(_SAVE_S)
+            if with_idle := time.monotonic() - idle_saved >= _IDLE_SAVE_S:
+                idle_saved = time.monotonic()
+            notes, size = list[NoteDeliveries.Note](), 0
+            for box in list(self._outboxes.values()):
+                if note := self._note(box, with_idle):
+                    notes.append(note)
+                    size += note.ByteSize()
+                if size >= _NOTES_PER_ENTRY_BYTES:
+                    await self._save(notes)
+                    notes, size = [], 0
+            if notes:
+                await self._save(notes)
+
+    def _note(self, box: Outbox, with_idle: bool) -> NoteDeliveries.Note | None:
+        """Counts as saved: if the entry fails, all outboxes begin again from the directory."""
+        try:
+            self._courier.owner(box.webhook)
+            box.stopped = ""
+        except PermissionDenied as error:
+            box.stopped = error.message
+        cursor, state = box.cursor, box.state().SerializeToString()
+        is_news = state != box.saved_state
+        if not is_news and not (with_idle and cursor != box.saved_cursor):
+            return None
+        box.saved_cursor, box.saved_state = cursor, state
+        return NoteDeliveries.Note(
+            scope=box.webhook.scope,
+            name=box.webhook.id,
+            cursor=cursor.packed(),
+            state=state if is_news else None,
+        )
+
+    async def _save(self, notes: list[NoteDeliveries.Note]) -> None:
+        change = ChangeAccess(note_deliveries=NoteDeliveries(notes=notes))
+        await self._access_changes.propose(change, self._origins.new(f"node:{self._node.name}"))
+
+
+def _later(one: Cursor, other: Cursor) -> Cursor:
+    return Cursor(max(one.transactions, other.transactions), max(one.renames, other.renames))
+
+
+def _reaches(start: Cursor, page: Page, cursor: Cursor) -> bool:
+    """Whether the page leaves no gap after the cursor, and does not end before it."""
+    if cursor == start:
+        return True
+    return _later(start, cursor) == cursor and cursor.transactions <= page.end.transactions

@@ -1,0 +1,132 @@
+"""The waiting deliveries of one webhook: in order for each repository, repositories side by side.
+
+The outbox holds only a part of a long backlog. The rest stays in the history.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import random
+from collections import deque
+from collections.abc import Container
+
+from quorepo.internal.v1.webhook_pb2 import WebhookState
+from quorepo.rpc.edge.events.event_cursors import Cursor
+from quorepo.rpc.edge.webhooks.courier import Courier, delivery_of
+from quorepo.rpc.edge.webhooks.pages import Due
+from quorepo.rpc.edge.webhooks.records import Webhook
+from quorepo.storage.errors import FatalError, QuorepoError
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_WAITING_MAX = 1000
+_PARALLEL_MAX = 32
+_PAUSE_S, _PAUSE_MAX_S = 0.5, 60.0
+_LISTED = 20
+
+
+class Outbox:
+    """Lives while this node delivers."""
+
+    def __init__(
+        self,
+        courier: Courier,
+        tasks: asyncio.TaskGroup,
+        skips: Container[str],
+        webhook: Webhook,
+        cursor: Cursor,
+        state: WebhookState,
+    ) -> None:
+        self._courier = courier
+        self._tasks = tasks
+        self._skips = skips
+        self.webhook = webhook
+        self.read_to = cursor  # every event up to here is waiting or finished
+        self.saved_cursor, self.saved_state = cursor, state.SerializeToString()
+        self.lost = state.lost
+        self.stopped = state.stopped
+        self._finished = deque(state.finished, _LISTED)
+        self._waiting: dict[str, Due] = {}  # by id, in the order of the history
+        self._failing: dict[str, WebhookState.Entry] = {}
+        self._lanes: dict[str, tuple[deque[Due], asyncio.Task[None]]] = {}  # by repository
+        self._turns = asyncio.Semaphore(_PARALLEL_MAX)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether it takes another page."""
+        return len(self._waiting) < _WAITING_MAX
+
+    @property
+    def cursor(self) -> Cursor:
+        """Where another node must go on."""
+        return next((due.before for due in self._waiting.values()), self.read_to)
+
+    def add(self, due: Due) -> None:
+        """Queues a delivery behind those of its repository."""
+        if due.id in self._waiting:
+            return
+        self._waiting[due.id] = due
+        key = due.event.repository_id
+        if key not in self._lanes:
+            self._lanes[key] = deque(), self._tasks.create_task(self._drain(key))
+        self._lanes[key][0].append(due)
+
+    def close(self) -> None:
+        """Ends its requests."""
+        for _, task in self._lanes.values():
+            task.cancel()
+
+    def state(self) -> WebhookState:
+        """What other nodes should know."""
+        failing = (self._failing[key] for key in self._waiting if key in self._failing)
+        oldest = next(iter(self._waiting.values()), None)
+        return WebhookState(
+            failing=itertools.islice(failing, _LISTED),
+            finished=self._finished,
+            lost=self.lost if self.lost.id else None,
+            waiting_since_ms=oldest.event.time.ToMilliseconds() if oldest else 0,
+            stopped=self.stopped,
+        )
+
+    async def _drain(self, key: str) -> None:
+        lane = self._lanes[key][0]
+        while lane:
+            due = lane.popleft()
+            entry = WebhookState.Entry(
+                delivery=delivery_of(due), cursor=due.before.packed(), repository_id=key
+            )
+            if await self._deliver(due, entry):
+                self._finished.appendleft(entry)
+            self._failing.pop(due.id, None)
+            del self._waiting[due.id]
+        del self._lanes[key]
+
+    async def _deliver(self, due: Due, entry: WebhookState.Entry) -> bool:
+        """Never gives up by itself. False: there was nothing to send."""
+        delivery, pause_s = entry.delivery, _PAUSE_S
+        while due.id not in self._skips:
+            delivery.attempts += 1
+            try:
+                async with self._turns:
+                    was_sent = await self._courier.send(self.webhook, due)
+                delivery.state, delivery.error = "delivered", ""
+                return was_sent
+            except FatalError:
+                raise
+            except QuorepoError as error:
+                why = error.message
+            except Exception:  # one odd event must not end the other webhooks
+                log.exception("delivery cannot be made", extra=fields(delivery=due.id))
+                why = "an internal error; see the log of the directory's leader"
+            if why != delivery.error:
+                told = fields(webhook=self.webhook.id, delivery=due.id, why=why)
+                log.warning("delivery failed", extra=told)
+            delivery.state, delivery.error = "failing", why
+            self._failing[due.id] = entry
+            await asyncio.sleep(pause_s * random.uniform(0.75, 1))  # noqa: S311
+            pause_s = min(2 * pause_s, _PAUSE_MAX_S)
+        delivery.state = "skipped"
+        return True

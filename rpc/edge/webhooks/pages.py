@@ -1,0 +1,140 @@
+"""Pages of events, read once for many webhooks, and the deliveries that a webhook makes of them."""
+
+from __future__ import annotations
+
+import contextlib
+import uuid
+from collections.abc import AsyncGenerator, Iterator
+from functools import partial
+from sqlite3 import Connection
+from typing import NamedTuple, cast
+
+from quorepo.cluster.state.path_lookups import PathChange, path_at
+from quorepo.cluster.state.path_schema import is_temporary
+from quorepo.cluster.state.rows import TransactionRow
+from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.edge.access.ref_patterns import compile_patterns
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
+from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
+from quorepo.rpc.edge.events.event_cursors import Cursor, continued, parsed
+from quorepo.rpc.edge.events.event_paths import EventPaths, Paths, Whereabouts
+from quorepo.rpc.edge.events.event_stream import EventStream
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, Reads
+from quorepo.rpc.edge.request.rights import Identity, Place
+from quorepo.rpc.edge.webhooks.records import Webhook
+from quorepo.v1.event_pb2 import Event, WatchRequest, WatchResponse
+
+_CHANGES_PER_PAGE = 1000
+_IDS = uuid.UUID("6c1f0f0e-52b7-4b0c-9a55-0d6f3f1c7a39")
+_READS_ALL = Identity("", "admin")  # each owner's rights are judged when a delivery is sent
+
+
+class Item(NamedTuple):
+    """An event between its two cursors."""
+
+    before: Cursor
+    after: Cursor
+    event: Event
+    scopes: frozenset[str]  # that covered its repository when it happened
+
+
+class Page(NamedTuple):
+    """All events up to `end`."""
+
+    items: list[Item]
+    end: Cursor
+    has_more: bool
+
+
+class Due(NamedTuple):
+    """One request to one receiver."""
+
+    id: str
+    before: Cursor
+    event: Event
+    change: Event.RefChange | None  # None: an event of the kind `repository`
+
+
+class AllPaths(EventPaths):
+    """Names every path but a temporary one, and the last path of a deleted repository."""
+
+    def shown(
+        self, identity: Identity, change: TransactionRow | PathChange, now: Whereabouts
+    ) -> Paths | None:
+        """Never None."""
+        paths = [now.place.path]
+        if isinstance(change, PathChange) and not now.is_filled_here:
+            paths += [change.old_path, change.new_path]
+        return Paths(*("" if is_temporary(path) else path for path in paths))
+
+
+class Pages:
+    """Lives in the edge's event loop."""
+
+    def __init__(
+        self,
+        paths: AllPaths,
+        reads: Reads,
+        visible_refs: VisibleRefs,
+        visible_repositories: VisibleRepositories,
+        hidden: tuple[bytes, ...],
+    ) -> None:
+        self._reads = reads
+        self._hidden = hidden
+        self._new = partial(EventStream, paths, reads, visible_refs, visible_repositories)
+
+    async def stream(self) -> EventStream:
+        """A stream whose cursor is at the end of the history."""
+        stream = self._new(WatchRequest(), "", lambda: _READS_ALL)
+        await stream.begin()
+        return stream
+
+    async def continued(self, stream: EventStream, cursor: Cursor) -> tuple[Cursor, bool]:
+        """See `event_cursors.continued`."""
+        return await stream.read(partial(continued, cursor))
+
+    async def after(self, stream: EventStream, start: Cursor) -> Page:
+        """Raises CursorOutOfRange, Unavailable."""
+        stream.cursor, changes, is_full = start, 0, False
+        found: list[tuple[Cursor, Cursor, Event]] = []
+        responses = cast(AsyncGenerator[WatchResponse, None], stream.next_page())
+        async with contextlib.aclosing(responses):
+            async for response in responses:
+                before, start = start, parsed(response.cursor)
+                found.append((before, start, response.event))
+                changes += len(response.event.ref_changes)
+                if is_full := changes >= _CHANGES_PER_PAGE:
+                    break
+        items = await self._reads.in_group(
+            GROUP_DIRECTORY, lambda state: [Item(*each, _scopes(state, each[2])) for each in found]
+        )
+        return Page(items, stream.cursor, is_full or stream.has_more)
+
+    def due(self, webhook: Webhook, item: Item) -> Iterator[Due]:
+        """The deliveries of an event that the webhook's scope covers."""
+        event, stored = item.event, webhook.stored
+        # An index is used again after a restore, but not at the same time.
+        key = f"{webhook.id} {event.repository_id} {event.group} {event.index} {event.kind} "
+        key += f"{event.revision.counter} {event.time.ToMilliseconds()} "
+        if event.kind == Event.KIND_REFS_CHANGED:
+            pattern = compile_patterns(stored.ref_pattern or "refs/*", with_tags=True)
+            for change in event.ref_changes if "push" in stored.events else ():
+                if pattern.match(change.name) and not is_hidden(change.name, self._hidden):
+                    name = str(uuid.uuid5(_IDS, key + change.name.hex()))
+                    yield Due(name, item.before, event, change)
+        elif (
+            "repository" in stored.events
+            and event.kind != Event.KIND_PACKS_CHANGED
+            and not is_hidden(event.head, self._hidden)
+        ):
+            yield Due(str(uuid.uuid5(_IDS, key)), item.before, event, None)
+
+
+def _scopes(directory: Connection, event: Event) -> frozenset[str]:
+    paths = [event.old_path, event.new_path]
+    if not any(paths):
+        is_transaction = event.group != GROUP_DIRECTORY
+        then = path_at(directory, event.repository_id, event.index) if is_transaction else ""
+        paths = [then or event.path]
+    places = (Place(path, event.repository_id) for path in paths if path)
+    return frozenset(scope for place in places for scope in place.scopes)

@@ -1,0 +1,99 @@
+"""Webhooks as the directory stores them, and what their saved states say."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Container
+from sqlite3 import Connection
+
+from quorepo.cluster.state.access_schema import (
+    WEBHOOK,
+    WEBHOOK_CURSOR,
+    WEBHOOK_SKIP,
+    WEBHOOK_STATE,
+    has_access_tables,
+)
+from quorepo.internal.v1.webhook_pb2 import StoredWebhook, WebhookState
+
+STUCK_MS = 300_000
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Webhook:
+    """`scope` is a folder or a repository's id."""
+
+    scope: str
+    id: str
+    stored: StoredWebhook = dataclasses.field(repr=False)
+
+
+def webhook_keys(connection: Connection) -> list[tuple[str, str]]:
+    """The scope and the id of every webhook."""
+    query = "SELECT scope, name FROM policies WHERE kind = ?"
+    return connection.execute(query, (WEBHOOK,)).fetchall()
+
+
+def skipped(connection: Connection) -> list[str]:
+    """The ids of the deliveries that admins gave up."""
+    rows = connection.execute("SELECT name FROM policies WHERE kind = ?", (WEBHOOK_SKIP,))
+    return [name.partition("/")[2] for (name,) in rows]
+
+
+def saved(
+    connection: Connection, keys: list[tuple[str, str]]
+) -> list[tuple[Webhook, bytes, WebhookState]]:
+    """Those of the webhooks that exist, each with its cursor and its state."""
+    query = "SELECT record FROM policies WHERE kind = ? AND scope = ? AND name = ?"
+    found = []
+    for key in keys:
+        record, cursor, state = (
+            (connection.execute(query, (kind, *key)).fetchone() or (b"",))[0]
+            for kind in (WEBHOOK, WEBHOOK_CURSOR, WEBHOOK_STATE)
+        )
+        if record:
+            stored = StoredWebhook.FromString(record)
+            webhook = Webhook(*key, stored)
+            found.append((webhook, cursor or stored.start, WebhookState.FromString(state)))
+    return found
+
+
+def states(connection: Connection) -> list[tuple[str, str, WebhookState]]:
+    """Path, id and state of the webhooks, except those of deleted repositories."""
+    rows = connection.execute(
+        "SELECT coalesce(path, state.scope), state.name, state.record FROM policies AS state"
+        " JOIN policies AS hook"
+        " ON (hook.kind, hook.scope, hook.name) = (?, state.scope, state.name)"
+        " LEFT JOIN paths ON repository_id = state.scope"
+        " WHERE state.kind = ? AND (path IS NOT NULL OR state.scope LIKE '%/') ORDER BY 1, 2",
+        (WEBHOOK, WEBHOOK_STATE),
+    )
+    return [(path, name, WebhookState.FromString(record)) for path, name, record in rows]
+
+
+def waiting_since(connection: Connection) -> list[int]:
+    """The time of the oldest undelivered event of each webhook that has one."""
+    if not has_access_tables(connection):
+        return []
+    return [state.waiting_since_ms for *_, state in states(connection) if state.waiting_since_ms]
+
+
+def stuck(connection: Connection, now_ms: int) -> list[str]:
+    """The webhooks that need an admin, as health names them."""
+    skips = set(skipped(connection))
+    return [
+        f"{name} on {path} ({why})"
+        for path, name, state in states(connection)
+        if (why := problem_of(state, skips, now_ms))
+    ]
+
+
+def problem_of(state: WebhookState, skips: Container[str], now_ms: int) -> str:
+    """Why a webhook needs an admin; empty if it does not."""
+    if state.stopped:
+        return state.stopped
+    if state.lost.id and state.lost.id not in skips:
+        return state.lost.error
+    if 0 < state.waiting_since_ms <= now_ms - STUCK_MS:
+        why = state.failing[0].delivery.error if state.failing else "it does not keep up"
+        return f"an event has waited for {(now_ms - state.waiting_since_ms) // 60_000} min: {why}"
+    return ""

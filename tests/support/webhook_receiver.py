@@ -1,0 +1,69 @@
+"""A receiver of webhooks on loopback, whose answers a test chooses."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import threading
+from collections.abc import Callable, Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any, NamedTuple
+
+SECRET = "a secret of the receiver"
+ANSWER = b"words of the receiver"
+
+
+class Request(NamedTuple):
+    id: str
+    body: dict[str, Any]
+    status: int
+
+
+class Receiver(ThreadingHTTPServer):
+    request_queue_size = 128
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.url = f"http://127.0.0.1:{self.server_port}/hook"
+        self.status: Callable[[dict[str, Any]], int] = lambda _: 202
+        self.requests: list[Request] = []
+        self.changed = threading.Condition()
+
+    def wait(self, count: int, status: int = 202) -> list[Request]:
+        """The requests that got this status, once there are `count` of them."""
+
+        def found() -> list[Request]:
+            return [each for each in self.requests if each.status == status]
+
+        with self.changed:
+            assert self.changed.wait_for(lambda: len(found()) >= count, 20), self.requests
+            return found()
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: Receiver
+
+    def do_POST(self) -> None:
+        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        status = self.server.status(body)
+        with self.server.changed:
+            self.server.requests.append(Request(self.headers["X-GitHub-Delivery"], body, status))
+            self.server.changed.notify_all()
+        self.send_response(status)
+        self.send_header("Location", self.server.url)
+        self.end_headers()
+        with contextlib.suppress(ConnectionError):  # a node reads no answer's body
+            self.wfile.write(ANSWER)
+
+    def log_message(self, *_: Any, **__: Any) -> None:
+        pass
+
+
+@contextlib.contextmanager
+def receiving() -> Iterator[Receiver]:
+    with Receiver() as receiver:
+        threading.Thread(target=receiver.serve_forever, args=(0.02,), daemon=True).start()
+        try:
+            yield receiver
+        finally:
+            receiver.shutdown()
