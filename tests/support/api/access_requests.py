@@ -92,6 +92,14 @@ FIELDS: dict[str, Callable[[Demo, str], dict[str, Any]]] = {
     "CallbackService/RemoveCallback": lambda demo, path: {
         "path": _made(demo, path, "CallbackService/SetCallback")["callback"]["path"]
     },
+    "WebhookService/AddWebhook": lambda demo, path: {
+        "path": f"{path}/",  # no repository lies below it, so nothing is sent
+        "url": demo.nodes["n1"].http.replace("http:", "https:"),
+        "secret": unique("a-long-secret"),
+    },
+    "WebhookService/RemoveWebhook": lambda demo, path: {
+        "path": _made(demo, path, "WebhookService/AddWebhook")["path"]
+    },
     "AccessService/AddIssuer": lambda _, path: {
         "issuer": {
             "name": unique("issuer"),

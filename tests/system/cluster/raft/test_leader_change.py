@@ -58,6 +58,8 @@ WITHOUT_REQUEST_ID = {
     "ClusterService/Verify": "joins the pass that runs",
     "ImportService/CancelOperation": "an operation that is over stays as it is",
     "ObservationService/CancelRequest": "a request ends once, and nothing is stored",
+    "WebhookService/SendDelivery": "nothing is stored, and a repeat has the same delivery id",
+    "WebhookService/SkipDelivery": "needs a receiver; it is a SetPolicy like RemoveWebhook",
     "LfsService/UploadLfsFile": "the content names the file, so a repeat adds nothing",
 }
 READS = {
@@ -67,6 +69,7 @@ READS = {
     "ObservationService/GetActivity",
     "ObservationService/Profile",
     "BackupService/GetBackupStatus",
+    *("WebhookService/ListWebhooks", "WebhookService/GetDeliveries"),
     "CallbackService/ListCallbacks",
     *(f"AccessService/{name}" for name in ("ListGrants", "CheckAccess", "ListIssuers")),
     *(f"ClusterService/{name}" for name in ("GetStatus", "ListNodes", "GetNode", "ListJoinTokens")),
