@@ -390,6 +390,8 @@ def test_every_method_that_changes_something_is_tried_here() -> None:
         "CancelMembershipChange", "CutHistory", "DemoteNode",
     )} | {"ImportService/CancelOperation", "LfsService/UploadLfsFile"}  # fmt: skip
     tried.add("ObservationService/CancelRequest")  # in tests/edge/health/test_activity.py
+    # They need a receiver, which tests/edge/webhooks/test_deliveries.py has.
+    tried |= {"WebhookService/SendDelivery", "WebhookService/SkipDelivery"}
     assert {method.name for method in all_methods() if method.changes} == tried
 
 
