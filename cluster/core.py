@@ -289,7 +289,7 @@ class _Core:
         stack.push_async_callback(lfs.close)
         self._background.spawn(self._register(driver), "register")
         self._begin_work(handshake, upkeep, host, boot)
-        self._open_tier(stack, disk, apply, packs, upkeep)
+        self._rely_on(self._open_tier(stack, disk, apply, packs, upkeep), checks, gate, upkeep)
 
     def _open_tier(
         self,
@@ -298,7 +298,7 @@ class _Core:
         apply: ApplyThread,
         packs: PackExchange,
         upkeep: ReplicaUpkeep,
-    ) -> None:
+    ) -> Loader:
         settings = self._settings
         cached = CachedDisk(
             group=GROUP_STORAGE,
@@ -319,6 +319,25 @@ class _Core:
             self._service.tier = TierState(evictor, self._metrics)
         stack.push_async_callback(loader.close)
         self._background.spawn(evictor.run(), "evict")
+        return loader
+
+    def _rely_on(
+        self, loader: Loader, checks: ReplacementChecks, gate: StagedPackGate, upkeep: ReplicaUpkeep
+    ) -> None:
+        """Gives the loader to the parts that were created before it."""
+        checks.cold, checks.votes = loader, self._votes
+        if self._settings.tier_stores is not None:
+            assert upkeep.scrub is not None
+            upkeep.scrub.from_store = loader.stage
+            gate.await_room = upkeep.receiver.await_room = loader.await_room
+
+    def _votes(self, group: int) -> bool:
+        assert self._host is not None
+        own, replicas = (
+            self._formation.identity.replica_id,
+            self._host.status(group).configuration.replicas,
+        )
+        return any(replica.votes and replica.replica_id == own for replica in replicas)
 
     def _raise_fence(self, fence_record: FenceRecord) -> None:
         fence = Fence(self._settings.data_dir, fence_record, self._settings.fence)

@@ -201,6 +201,8 @@ class CoreService(core_pb2_grpc.CoreServicer):
         except CorruptPack as error:
             return f"{error}; nothing was changed"
         except QuorepoError as error:  # no verdict: the gate of each replica waits for one
+            if await self._checks.may_be_skipped(group):
+                return f"the prune was not checked: {error}; nothing was changed"
             log.info("a prune is proposed unchecked", extra=fields(error=str(error)))
         return ""
 

@@ -62,8 +62,8 @@ class ReplicaUpkeep:
         self._held, self._raft = disk.held, raft
         self._retention, self._metrics = retention, metrics
         self._node, self._packs, self._sources = replica_id.partition("@")[0], packs, pack_sources
-        self._scrub: Scrubber | None = None
-        self.sweeper: Sweeper | None = None  # once `work` was called
+        self.scrub: Scrubber | None = None  # both: once `work` was called
+        self.sweeper: Sweeper | None = None
         self.archive_pin: ArchivePin | None = None  # set it before `work`
         self.compare_now = Doubts()  # a pass was asked for: the states are compared too
         self._comparing: asyncio.TimerHandle | None = None
@@ -138,11 +138,12 @@ class ReplicaUpkeep:
             locks=self.locks,
             held=self._held,
             wanted=self.receiver.wanted,
+            sent=self.source.pinned_files,
             cut_log=compactor.cut_before,
             retention=self._retention,
             metrics=self._metrics,
         )
-        self._scrub = Scrubber(
+        self.scrub = Scrubber(
             node=self._node,
             host=host,
             layouts=self._layouts,
@@ -155,7 +156,7 @@ class ReplicaUpkeep:
             metrics=self._metrics,
         )
         return {
-            "scrub": self._scrub.run(),
+            "scrub": self.scrub.run(),
             "compact": compactor.run(),
             "watch the disk": watch.run(),
             "sweep": sweeper.run(),
@@ -180,9 +181,9 @@ class ReplicaUpkeep:
 
     async def verify(self, request: core_pb2.CoreVerifyRequest) -> core_pb2.CoreNodeVerification:
         """Starts a pass over the packs, or reports its progress. Raises Unavailable."""
-        if self._scrub is None:
+        if self.scrub is None:
             raise Unavailable("this node is only starting")
-        answer = await self._scrub.verify(request)
+        answer = await self.scrub.verify(request)
         if request.fingerprints:
             found = await asyncio.to_thread(fingerprints, self._layouts, request)
             answer.fingerprints.extend(found)

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import functools
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
 from quorepo.cluster.client_request import asked_as
@@ -20,7 +20,7 @@ from quorepo.cluster.state.pack_table import PackPlace
 from quorepo.cluster.state.shared_entries import pushed_packs
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.lfs_files import lfs_name, lfs_oid
-from quorepo.storage.errors import FatalError, QuorepoError, Unavailable
+from quorepo.storage.errors import FatalError, QuorepoError, StorageFull, Unavailable
 from quorepo.storage.logs import Work, fields, work_for
 
 log = logging.getLogger(__name__)
@@ -118,6 +118,8 @@ class StagedPackGate:
         self._loop = loop
         self._sources = sources
         self.packs_arrived: Callable[[int], None] = lambda group: None
+        # With a tier: returns when evictions have freed so many bytes. Raises Unavailable.
+        self.await_room: Callable[[int], Awaitable[None]] | None = None
         self._checks = checks
         self._level = level
         self._running: dict[bytes, asyncio.Task[None]] = {}
@@ -184,6 +186,9 @@ class StagedPackGate:
         except QuorepoError as error:
             # The leader sends the entry again with its next heartbeat, and the fetch starts anew.
             log.warning("pack not fetched", extra=fields(pack=need.digest, error=str(error)))
+            if isinstance(error, StorageFull) and self.await_room is not None:
+                with contextlib.suppress(Unavailable):  # the next fetch reports it again
+                    await self.await_room(need.pack_bytes + need.index_bytes)
             await asyncio.sleep(_RETRY_INTERVAL_S)
             return
         self.packs_arrived(group)
@@ -201,7 +206,7 @@ class StagedPackGate:
 
     async def _check(self, checks: ReplacementChecks, group: int, replacement: Replacement) -> None:
         try:
-            await checks.check(group, replacement)
+            await checks.check(group, replacement, at_gate=True)
         except Unavailable as error:
             log.info("replacement not checked yet", extra=fields(group=group, error=str(error)))
             await asyncio.sleep(_RETRY_INTERVAL_S)

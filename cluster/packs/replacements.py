@@ -22,7 +22,7 @@ import dataclasses
 import hashlib
 import logging
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Protocol
 
 from quorepo.cluster.packs.durable_packs import DurablePacks
@@ -30,6 +30,7 @@ from quorepo.cluster.state.commands import check_command
 from quorepo.cluster.state.effects import object_format_of
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PruneNews
+from quorepo.cluster.state.tier_lookups import tier_of
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import CorruptPack, InvalidArgument, QuorepoError, Unavailable
@@ -72,6 +73,16 @@ class CheckObserver(Protocol):
     def replacement_checked(self, outcome: str, seconds: float) -> None: ...
 
 
+class ColdPacks(Protocol):
+    """Keeps evictions away from a check; cluster/tier/loading.py does."""
+
+    def for_check(
+        self, repository_id: str, digests: Sequence[bytes], *, is_whole: bool, may_load: bool
+    ) -> contextlib.AbstractAsyncContextManager[bool]:
+        """Gives whether none of these packs is evicted, nor with `is_whole` any other pack of the
+        repository. Raises Unavailable."""
+
+
 def replacement_of(command: log_pb2.Command) -> Replacement | None:
     """The body of a command that replaces packs; None for any other command."""
     match command.WhichOneof("kind"):
@@ -98,12 +109,16 @@ class ReplacementChecks:
         self._held = held
         self._limits = limits
         self._observer = observer
-        self._passed: collections.OrderedDict[_Key, None] = collections.OrderedDict()
+        # False: the gate passes the entry unchecked, because its packs are evicted.
+        self._passed: collections.OrderedDict[_Key, bool] = collections.OrderedDict()
         self._proofs: collections.OrderedDict[bytes, _Proof] = collections.OrderedDict()
         self._running: dict[_Key, asyncio.Task[None]] = {}
         self._short_checks = KeptWorker(limits)
         self._short_merges = KeptWorker(limits)
         self._one_at_a_time = asyncio.Lock()
+        # The code that creates the tier's parts sets both, because those parts need the engine.
+        self.cold: ColdPacks | None = None
+        self.votes: Callable[[int], bool] = lambda group: True
 
     async def close(self) -> None:
         """Ends the checks under way."""
@@ -118,7 +133,16 @@ class ReplacementChecks:
 
     def passed(self, group: int, body: Replacement) -> bool:
         """Whether the replacement was checked here and found right. Any thread; never blocks."""
-        return self._key(group, body) in self._passed
+        key = self._key(group, body)
+        # A verdict with all packs outlives their eviction.
+        return key in self._passed or (group, key[1], ()) in self._passed
+
+    async def may_be_skipped(self, group: int) -> bool:
+        """Whether replicas may have evicted packs, so that their gates would check nothing."""
+        try:
+            return await asyncio.to_thread(self._readers[group].read, tier_of) is not None
+        except Unavailable:  # no state just now
+            return True
 
     def _key(self, group: int, body: Replacement) -> _Key:
         absent = tuple(d for d in body.removed if not self._held.has(group, d))
@@ -146,7 +170,9 @@ class ReplacementChecks:
             # log, the entry would stop here for good.
             raise InvalidArgument(f"the replacement is refused: {error}") from error
 
-    async def check(self, group: int, body: Replacement, *, ahead: bool = False) -> None:
+    async def check(
+        self, group: int, body: Replacement, *, ahead: bool = False, at_gate: bool = False
+    ) -> None:
         """Returns once the replacement has passed; concurrent callers share one check.
 
         A pack that it removes and this node does not hold is left out of the comparison. A replica
@@ -160,14 +186,38 @@ class ReplacementChecks:
         prune is checked although transactions came since its revision. Apply will refuse it then,
         and its next attempt finds most of the work done.
 
+        A voter loads evicted packs, and a learner declines. `at_gate`: the log waits, and must not
+        wait for a store. So the entry passes unchecked if the check needs an evicted pack.
+
         Raises CorruptPack: it is wrong. Unavailable: no verdict yet. QuorepoError: no verdict.
         """
+        if self.cold is None:
+            return await self._check_once(group, body, ahead)
+        async with self.cold.for_check(
+            body.repository_id,
+            body.removed,
+            is_whole=isinstance(body, log_pb2.Prune),
+            may_load=not at_gate and self.votes(group),
+        ) as is_here:
+            if is_here:
+                return await self._check_once(group, body, ahead)
+        if not at_gate:
+            raise Unavailable("this learner has evicted the packs, and its check would not count")
+        self._observer.replacement_checked("evicted", 0.0)
+        return self._remember(self._key(group, body), is_checked=False)
+
+    def _remember(self, key: _Key, *, is_checked: bool) -> None:
+        self._passed[key] = is_checked
+        while len(self._passed) > _PASSED_MAX:
+            self._passed.popitem(last=False)
+
+    async def _check_once(self, group: int, body: Replacement, ahead: bool) -> None:
         key = self._key(group, body)
         if ahead and key[2]:
             raise Unavailable(
                 f"pack {key[2][0].hex()} has not come to this node yet, or is damaged here"
             )
-        if key in self._passed:
+        if self._passed.get(key):
             return
         task = self._running.get(key)
         if task is None:
@@ -186,9 +236,7 @@ class ReplacementChecks:
                 present = [digest for digest in body.removed if digest not in key[2]]
                 await self._compare(group, body, key[2], present, None)
                 outcome = "passed"
-            self._passed[key] = None
-            while len(self._passed) > _PASSED_MAX:
-                self._passed.popitem(last=False)
+            self._remember(key, is_checked=True)
         except CorruptPack:
             outcome = "refused"
             raise

@@ -7,11 +7,11 @@
     lfs/                   LFS files whose entry never came, or that no repository has any more
     copies/                copies of files without free links, once no repository uses them
 
-It never removes a pack that the pack table names, that an entry in this node's journal names
-(replaying or sending it needs the pack: cluster/DESIGN.md, invariant 2), or that a snapshot on its
-way waits for. What the journal names is read from the journal, in pieces, on the Raft thread; the
-last check and the removal from `DurablePacks` are one task there, so that no entry comes between. A
-file that is staged again meanwhile is another file, and stays.
+It never removes a pack that the pack table names and no tier has, that an entry in this node's
+journal names (replaying or sending it needs the pack: cluster/DESIGN.md, invariant 2), or that a
+snapshot on its way waits for. What the journal names is read from the journal, in pieces, on the
+Raft thread; the last check and the removal from `DurablePacks` are one task there, so that no entry
+comes between. A file that is staged again meanwhile is another file, and stays.
 
 The search starts from the files that may go, and asks the state about each. So it reads neither the
 rows nor the folders of the other repositories, and a file that a listing misses merely stays.
@@ -55,6 +55,7 @@ from quorepo.cluster.state.pack_table import (
 from quorepo.cluster.state.purge_lookups import last_purge_index, purged_up_to
 from quorepo.cluster.state.recovery_schema import retention_horizon_ms
 from quorepo.cluster.state.store import StateStore
+from quorepo.cluster.state.tier_lookups import stored_among
 from quorepo.storage.disk.inventory import names_in, retired_packs
 from quorepo.storage.disk.layout import DERIVED_KINDS, GroupLayout, fsync_dir
 from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in
@@ -108,9 +109,12 @@ class Sweeper:
         metrics: ClusterMetrics,
         cut_log: Callable[[int, int], Awaitable[None]],
         clock: Callable[[], float] = time.time,
+        sent: Callable[[int], frozenset[bytes]] = lambda group: frozenset(),
     ) -> None:
         """`wanted(group)`: packs that a snapshot on its way waits for. `cut_log(group, index)`
-        drops the entries before an index, as far as no snapshot or backup needs them."""
+        drops the entries before an index, as far as no snapshot or backup needs them.
+        `sent(group)`: packs that other replicas still fetch for a snapshot of this node."""
+        self._sent = sent
         self._cut_log = cut_log
         self._host = host
         self._layouts = layouts
@@ -163,7 +167,8 @@ class Sweeper:
         """Drops those packs from `DurablePacks` that neither the log nor a snapshot needs, and
         returns them. The caller holds the group's lock."""
         named, scanned = await self._named_by_log(group, 0)
-        found = [_Found("stored", frozenset({one})) for one in digests if one not in named]
+        free = digests - named.keys() - self._sent(group)
+        found = [_Found("stored", frozenset({one})) for one in free]
         gone = await asyncio.wrap_future(
             self._host.run_on(group, lambda raft: self._let_go(raft, found, set(), scanned))
         )
@@ -215,13 +220,13 @@ class Sweeper:
             found = [
                 _Found("quarantine", frozenset({digest}), tuple(files))
                 for digest, files in staged.items()
-                if not is_needed(connection, digest, horizon_ms)
+                if not _must_stay(connection, digest, horizon_ms)
                 or _is_in_force(connection, layout, digest)  # the staged files are a duplicate
             ]
             replaced_ms = int(max(horizon_ms, store.log_time_ms - 1000 * replaced_s_max))
             kept = kept_removed_packs(connection, replaced_ms, first_index) if retired else set()
             for digest in retired - kept:
-                if not is_needed(connection, digest, horizon_ms):
+                if not _must_stay(connection, digest, horizon_ms):
                     pack, index = layout.retired_pack_paths(digest)
                     files = with_inodes(index, pack)
                     found.append(_Found("retired pack", frozenset({digest}), files))
@@ -311,6 +316,12 @@ def _of_lfs(
                 status = path.stat()
                 if max(status.st_mtime, status.st_ctime) <= max(staged_s, purged_ms / 1000):
                     yield _Found("LFS file", frozenset({lfs_name(oid)}), ((path, status.st_ino),))
+
+
+def _must_stay(connection: sqlite3.Connection, digest: bytes, horizon_ms: int) -> bool:
+    """For a pack outside the repositories' folders. No eviction finds it there, so a stored pack
+    goes although a cold repository, such as a fork, still names it."""
+    return is_needed(connection, digest, horizon_ms) and not stored_among(connection, [digest])
 
 
 def _without(found: Iterable[_Found], kept: set[bytes]) -> list[_Found]:

@@ -23,7 +23,7 @@ import contextlib
 import dataclasses
 import logging
 import time
-from collections.abc import Callable, Mapping, MutableMapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
 from typing import Any
 
 from grpc import aio
@@ -46,7 +46,13 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import FatalError, InvalidArgument, QuorepoError, Unavailable
+from quorepo.storage.errors import (
+    FatalError,
+    InvalidArgument,
+    QuorepoError,
+    StorageFull,
+    Unavailable,
+)
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -107,6 +113,8 @@ class SnapshotReceiver:
         self._wanted: dict[int, frozenset[bytes]] = {}
         self._progress: dict[int, core_pb2.CatchUpProgress] = {}
         self.host: RaftHost | None = None
+        # With a tier: returns when evictions have freed so many bytes. Raises Unavailable.
+        self.await_room: Callable[[int], Awaitable[None]] | None = None
 
     def offered(
         self, group: int, index_min: int, configuration: log_pb2.Configuration, leader: str
@@ -164,7 +172,7 @@ class SnapshotReceiver:
     async def _pull(self, group: int) -> bool:
         offer = self._offers[group]
         sources = self._sources(offer)
-        self._space.check_new()
+        await self._check_room(0)
         manifest = await self._open(sources[0], group, offer.index_min)
         staged = await self._packs.write_file(StagedSnapshot.begin, self._layouts[group], manifest)
         log.info(
@@ -181,7 +189,7 @@ class SnapshotReceiver:
             packs_total=manifest.pack_count,
         )
         pace = RateLimit(self._config.snapshot_bytes_per_s)
-        self._space.check_new(manifest.database_bytes - staged.received_bytes)
+        await self._check_room(manifest.database_bytes - staged.received_bytes)
         if not staged.complete:
             await self._read(sources[0], staged, pace)
             await self._packs.write_file(staged.verify)
@@ -195,6 +203,15 @@ class SnapshotReceiver:
             self._switches.add(switch)
             switch.add_done_callback(self._switches.discard)
             return await asyncio.shield(switch)
+
+    async def _check_room(self, size_bytes: int) -> None:
+        """Raises StorageFull, or Unavailable if evictions do not make the room."""
+        try:
+            self._space.check_new(size_bytes)
+        except StorageFull:
+            if self.await_room is None:
+                raise
+            await self.await_room(size_bytes)
 
     def _sources(self, offer: _Offer) -> list[PeerAddress]:
         """The leader first, because it keeps its log for us."""
@@ -276,7 +293,7 @@ class SnapshotReceiver:
         progress = self._progress[group]
         progress.packs_done = len(packs) - len(missing)
         progress.bytes_done += sum(map(_pack_size, packs)) - size
-        self._space.check_new(size)
+        await self._check_room(size)
         log.info("packs of a snapshot", extra=fields(group=group, missing=len(missing), bytes=size))
         waiting = collections.deque(missing.values())
         lost: set[bytes] = set()

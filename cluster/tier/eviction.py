@@ -33,6 +33,7 @@ _RETRY_S = 5.0
 _UNITS_MAX = 200  # in one round, which reads the journal and syncs the state
 _LISTING_AGE_S_MAX = 600.0
 _LISTING_SHARE_MAX = 0.02  # of the time, while nothing can be evicted
+_AWAITED_SHARE_MAX = 0.5  # the same while a load waits for room
 _SWEEP_INTERVAL_S = 60.0
 _REPLACED_KEPT_S = 3600.0  # for readers that began before the replacement
 
@@ -99,7 +100,8 @@ class Evictor:
             await self._sweeper.sweep(disk.group, _REPLACED_KEPT_S)
             return True
         age_s = now - self._listed_at
-        if age_s > (_LISTING_AGE_S_MAX if self._queue else self._listing_s / _LISTING_SHARE_MAX):
+        share = _AWAITED_SHARE_MAX if self.awaited_bytes else _LISTING_SHARE_MAX
+        if age_s > (_LISTING_AGE_S_MAX if self._queue else self._listing_s / share):
             self._queue = await disk.disk_threads.read(self._list)
             self._listed_at = time.monotonic()
             self._listing_s = self._listed_at - now

@@ -45,6 +45,7 @@ _ROOM_WAIT_S = 40.0  # longer than a lease
 _ROOM_LOOK_S = 0.1
 _HOLDERS_MAX = 100  # that are asked for a link: a cold repository may have 100,000 cold forks
 _FIRST_USE_AGE_S = 86_400.0  # a unit that was used once goes before those of the last day
+_PRUNE_LEASES = 20  # a checked prune waits so many leases for the slowest replica
 _FOLDER = "load-{}"  # in quarantine
 
 
@@ -55,6 +56,7 @@ class _Load:
     repository_id: str
     digests: tuple[bytes, ...]
     lfs_oids: tuple[bytes, ...]
+    is_whole: bool = True  # also the repository's packs that `digests` leaves out
     total_bytes: int = 0
     done_bytes: int = 0
     folders: set[Path] = dataclasses.field(default_factory=set)  # of the downloads under way
@@ -122,6 +124,51 @@ class Loader:
             await self._load(_Load(repository_id, tuple(digests), ()))
             yield
 
+    @contextlib.asynccontextmanager
+    async def for_check(
+        self, repository_id: str, digests: Sequence[bytes], *, is_whole: bool, may_load: bool
+    ) -> AsyncIterator[bool]:
+        """Implements `ColdPacks` of cluster/packs/replacements.py. A whole repository stays leased
+        afterwards, because the gate checks a prune again for the revision of its entry."""
+        disk, generation = self._disk, self._disk.generation
+        load = _Load(repository_id, tuple(digests), (), is_whole)
+        with disk.leases.pinned(load.units):
+            if not may_load:
+                yield not await self._lacking(load)
+                return
+            try:
+                await self._load(load)
+            except StorageFull as error:  # no verdict on the replacement
+                raise Unavailable(error.message) from error
+            yield True
+            if is_whole:
+                disk.leases.grant(load.units, _PRUNE_LEASES * disk.lease_s(), generation)
+
+    async def stage(self, name: bytes) -> bool:
+        """Brings a sound copy from a store to where a peer's copy would come, for the scrub.
+        False: the file is not stored. Raises Unavailable, StorageFull."""
+        disk = self._disk
+        tier, files = await disk.read(lambda state: (tier_of(state), stored_among(state, [name])))
+        if tier is None or not files:
+            return False
+        load, write = _Load("", (), ()), disk.store_threads.write
+        async with self._room_for(_size(files[0])):
+            try:
+                from_tier = functools.partial(disk.stores.download, tier.tier_id)
+                await write(self._download, load, files[0], from_tier, self._quarantine)
+            except StoreFails as failure:
+                from_backup = disk.stores.download_backup
+                try:
+                    await write(self._download, load, files[0], from_backup, self._quarantine)
+                except StoreFails as error:
+                    raise failure from error
+        return True
+
+    async def await_room(self, size: int) -> None:
+        """Returns when evictions have made room for so many bytes. Raises Unavailable."""
+        async with self._room_for(size):
+            return
+
     async def close(self) -> None:
         tasks = [*(task for _, task in self._running.values()), *self._healing]
         for task in tasks:
@@ -149,9 +196,7 @@ class Loader:
     async def _load(self, load: _Load) -> None:
         """The caller has pinned the units."""
         disk, began = self._disk, time.monotonic()
-        async with disk.evicting:
-            pass  # an eviction that saw no lease ends first
-        files = await disk.read(functools.partial(self._absent, load))
+        files = await self._lacking(load)
         if not files:
             return
         load.total_bytes = sum(map(_size, files))
@@ -169,6 +214,11 @@ class Loader:
         log.warning("a load failed", extra=fields(**told, error=str(failure)))
         raise failure
 
+    async def _lacking(self, load: _Load) -> list[log_pb2.PackAddition]:
+        async with self._disk.evicting:
+            pass  # an eviction that saw no lease ends first
+        return await self._disk.read(functools.partial(self._absent, load))
+
     def _absent(self, load: _Load, connection: sqlite3.Connection) -> list[log_pb2.PackAddition]:
         disk, layout, repository_id = self._disk, self._disk.layout, load.repository_id
         if load.lfs_oids:
@@ -180,7 +230,7 @@ class Loader:
         query = "SELECT digest FROM packs WHERE repository_id = ?"
         live = {row[0] for row in connection.execute(query, (repository_id,))}
         absent = []
-        for file in stored_among(connection, live.union(load.digests)):
+        for file in stored_among(connection, {*load.digests, *(live if load.is_whole else ())}):
             if is_stored(layout.repositories, repository_id, file.digest):
                 disk.held.add(disk.group, file.digest)  # a fork's eviction may have dropped it
             elif file.digest in live or not layout.retired_pack_paths(file.digest)[1].exists():
@@ -271,6 +321,7 @@ class Loader:
         load: _Load,
         file: log_pb2.PackAddition,
         download: Callable[[log_pb2.PackAddition, Sequence[Path]], None],
+        place: Callable[[_Load, log_pb2.PackAddition, Path], bool] | None = None,
     ) -> None:
         layout = self._disk.layout
         folder = layout.quarantine / _FOLDER.format(uuid.uuid4().hex)
@@ -285,11 +336,19 @@ class Loader:
                 download(file, targets)
                 failpoint("tier.load.before_fsync")
                 fsync_paths(targets)  # L1
-            if not self._place(load, file, folder):
+            if not (place or self._place)(load, file, folder):
                 raise Unavailable("its files were removed while they were loaded")
         finally:
             load.folders.discard(folder)
             shutil.rmtree(folder)
+
+    def _quarantine(self, _: _Load, file: log_pb2.PackAddition, downloaded: Path) -> bool:
+        disk = self._disk
+        for path in sorted(downloaded.iterdir(), reverse=True):  # the index after its pack
+            path.rename(disk.layout.quarantine / path.name)
+        fsync_paths([disk.layout.quarantine])
+        disk.held.add(disk.group, file.digest)
+        return True
 
     def _place(self, load: _Load, file: log_pb2.PackAddition, downloaded: Path | None) -> bool:
         """Gives the repository a file that is on this disk; False if it is not."""

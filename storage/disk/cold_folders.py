@@ -26,12 +26,14 @@ def folder_of(layout: GroupLayout, repository_id: str) -> Path:
 
 
 def last_uses(layout: GroupLayout) -> Iterator[tuple[float, str]]:
-    """The Unix time of each folder's last use, with its repository's id. 0 for a deleted one."""
+    """The Unix time of each folder's last use, with its repository's id. 0 for a deleted one.
+    A living repository's folder is left out if eviction has taken all its packs."""
     yield from ((0.0, one) for one in names_in(layout.retired, ".git"))
     for repository_id in names_in(layout.repositories, ".git"):
         with contextlib.suppress(FileNotFoundError):
             path = f"{layout.repositories}/{repository_id}.git/{_PACKS}"
-            yield os.stat(path).st_mtime, repository_id
+            if os.listdir(path):
+                yield os.stat(path).st_mtime, repository_id
 
 
 def use_mark(layout: GroupLayout, repository_id: str) -> Path:

@@ -184,9 +184,9 @@ def configured(
         )  # fmt: skip
         for work in upkeep.work(host).values():
             work.close()
-        assert upkeep._scrub is not None
+        assert upkeep.scrub is not None
         repairs.append(upkeep._repair)
-        return upkeep._scrub
+        return upkeep.scrub
 
     yield made
     for repair in repairs:
