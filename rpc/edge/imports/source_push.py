@@ -48,7 +48,8 @@ def _list(request: dict[str, Any]) -> dict[str, Any]:
             url = urljoin(url, step.redirect_location)
     if not url.endswith(_LISTING) or not body.endswith(_FLUSH):
         raise ValueError("no list of refs")
-    refs, offers = [], []
+    refs: list[list[str]] = []
+    offers: list[str] = []
     for line in _packets(body):
         if line.startswith(b"ERR "):
             raise Failed("SourceFailed", f"the remote says: {_words(request, line[4:])}")

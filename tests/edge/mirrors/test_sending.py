@@ -1,11 +1,16 @@
 """The transfer of a push mirror, against git's own server and against quorepo."""
 
+import base64
+from urllib.parse import urlsplit
+
 import pytest
 from support.edge import TOKEN
-from support.git import WorkTree, git, refs_in
+from support.git import WorkTree, git, refs_in, refs_of
+from support.git_lfs import LfsTree
+from support.gitea import Gitea
 from support.grpc_api import serving_api
 from support.http_backend import backend
-from support.importing import answer
+from support.importing import answer, imported
 from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.lfs_pointers import pointer
@@ -151,10 +156,30 @@ def test_a_mirror_to_itself_undoes_nothing(pair):
 
 
 @pytest.mark.slow
-def test_ten_thousand_refs(pair):
+def test_ten_thousand_refs(api, pair, remote):
     head = pair.work.head()
     lines = "".join(f"{head} refs/tags/t{number:05}\n" for number in range(9_999))
     (pair.work.path / ".git/packed-refs").write_text(lines)
-    pair.push("--tags")
+    pair.path += "-many"
+    imported(api, pair.path, remote.url("work/.git"))
     assert pair.send() == (10_000, {})
     assert len(pair.there()) == 10_000
+
+
+@pytest.mark.slow  # installs Gitea
+def test_gitea_takes_refs_and_lfs_files(pair, path, tmp_path):
+    content = b"large" * 100_000
+    Lfs(pair.node.address, path).upload(content)
+    with Gitea(tmp_path / "gitea") as gitea:
+        url = gitea.url("app")
+        pair.work.git("push", url, "main")  # creates the repository
+        account = base64.b64encode(urlsplit(url).netloc.partition("@")[0].encode()).decode()
+        files = {"a.bin": pointer(content), ".gitattributes": "*.bin filter=lfs\n"}
+        pair.work.commit("large", files)
+        pair.push("main", "main:topic")
+        assert pair.send(gitea.page("app"), f"Basic {account}") == (2, {})
+        assert (LfsTree(tmp_path / "clone", url=url).path / "a.bin").read_bytes() == content
+        pair.push("main:next", ":topic")
+        pair.work.git("push", url, "--force", "HEAD~:refs/heads/next")
+        assert pair.send(gitea.page("app"), f"Basic {account}") == (2, {})
+        assert refs_of(url) == refs_of(pair.node.url(path))

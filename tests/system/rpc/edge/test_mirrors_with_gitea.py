@@ -1,0 +1,61 @@
+"""The steps of docs/mirrors.md move a repository with LFS files in from Gitea, and back."""
+
+import base64
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+from support.demo import Demo
+from support.git import refs_of
+from support.git_lfs import LfsTree
+from support.gitea import Gitea
+from support.waiting import eventually
+
+PAGE = Path(__file__).parents[4] / "docs/mirrors.md"
+OPEN = "--set", "imports.allow_http=true", "--set", "imports.allow_private=true"
+
+
+@pytest.mark.slow  # installs Gitea
+def test_a_team_moves_in_and_keeps_a_way_back(tmp_path):
+    follow, switch, send_back = re.findall(r"```bash\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    with Gitea(tmp_path / "gitea") as gitea, Demo(tmp_path / "demo", *OPEN) as demo:
+        name, node = next(iter(demo.nodes.items()))
+        old, new = gitea.url("app"), demo.url(name, "team/app")
+        account = urlsplit(old).netloc.partition("@")[0]
+        (tmp_path / "header").write_text(f"Basic {base64.b64encode(account.encode()).decode()}\n")
+        environment = {
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "HOME": str(tmp_path),
+            "QUOREPO_ENDPOINT": node.grpc,
+            "QUOREPO_TOKEN": demo.token,
+            "OLD_URL": f"{gitea.page('app')}.git",
+        }
+
+        def run(step):
+            subprocess.run(["bash", "-ec", step], cwd=tmp_path, env=environment, check=True)
+
+        work = LfsTree(tmp_path / "work")
+        work.commit("first", {"a.bin": b"a" * 300_000})
+        work.git("tag", "--annotate", "--message=release", "v1")
+        work.git("push", old, "main", "v1", "main:topic")
+        run(follow)
+        assert refs_of(new) == refs_of(old)
+
+        work.commit("second", {"b.bin": b"b" * 300_000})
+        assert work.git("push", "--no-verify", new, "main", check=False).returncode != 0
+        work.git("push", old, "main")
+        run(switch)
+        moved = LfsTree(tmp_path / "moved", url=new)
+        assert (moved.path / "a.bin").read_bytes() == b"a" * 300_000
+        assert (moved.path / "b.bin").read_bytes() == b"b" * 300_000
+
+        run(send_back)
+        moved.commit("third", {"c.bin": b"c" * 300_000})
+        moved.git("push", "origin", "main", ":topic")
+        eventually(lambda: refs_of(old) == refs_of(new), what="Gitea has the push")
+        back = LfsTree(tmp_path / "back", url=old)
+        assert (back.path / "c.bin").read_bytes() == b"c" * 300_000
