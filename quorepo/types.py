@@ -7,6 +7,7 @@ from quorepo.rpc.client import (
     cluster_types,
     lfs_types,
     literals,
+    mirror_types,
     observation_types,
     profile_types,
     tier_types,
@@ -20,6 +21,7 @@ from quorepo.rpc.client.backup_types import *  # noqa: F403
 from quorepo.rpc.client.cluster_types import *  # noqa: F403
 from quorepo.rpc.client.lfs_types import *  # noqa: F403
 from quorepo.rpc.client.literals import *  # noqa: F403
+from quorepo.rpc.client.mirror_types import *  # noqa: F403
 from quorepo.rpc.client.observation_types import *  # noqa: F403
 from quorepo.rpc.client.profile_types import *  # noqa: F403
 from quorepo.rpc.client.tier_types import *  # noqa: F403
@@ -34,6 +36,7 @@ __all__ = [
     *audit_types.__all__,
     *backup_types.__all__,
     *cluster_types.__all__,
+    *mirror_types.__all__,
     *lfs_types.__all__,
     *literals.__all__,
     *observation_types.__all__,

@@ -23,6 +23,7 @@ from quorepo.cluster.state.access_schema import (
 )
 from quorepo.cluster.state.commands import ROLES, rejection
 from quorepo.cluster.state.effects import Applied, Context
+from quorepo.cluster.state.mirror_lookups import MIRROR, MIRROR_ASKED, MIRROR_STATE
 from quorepo.cluster.state.recovery_schema import has_recovery_tables
 from quorepo.internal.v1 import access_pb2, log_pb2
 from quorepo.storage.errors import FatalError
@@ -202,6 +203,9 @@ def _set_policy(context: Context, command: access_pb2.SetPolicy) -> Applied:
         return _missing("the repository was deleted")
     if command.kind == BINDING and not _has_issuer(context, issuer := command.name.split("/")[0]):
         return _missing(f"issuer {issuer!a} does not exist")
+    is_mirror = command.kind in (MIRROR, MIRROR_STATE, MIRROR_ASKED)
+    if is_mirror and (settled := _of_mirror(context, command, path)) is not None:
+        return settled
     key = (command.kind, command.scope, command.name)
     if command.record:
         _write(context, "INSERT OR REPLACE INTO policies VALUES (?, ?, ?, ?)", *key, command.record)
@@ -227,6 +231,26 @@ def _note_deliveries(context: Context, command: access_pb2.NoteDeliveries) -> Ap
         _write(context, statement, WEBHOOK_CURSOR, note.cursor, WEBHOOK, note.scope, note.name)
         if note.HasField("state"):
             _write(context, statement, WEBHOOK_STATE, note.state, WEBHOOK, note.scope, note.name)
+    return _result(context)
+
+
+def _of_mirror(context: Context, command: access_pb2.SetPolicy, path: str) -> Applied | None:
+    """Compares the stored mirror, and keeps its notes. None: go on as with any policy."""
+    key = (command.scope, command.name)
+    query = "SELECT record FROM policies WHERE kind = ? AND scope = ? AND name = ?"
+    stored = context.connection.execute(query, (MIRROR, *key)).fetchone()
+    if command.kind == MIRROR and stored and command.record and not command.mirror_digest:
+        return _exists(f"{path!a} has a pull mirror, or a mirror with this URL, already")
+    if command.kind == MIRROR and not command.mirror_digest:  # it begins or ends
+        query = "DELETE FROM policies WHERE kind IN (?, ?) AND scope = ? AND name = ?"
+        _write(context, query, MIRROR_STATE, MIRROR_ASKED, *key)
+        return None
+    if not stored or hashlib.sha256(stored[0]).digest() != command.mirror_digest:
+        return _missing(f"the mirror of {path!a} was changed or removed meanwhile")
+    if command.kind == MIRROR:
+        return None
+    note = b"%d" % context.log_index if command.kind == MIRROR_ASKED else command.record
+    _write(context, "INSERT OR REPLACE INTO policies VALUES (?, ?, ?, ?)", command.kind, *key, note)
     return _result(context)
 
 

@@ -51,6 +51,7 @@ _COMMANDS = {
     "ref": ("quorepo.rpc.cli.ref", "List, look up, move, delete and restore refs."),
     "file": ("quorepo.rpc.cli.file", "Read and write single files without a clone."),
     "lfs": ("quorepo.rpc.cli.lfs", "Inspect a repository's Git LFS."),
+    "mirror": ("quorepo.rpc.cli.mirror", "Follow another git server, or send each change to one."),
     "log": ("quorepo.rpc.cli.log", "Show the history of a repository without a clone."),
     "diff": ("quorepo.rpc.cli.diff", "Show what changed between two revisions."),
     "merge": ("quorepo.rpc.cli.merge", "Merge a revision, also of a fork, into a branch."),

@@ -168,6 +168,12 @@ class EdgeMetrics:
             "Requests to the receivers of webhooks, by result: delivered; failed.",
             "result",
         )
+        self.mirror_runs = self._counter(
+            "quorepo_mirror_runs",
+            "Runs of mirrors, by direction (pull, push) and result (ok, failed).",
+            "direction",
+            "result",
+        )
         self.issuer_refreshes = self._counter(
             "quorepo_issuer_refreshes",
             "Refreshes of an issuer's keys, by result: unchanged; changed; failed; overtaken: by"

@@ -66,6 +66,12 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                                      webhook_sender
                dispatch              access_changes, core, courier, directory, reads, silence,
                                      webhook_pages
+    mirrors    permits               directory, owners, reads, silence
+               pulls                 core, disk, lfs_files, new_repositories, permits, push_slots,
+                                     reads, repository_rules, room, rule_checker, transactions,
+                                     verifier, workers
+               mirror_runner         access_changes, auditor, core, directory, mirror_sender,
+                                     permits, pulls, reads
     upkeep     pack_switch           core, disk, reads
                expiry                core, directory, reads, repositories
                pruning               core, disk, pack_switch, reads, room
@@ -149,6 +155,7 @@ from quorepo.rpc.edge.grpc.import_service import ImportService
 from quorepo.rpc.edge.grpc.interceptor import Methods
 from quorepo.rpc.edge.grpc.lfs_service import LfsService
 from quorepo.rpc.edge.grpc.merge_calls import MergeCalls
+from quorepo.rpc.edge.grpc.mirror_service import MirrorService
 from quorepo.rpc.edge.grpc.observation_service import ObservationService
 from quorepo.rpc.edge.grpc.operation_service import OperationService
 from quorepo.rpc.edge.grpc.operation_steps import OperationSteps
@@ -189,6 +196,9 @@ from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
 from quorepo.rpc.edge.members.member_changes import Members
 from quorepo.rpc.edge.members.peer_channels import PeerChannels
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.mirrors.permits import Permits
+from quorepo.rpc.edge.mirrors.pulling import PullRuns
+from quorepo.rpc.edge.mirrors.runner import MirrorRunner
 from quorepo.rpc.edge.mirrors.sending import MirrorSender
 from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
 from quorepo.rpc.edge.reads.directory import Directory
@@ -466,6 +476,12 @@ class Edge:
             self.visible_repositories, self.origins, self.clock, self.failures, self.metrics,
             config.imports, config.limits, config.node,
         )
+        self.permits = Permits(self.directory, self.owners, self.reads, self.silence)
+        self.pulls = PullRuns(
+            self.core, self.disk, lfs_imports, self.new_repositories, self.permits, self.push_slots,
+            self.reads, self.repository_rules, self.room, self.rule_checker, self.transactions,
+            self.verifier, self.origins, config.imports, config.limits,
+        )
 
     def _wire_webhooks(self, config: NodeConfig) -> None:
         # A sender of their own, so that a receiver's slow name server delays no push's callback.
@@ -481,6 +497,10 @@ class Edge:
         self.dispatch = Dispatch(
             self.access_changes, self.core, self.courier, self.directory, self.webhook_pages,
             self.reads, self.silence, self.origins, config.node,
+        )
+        self.mirror_runner = MirrorRunner(
+            self.access_changes, self.auditor, self.core, self.directory, self.permits, self.pulls,
+            self.reads, self.mirror_sender, self.clock, self.failures, self.metrics, config.node,
         )
 
     def _wire_upkeep(self, config: NodeConfig) -> None:
@@ -652,6 +672,10 @@ class Edge:
             WebhookService(
                 access_calls, self.courier, self.directory, self.guard, self.owners,
                 self.webhook_pages, config.callbacks,
+            ),
+            MirrorService(
+                access_calls, self.access_changes, self.directory, self.guard, self.owners,
+                self.permits, self.pulls, self.reads, self.origins, self.stopping, config.imports,
             ),
             AuditService(
                 self.guard, self.peers, self.reads, self.trail, self.visible_refs, config.node

@@ -111,6 +111,7 @@ def _look_after(stack: contextlib.AsyncExitStack, edge: Edge) -> list[asyncio.Ta
         _in_background(stack, edge.derivation.run(), "derivation"),
         _in_background(stack, edge.history_cuts.cut_regularly(), "history"),
         _in_background(stack, edge.dispatch.run(), "webhooks"),
+        _in_background(stack, edge.mirror_runner.run(), "mirrors"),
         _in_background(stack, edge.expiry.run(), "expiry"),
         _in_background(stack, edge.quotas.follow(), "quotas"),
     ]

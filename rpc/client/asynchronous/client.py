@@ -20,6 +20,7 @@ from quorepo.rpc.client.asynchronous.diffs import Diffs
 from quorepo.rpc.client.asynchronous.events import Events
 from quorepo.rpc.client.asynchronous.imports import Imports
 from quorepo.rpc.client.asynchronous.lfs import Lfs
+from quorepo.rpc.client.asynchronous.mirrors import Mirrors
 from quorepo.rpc.client.asynchronous.observation import Observation
 from quorepo.rpc.client.asynchronous.operations import Operations
 from quorepo.rpc.client.asynchronous.refs import Refs
@@ -102,6 +103,7 @@ class Client:
         self.rules = Rules(calls)
         self.users = Users(calls)
         self.callbacks = Callbacks(calls)
+        self.mirrors = Mirrors(calls)
         self.webhooks = Webhooks(calls)
         self.access = Access(calls)
         self.audit = Audit(calls)

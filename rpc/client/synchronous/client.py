@@ -24,6 +24,7 @@ from quorepo.rpc.client.synchronous.diffs import Diffs
 from quorepo.rpc.client.synchronous.events import Events
 from quorepo.rpc.client.synchronous.imports import Imports
 from quorepo.rpc.client.synchronous.lfs import Lfs
+from quorepo.rpc.client.synchronous.mirrors import Mirrors
 from quorepo.rpc.client.synchronous.observation import Observation
 from quorepo.rpc.client.synchronous.operations import Operations
 from quorepo.rpc.client.synchronous.refs import Refs
@@ -103,6 +104,7 @@ class Client:
         self.rules = Rules(calls)
         self.users = Users(calls)
         self.callbacks = Callbacks(calls)
+        self.mirrors = Mirrors(calls)
         self.webhooks = Webhooks(calls)
         self.access = Access(calls)
         self.audit = Audit(calls)

@@ -15,6 +15,7 @@ import time
 
 from quorepo.cluster.state import access_lookups, caller_lookups
 from quorepo.cluster.state.access_schema import BINDING, WEBHOOK, WEBHOOK_SKIP
+from quorepo.cluster.state.mirror_lookups import MIRROR
 from quorepo.cluster.state.outside_schema import OUTSIDE_LEVEL
 from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1.access_pb2 import (
@@ -192,6 +193,8 @@ def new_key(*, replace: bool) -> ChangeAccess:
 def _level_of(change: ChangeAccess) -> int:
     """The level of what an older node cannot apply, or would not act on."""
     policy = change.set_policy
+    if policy.kind.startswith(MIRROR):  # and its notes
+        return OUTSIDE_LEVEL
     if policy.kind in (WEBHOOK, WEBHOOK_SKIP) or change.HasField("note_deliveries"):
         return OUTSIDE_LEVEL
     if policy.kind == BINDING or Issuer.FromString(change.set_issuer.record).url:

@@ -10,7 +10,9 @@ import re
 from collections.abc import Iterator
 
 from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.mirror_lookups import MIRROR
 from quorepo.rpc.edge.access.grants import subjects_of
+from quorepo.rpc.edge.access.mirror_records import PULL, decoded, digest_of
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns, is_literal, starts_of
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Identity, Place
@@ -76,7 +78,23 @@ def rules_for(directory: Directory, identity: Identity, place: Place) -> tuple[R
         # A callback's user is PATH/:NAME, and a path may hold a colon.
         source, colon, _sub = maker.partition("/:" if identity.voucher else ":")
         names = (maker, f"{source}{colon}*")
-    return (*directory.remembered(_stored, directory, names, place), *_of_token(identity, place))
+    return (
+        *directory.remembered(_of_mirror, directory, identity.mirror, place.repository_id),
+        *directory.remembered(_stored, directory, names, place),
+        *_of_token(identity, place),
+    )
+
+
+def _of_mirror(directory: Directory, acting: bytes, repository_id: str) -> list[RefRule]:
+    """A pull mirror shuts its refs to all others. A mirror that is gone may change no ref."""
+    for row in directory.rows(access_lookups.policies_on, MIRROR, (repository_id,)):
+        if row.name == PULL and acting == digest_of(row.record):
+            return []
+        if row.name == PULL and not acting:
+            mirror = decoded(row.record)
+            name = f"the pull mirror of {mirror.url}; push there, or ask an admin to remove it"
+            return [RefRule(name, mirror.matcher, repository_id, may_push=False)]
+    return [RefRule("the removal of the mirror", re.compile(b""), may_push=False)] if acting else []
 
 
 def _stored(directory: Directory, names: tuple[str, ...], place: Place) -> list[RefRule]:

@@ -15,6 +15,7 @@ from quorepo.v1 import (
     callback_pb2,
     cluster_pb2,
     import_pb2,
+    mirror_pb2,
     observation_pb2,
     operation_pb2,
     ref_pb2,
@@ -50,6 +51,8 @@ def describe(change: Change, message: Any) -> None:
             change.details[told] = value if isinstance(value, int) else _text(value)
     if isinstance(message, callback_pb2.SetCallbackRequest):
         change.path = message.callback.path
+    if isinstance(message, mirror_pb2.AddMirrorRequest):
+        change.path = message.mirror.path
     if "create_target" in has and message.HasField("create_target"):
         describe(change, message.create_target)
     if "fork_target" in has and message.HasField("fork_target"):

@@ -12,7 +12,7 @@ import logging
 import os
 import sys
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -137,6 +137,22 @@ async def fetch(
     async with source_process(source, config, "; nothing was made") as ask:
         found = await ask({"pack": str(pack), "refs_max": refs_max}, on_progress)
     return _fetched(found)
+
+
+async def fetch_chosen(
+    ask: Ask,
+    starts: Sequence[bytes],
+    refs_max: int,
+    names: Sequence[bytes] = (),
+    haves: Sequence[bytes] = (),
+    pack: Path = Path(os.devnull),
+    on_progress: Callable[[int, int], None] = lambda _bytes, _objects: None,
+) -> Fetched:
+    """Lists the refs that begin with one of `starts`. The file `pack` gets the objects that the
+    refs `names` need beyond the history of `haves`."""
+    lists = {"starts": starts, "names": names, "haves": haves}
+    request = {key: [value.hex() for value in values] for key, values in lists.items()}
+    return _fetched(await ask({"pack": str(pack), "refs_max": refs_max, **request}, on_progress))
 
 
 @contextlib.asynccontextmanager

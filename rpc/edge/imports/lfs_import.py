@@ -91,19 +91,23 @@ class LfsImport:
     is_required: bool
     outcome: LfsOutcome
     on_bytes: Callable[[int], None]  # hears how many more have come; may raise
+    way_out: str = _WITHOUT  # if required files do not come
     _missing: dict[LfsFile, bytes] = dataclasses.field(default_factory=dict)  # each with a path
     _reason: str = ""  # the first
 
-    async def are_needed(self, verified: Verified, tips: Sequence[bytes]) -> bool:
-        """Finds the pointers of the whole history. That walk takes as long as the verification."""
+    async def are_needed(
+        self, verified: Verified, tips: Sequence[bytes], accepted: Sequence[bytes] = ()
+    ) -> bool:
+        """Finds the pointers beyond the history of `accepted`; as slow as the verification."""
         if verified.lacks_lfs_pointers:
             return False
         parts, layout = self.parts, self.parts.reads.layout(GROUP_STORAGE)
         packs = [NewPack(pack.digest, pack.pack, pack.index) for pack in verified.packs]
         nothing = describe(layout, new_repository_id(), (), verified.target.object_format)
-        job = FindPointers(packs, list(dict.fromkeys(tips)), [])
+        job = FindPointers(packs, list(dict.fromkeys(tips)), list(accepted))
+        stored = nothing if verified.target.view is None else verified.target.view.describe()
         try:
-            found = await parts.workers.run(job, nothing, parts.limits.worker_timeout_s)
+            found = await parts.workers.run(job, stored, parts.limits.worker_timeout_s)
         except LimitExceeded as error:
             if self.is_required:
                 raise
@@ -121,7 +125,7 @@ class LfsImport:
         except _LASTING as error:
             if self.is_required:
                 error.message += "; nothing was made"
-                error.next_step = error.next_step or _WITHOUT
+                error.next_step = error.next_step or self.way_out
                 raise
             self._reason = error.message
         if self._missing:
@@ -131,7 +135,7 @@ class LfsImport:
             told = f"{count} of {count + self.outcome.files} LFS files did not come"
             told += f" ({shown}{', …' if len(paths) > _PATHS_SHOWN else ''}): {self._reason}"
             if self.is_required:
-                raise SourceFailed(f"{told}; nothing was made", next_step=_WITHOUT)
+                raise SourceFailed(f"{told}; nothing was made", next_step=self.way_out)
             self.outcome.warning = f"{told}; {_BY_HAND}"
         if await self.parts.reads.in_thread(lambda: _names_a_server(view)):
             self.outcome.warning = "; ".join(filter(None, (self.outcome.warning, _ELSEWHERE)))
@@ -141,9 +145,11 @@ class LfsImport:
         parts.files.check_level()
         wanted = list(self._missing)
         verdicts = await parts.files.verdicts(self.path, view, wanted)
-        for verdict in verdicts:
+        for file, verdict in zip(wanted, verdicts, strict=True):
             if isinstance(verdict, QuorepoError):
                 self._note(verdict.message)
+            elif not verdict:  # the repository has it
+                del self._missing[file]
         wanted = [file for file, verdict in zip(wanted, verdicts, strict=True) if verdict is True]
         parts.disk.check_new(sum(file.size for file in wanted))
         layout = parts.reads.layout(view.group)

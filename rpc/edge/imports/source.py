@@ -30,7 +30,7 @@ from quorepo.storage.workers.job_frames import encode_frame, read_frame
 
 logger = logging.getLogger("quorepo.rpc.edge.imports.source")  # it runs as __main__
 
-_PREFIXES = (b"HEAD", b"refs/heads/", b"refs/tags/")
+_PREFIXES = (b"refs/heads/", b"refs/tags/")
 _PACK_HEADER = struct.Struct(">4sLL")
 _CONTENT_TYPE = "application/x-git-upload-pack-"
 
@@ -142,9 +142,14 @@ def _client(request: dict[str, Any], tally: Tally) -> Any:
     return Client(request["url"], pool_manager=connections(request), thin_packs=False, quiet=True)
 
 
-def _choose(refs: Mapping[Any, Any], refs_max: int) -> dict[Any, Any]:
-    """Branches and tags. Raises Failed: too many, or none of a source that is not empty."""
-    chosen = {n: o for n, o in refs.items() if o is not None and n.startswith(_PREFIXES[1:])}
+def _starts(request: dict[str, Any]) -> tuple[bytes, ...]:
+    return tuple(map(bytes.fromhex, request.get("starts", ()))) or _PREFIXES
+
+
+def _choose(refs: Mapping[Any, Any], request: dict[str, Any]) -> dict[Any, Any]:
+    """Branches and tags, or a mirror's refs. Raises Failed: too many, or none for an import."""
+    starts, refs_max = _starts(request), request["refs_max"]
+    chosen = {n: o for n, o in refs.items() if o is not None and n.startswith(starts)}
     if len(chosen) > refs_max:
         raise Failed(
             "LimitExceeded",
@@ -152,7 +157,7 @@ def _choose(refs: Mapping[Any, Any], refs_max: int) -> dict[Any, Any]:
             f"{refs_max}",
             "limits.refs_per_push_max",
         )
-    if not chosen and refs.get(b"HEAD"):
+    if not chosen and refs.get(b"HEAD") and "starts" not in request:
         raise Failed("SourceFailed", "the source has a commit at HEAD, but no branch and no tag")
     return chosen
 
@@ -163,23 +168,26 @@ def _fetch_with(
     from dulwich.object_store import ObjectStoreGraphWalker
 
     def wanted(refs: Mapping[Any, Any], depth: int | None = None) -> list[Any]:
-        return list(dict.fromkeys(_choose(refs, request["refs_max"]).values()))
+        chosen = _choose(refs, request)
+        names = map(bytes.fromhex, request["names"]) if "names" in request else chosen
+        return list(dict.fromkeys(chosen[name] for name in names if name in chosen))
 
+    haves = [oid.encode("ascii") for oid in request.get("haves", ())]
     pack = _PackFile(request["pack"], tally)
     try:
         result = _client(request, tally).fetch_pack(
             "",
             wanted,
-            ObjectStoreGraphWalker([], lambda _oid: []),
+            ObjectStoreGraphWalker(haves, lambda _oid: []),
             pack.write,
             progress=lambda _text: None,
-            ref_prefix=_PREFIXES,
+            ref_prefix=(b"HEAD", *_starts(request)),
         )
     finally:
         pack.close()
     shown: Mapping[Any, Any] = result.refs
     symrefs: Mapping[Any, Any] = result.symrefs or {}
-    refs = _choose(shown, request["refs_max"])
+    refs = _choose(shown, request)
     send(
         {
             "refs": [[name.hex(), oid.decode("ascii")] for name, oid in sorted(refs.items())],

@@ -1,0 +1,56 @@
+"""Reads mirrors from the table `policies`. The edge owns the meaning of their records."""
+
+from __future__ import annotations
+
+import json
+from sqlite3 import Connection
+from typing import NamedTuple
+
+MIRROR = "mirror"
+# Notes lie beside a mirror under its name. They end with it, and the history does not have them.
+MIRROR_STATE = "mirror state"
+MIRROR_ASKED = "mirror asked"  # its record is the log index of the last request for a run
+
+
+class MirrorRow(NamedTuple):
+    """A mirror of a repository that has a path, with its notes."""
+
+    path: str
+    repository_id: str
+    name: str
+    record: bytes
+    state: bytes  # empty before the first run
+    asked: int
+
+
+_SELECT = f"""
+    SELECT path, m.scope, m.name, m.record, coalesce(s.record, x''),
+        coalesce(CAST(a.record AS INTEGER), 0)
+    FROM policies m JOIN paths ON repository_id = m.scope
+    LEFT JOIN policies s ON (s.kind, s.scope, s.name) = ('{MIRROR_STATE}', m.scope, m.name)
+    LEFT JOIN policies a ON (a.kind, a.scope, a.name) = ('{MIRROR_ASKED}', m.scope, m.name)
+    WHERE m.kind = '{MIRROR}'"""
+
+
+def mirrors_of(connection: Connection, repository_id: str) -> list[MirrorRow]:
+    """The mirrors of one repository."""
+    rows = connection.execute(f"{_SELECT} AND m.scope = ? ORDER BY m.name", (repository_id,))
+    return [MirrorRow._make(row) for row in rows]
+
+
+def mirrors_below(
+    connection: Connection, start: str = "", after: tuple[str, str] = ("", ""), limit: int = -1
+) -> list[MirrorRow]:
+    """The mirrors whose path begins with `start`, in the order of path and name."""
+    rows = connection.execute(
+        f"{_SELECT} AND substr(path, 1, length(?)) = ? AND (path, m.name) > (?, ?)"
+        " ORDER BY path, m.name LIMIT ?",
+        (start, start, *after, limit),
+    )
+    return [MirrorRow._make(row) for row in rows]
+
+
+def counters(connection: Connection, repository_ids: list[str]) -> list[tuple[str, int]]:
+    """The revision counters of those repositories that this group has."""
+    query = "SELECT r.id, counter FROM json_each(?) CROSS JOIN repositories r ON r.id = value"
+    return connection.execute(query, (json.dumps(repository_ids),)).fetchall()

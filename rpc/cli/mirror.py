@@ -1,0 +1,215 @@
+"""`quorepo mirror`: repositories that follow another server, or send each change to one."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from quorepo.rpc.cli.access.reports import emit_change, emit_rows
+from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.command_groups import CommandGroup
+from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_FOUND, EXIT_USAGE, Failure
+from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
+from quorepo.rpc.cli.common.output import note
+from quorepo.rpc.cli.common.unit_options import Duration
+
+if TYPE_CHECKING:
+    from quorepo.types import Mirror
+
+_FILE_CHARACTERS_MAX = 8192  # more than a node takes
+_COLUMNS = ("path", "direction", "url", "state", "success_time", "error_time")
+_authorization_option = click.option(
+    "--authorization-file",
+    metavar="FILE",
+    type=click.Path(allow_dash=True),
+    help="Holds the value of the Authorization header, such as 'Bearer …'; - for standard input.",
+)
+
+
+@click.group("mirror", cls=CommandGroup)
+def command() -> None:
+    """Follow another git server, or send each change to one.
+
+    \b
+    Example:
+      quorepo mirror add team/app https://git.example/team/app.git --pull
+    """
+
+
+@command.command("add")
+@click.argument("path")
+@click.argument("url")
+@click.option("--pull", is_flag=True, help="PATH follows URL. Creates a missing repository.")
+@click.option("--push", is_flag=True, help="Each change of PATH goes to URL.")
+@_authorization_option
+@click.option(
+    "--ref",
+    "refs",
+    metavar="PATTERN",
+    multiple=True,
+    help="Only these refs; may be repeated.  [default: all branches and tags]",
+)
+@click.option("--overwrite", is_flag=True, help="Also overwrite refs that have diverged.")
+@click.option("--every", "interval_s", type=Duration(), help="Time between runs.  [default: 5m]")
+@request_id_option
+@common_options
+def add(
+    path: str,
+    url: str,
+    pull: bool,
+    push: bool,
+    authorization_file: str | None,
+    settings: Settings,
+    **rest: Any,
+) -> None:
+    """Adds a mirror, which acts as you and starts at once.
+
+    Nobody else can push to the refs of a pull mirror.
+
+    \b
+    Example:
+      quorepo mirror add team/app https://git.example/team/app.git --pull
+    """
+    if pull == push:
+        raise Failure("give either --pull or --push; nothing was tried", exit_code=EXIT_USAGE)
+    rest["authorization"] = _authorization(authorization_file) or ""
+    with api_client(settings) as client:
+        change = client.mirrors.add(path, url, "pull" if pull else "push", **rest)
+    emit_change(change, {"path": path, "url": url}, settings.output, f"added a mirror to {path}")
+
+
+@command.command("list")
+@click.argument("path", default="/")
+@common_options
+def list_(path: str, settings: Settings) -> None:
+    """Lists the mirrors on a path and below it, with their status.
+
+    \b
+    Example:
+      quorepo mirror list team/
+    """
+    with api_client(settings) as client:
+        _show(list(client.mirrors.list(path)), settings)
+
+
+@command.command("status")
+@click.argument("path", default="/")
+@common_options
+def status(path: str, settings: Settings) -> None:
+    """As list, but exits with 6 if a mirror needs you.
+
+    \b
+    Example:
+      quorepo mirror status team/app
+    """
+    with api_client(settings) as client:
+        states = _show(list(client.mirrors.list(path)), settings)
+    if states - {"ok", "new"}:
+        raise Failure("a mirror waits, fails or has left refs alone", exit_code=EXIT_FOUND)
+
+
+@command.command("sync")
+@click.argument("path")
+@click.argument("url", default="")
+@request_id_option
+@common_options
+def sync(path: str, url: str, request_id: str | None, settings: Settings) -> None:
+    """Runs the mirrors of PATH now, and waits until they are done.
+
+    Exits with 1 if a run failed or left a ref alone; other refs may have changed then.
+
+    \b
+    Example:
+      quorepo mirror sync team/app
+    """
+    with api_client(settings) as client:
+        states = _show(client.mirrors.sync(path, url, request_id=request_id), settings)
+    if states != {"ok"}:
+        raise Failure(f"{path} and its mirror are not in step", exit_code=EXIT_FAILED)
+
+
+@command.command("resume")
+@click.argument("path")
+@click.argument("url", default="")
+@_authorization_option
+@request_id_option
+@common_options
+def resume(
+    path: str, url: str, authorization_file: str | None, request_id: str | None, settings: Settings
+) -> None:
+    """Lets a mirror go on as you, or replaces its credential.
+
+    A mirror waits after a restore or a recovery, and when its admin has lost the right.
+
+    \b
+    Example:
+      quorepo mirror resume team/app --authorization-file new.header
+    """
+    value = _authorization(authorization_file)
+    with api_client(settings) as client:
+        change = client.mirrors.resume(path, url, authorization=value, request_id=request_id)
+    emit_change(change, {"path": path}, settings.output, f"resumed the mirror of {path}")
+
+
+@command.command("remove")
+@click.argument("path")
+@click.argument("url", default="")
+@request_id_option
+@common_options
+def remove(path: str, url: str, request_id: str | None, settings: Settings) -> None:
+    """Removes a mirror. The repository stays and takes pushes.
+
+    URL chooses among several mirrors.
+
+    \b
+    Example:
+      quorepo mirror remove team/app
+    """
+    with api_client(settings) as client:
+        change = client.mirrors.remove(path, url, request_id=request_id)
+    emit_change(change, {"path": path}, settings.output, f"removed the mirror of {path}")
+
+
+def _authorization(name: str | None) -> str | None:
+    if name is None:
+        return None
+    try:
+        with click.open_file(name, encoding="utf-8") as file:
+            return str(file.read(_FILE_CHARACTERS_MAX)).strip()
+    except (OSError, UnicodeDecodeError) as error:  # the name may be the secret by mistake
+        why = error.strerror if isinstance(error, OSError) else "it is no text"
+        message = f"cannot read --authorization-file: {why}; nothing was tried"
+        raise Failure(message, exit_code=EXIT_USAGE) from None
+
+
+def _state(mirror: Mirror) -> str:
+    found = mirror.status
+    if found.waits or found.is_failing:
+        return "waiting" if found.waits else "failing"
+    return "diverged" if found.left_alone_count else "ok" if found.success_time else "new"
+
+
+def _show(mirrors: Sequence[Mirror], settings: Settings) -> set[str]:
+    """Prints the mirrors, and their troubles on standard error. Returns their states."""
+    documents = []
+    for mirror in mirrors:
+        document = dataclasses.asdict(mirror)
+        document |= document.pop("status") | {"state": _state(mirror)}
+        for key in ("success_time", "error_time"):
+            document[key] = document[key] and f"{document[key]:%Y-%m-%dT%H:%M:%SZ}"
+        documents.append(document)
+    emit_rows(documents, settings.output, _COLUMNS)
+    for mirror in mirrors:
+        found, name = mirror.status, f"{mirror.path} {mirror.url}"
+        if found.waits:
+            note(f"{name} waits: {found.waits}\nnext: quorepo mirror resume {name}")
+        if found.last_error:
+            note(f"{name}: {'error' if found.is_failing else 'earlier error'}: {found.last_error}")
+        for ref in found.left_alone:
+            note(f"{name}: left {ref.name} alone: {ref.reason}")
+        if more := found.left_alone_count - len(found.left_alone):
+            note(f"{name}: left {more} more refs alone")
+    return {document["state"] for document in documents}

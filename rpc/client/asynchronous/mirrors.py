@@ -1,0 +1,100 @@
+"""`client.mirrors`: repositories that follow another server, or send to one (docs/mirrors.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal
+
+from quorepo.rpc.client import codecs
+from quorepo.rpc.client.access_types import AccessChange
+from quorepo.rpc.client.asynchronous.calls import Calls
+from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
+from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.mirror_types import Mirror
+from quorepo.v1 import mirror_pb2 as pb
+
+
+class Mirrors:
+    """Calls of MirrorService, for admins of the path. All raise `quorepo.errors.ApiError`."""
+
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
+
+    async def add(
+        self,
+        path: str,
+        url: str,
+        direction: Literal["pull", "push"],
+        *,
+        authorization: str = "",
+        refs: Sequence[str] = (),
+        overwrite: bool = False,
+        interval_s: float | None = None,
+        request_id: str | None = None,
+    ) -> AccessChange:
+        """Adds a mirror, which acts as the caller. A pull mirror creates a missing repository.
+
+        Args:
+            authorization: the value of the Authorization header. The cluster never shows it.
+            refs: patterns as in rules. None: all branches and tags.
+            overwrite: it also overwrites refs that have diverged.
+            interval_s: between two runs that nothing else caused. None: 300 s.
+        """
+        mirror = pb.Mirror(
+            path=path,
+            url=url,
+            direction=f"DIRECTION_{direction.upper()}",
+            refs=[refs] if isinstance(refs, str) else refs,
+            overwrite=overwrite,
+            interval_s=interval_s or 0,
+        )
+        request = pb.AddMirrorRequest(
+            request_id=codecs.request_uuid(request_id), mirror=mirror, authorization=authorization
+        )
+        return taken(AccessChange, await self._calls.unary(request))
+
+    async def remove(
+        self, path: str, url: str = "", *, request_id: str | None = None
+    ) -> AccessChange:
+        """Removes a mirror and keeps the repository. `url` chooses among several mirrors."""
+        request = pb.RemoveMirrorRequest(
+            request_id=codecs.request_uuid(request_id), path=path, url=url
+        )
+        return taken(AccessChange, await self._calls.unary(request))
+
+    async def resume(
+        self,
+        path: str,
+        url: str = "",
+        *,
+        authorization: str | None = None,
+        request_id: str | None = None,
+    ) -> AccessChange:
+        """Lets a mirror go on as the caller. An `authorization` replaces its credential."""
+        request = pb.ResumeMirrorRequest(
+            request_id=codecs.request_uuid(request_id),
+            path=path,
+            url=url,
+            authorization=authorization,
+        )
+        return taken(AccessChange, await self._calls.unary(request))
+
+    async def sync(
+        self, path: str, url: str = "", *, request_id: str | None = None
+    ) -> tuple[Mirror, ...]:
+        """Runs the mirrors now and waits. A failed run raises nothing: see each `status`."""
+        request = pb.SyncMirrorsRequest(
+            request_id=codecs.request_uuid(request_id), path=path, url=url
+        )
+        answer: pb.SyncMirrorsResponse = await self._calls.unary(request)
+        return tuple(taken(Mirror, mirror) for mirror in answer.mirrors)
+
+    def list(self, path: str = "/", *, page_size: int = 100) -> Listing[Mirror]:
+        """The mirrors of a repository, or of all below a path."""
+        call = PagedCall(
+            self._calls,
+            pb.ListMirrorsResponse,
+            lambda: pb.ListMirrorsRequest(path=path, page_size=page_size),
+            lambda answer: (taken(Mirror, mirror) for mirror in answer.mirrors),
+        )
+        return Listing(call)

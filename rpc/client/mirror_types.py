@@ -1,0 +1,44 @@
+"""What the calls on mirrors return. See protos/quorepo/v1/mirror.proto."""
+
+from __future__ import annotations
+
+import dataclasses
+from datetime import datetime
+
+__all__ = ["Mirror", "MirrorRef", "MirrorStatus"]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class MirrorRef:
+    """A ref that a mirror has left alone."""
+
+    name: str
+    reason: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class MirrorStatus:
+    """The recorded runs of a mirror. `waits` says why it needs `resume`."""
+
+    success_time: datetime | None
+    error_time: datetime | None
+    last_error: str
+    is_failing: bool
+    left_alone: tuple[MirrorRef, ...]
+    left_alone_count: int
+    waits: str
+    node: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Mirror:
+    """A mirror without its credential. `direction` is "pull" or "push"."""
+
+    path: str
+    url: str
+    direction: str
+    refs: tuple[str, ...]
+    overwrite: bool
+    interval_s: float
+    owner: str
+    status: MirrorStatus

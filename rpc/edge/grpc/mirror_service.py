@@ -1,0 +1,257 @@
+"""MirrorService of quorepo.v1: adds, removes, resumes, runs and lists mirrors."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import shlex
+
+import msgspec
+
+from quorepo.cluster.state.mirror_lookups import MIRROR, MIRROR_ASKED, mirrors_below
+from quorepo.cluster.state.outside_schema import OUTSIDE_LEVEL
+from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
+from quorepo.rpc.config.sections import ImportsSection
+from quorepo.rpc.edge.access.access_changes import AccessChanges
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.mirror_records import MirrorRecord
+from quorepo.rpc.edge.access.owners import Owners, owner_name
+from quorepo.rpc.edge.access.ref_patterns import checked_patterns
+from quorepo.rpc.edge.core_client.rejections import MembersTooOld
+from quorepo.rpc.edge.grpc.access_service import AccessCalls
+from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, request_uuid, telling_request_id
+from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.imports.fetching import Source, check_url
+from quorepo.rpc.edge.mirrors.permits import Permits
+from quorepo.rpc.edge.mirrors.pulling import PullRuns
+from quorepo.rpc.edge.mirrors.records import PULL, PUSH, Mirror, name_of
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.request.origin import Origins
+from quorepo.rpc.edge.request.rights import Place
+from quorepo.storage.errors import (
+    AlreadyExists,
+    InvalidArgument,
+    LimitExceeded,
+    NotFound,
+    Rejected,
+    Unavailable,
+)
+from quorepo.v1 import access_pb2, mirror_pb2_grpc
+from quorepo.v1 import mirror_pb2 as pb
+
+_PAGE_SIZE = 100
+_MIRRORS_MAX = 20  # of one repository
+_INTERVAL_S, _INTERVAL_S_MIN, _INTERVAL_S_MAX = 300.0, 1.0, 30 * 86400.0
+_POLL_S = 0.05
+_DIRECTIONS = {pb.Mirror.DIRECTION_PULL: PULL, pb.Mirror.DIRECTION_PUSH: PUSH}
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
+    """See protos/quorepo/v1/mirror.proto."""
+
+    access_calls: AccessCalls
+    access_changes: AccessChanges
+    directory: Directory
+    guard: Guard
+    owners: Owners
+    permits: Permits
+    pulls: PullRuns
+    reads: Reads
+    origins: Origins
+    stopping: asyncio.Event
+    config: ImportsSection
+
+    async def AddMirror(
+        self, request: pb.AddMirrorRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """Asks the other server only if it has to create the repository."""
+        given, identity = request.mirror, caller()
+        direction = _DIRECTIONS.get(given.direction)
+        place = await self.guard.named(given.path)
+        is_missing = direction == PULL and not place.repository_id
+        if not (is_missing and self.guard.administers(identity, place)):
+            place = await self.guard.administered(identity, given.path)
+        _require_repository(place)
+        if direction is None:
+            raise InvalidArgument("a mirror needs a direction: pull or push")
+        request.request_id = str(request_id := request_uuid(request.request_id))
+        record, name = self._checked(request), name_of(direction, given.url)
+        if is_missing:
+            await self.guard.authorize("create", place.path)
+            with telling_request_id(request_id):
+                origin = self.origins.new(identity.user, request_id.bytes).step("repository")
+                await self.pulls.create(place.path, Source(given.url, record.authorization), origin)
+            place = await self.guard.administered(identity, place.path)
+        others = [m for m in self.permits.of_repository(place.repository_id) if m.name != name]
+        if any(other.url == given.url for other in others):
+            raise AlreadyExists(f"{place.path!r} has a mirror of the other direction with this URL")
+        if len(others) >= _MIRRORS_MAX:
+            raise LimitExceeded(f"a repository has at most {_MIRRORS_MAX} mirrors", limit="mirrors")
+        change = _change(place, name, record, b"")
+        return (await self.access_calls.commit(request, context, change))[0]
+
+    def _checked(self, request: pb.AddMirrorRequest) -> MirrorRecord:
+        given = request.mirror
+        Source(given.url, request.authorization).check(self.config)
+        interval_s = given.interval_s or _INTERVAL_S
+        if not _INTERVAL_S_MIN <= interval_s <= _INTERVAL_S_MAX:
+            raise InvalidArgument("a mirror's interval must be between 1 s and 30 days")
+        if self.directory.level < OUTSIDE_LEVEL:
+            raise MembersTooOld(
+                "the cluster takes no mirror while a member runs a quorepo before 0.6.0",
+                next_step="upgrade all nodes; `quorepo status` shows their versions",
+            )
+        return MirrorRecord(
+            url=given.url,
+            authorization=request.authorization,
+            refs=checked_patterns(given.refs),
+            overwrite=given.overwrite,
+            interval_s=interval_s,
+            owner=self.owners.record(caller()),
+            timeline=self.owners.timeline(),
+            request_id=request.request_id,
+        )
+
+    async def RemoveMirror(
+        self, request: pb.RemoveMirrorRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """Leaves the refusal of a missing mirror to apply, which recognizes a repeat."""
+        place, found = await self._chosen(request.path, request.url)
+        policy = SetPolicy(kind=MIRROR, scope=place.repository_id)
+        policy.name = _only(place, found).name if found else request.url[:200]
+        change = ChangeAccess(set_policy=policy)
+        return (await self.access_calls.commit(request, context, change))[0]
+
+    async def ResumeMirror(
+        self, request: pb.ResumeMirrorRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """Stores the mirror anew, unless another request has changed or removed it meanwhile."""
+        place, found = await self._chosen(request.path, request.url)
+        mirror = _only(place, found)
+        request.request_id = str(request_uuid(request.request_id))
+        record = msgspec.structs.replace(
+            mirror.record,
+            owner=self.owners.record(caller()),
+            timeline=self.owners.timeline(),
+            request_id=request.request_id,
+        )
+        if request.HasField("authorization"):
+            Source(record.url, request.authorization).check(self.config)
+            record = msgspec.structs.replace(record, authorization=request.authorization)
+        change = _change(place, mirror.name, record, mirror.digest)
+        return (await self.access_calls.commit(request, context, change))[0]
+
+    async def SyncMirrors(
+        self, request: pb.SyncMirrorsRequest, context: Context
+    ) -> pb.SyncMirrorsResponse:
+        """Asks through the log, so that a node that takes over serves the request too."""
+        place, found = await self._chosen(request.path, request.url)
+        if not found:
+            raise _no_mirror(place)
+        await self.permits.require_voice()
+        request_id, answer = request_uuid(request.request_id), pb.SyncMirrorsResponse()
+        origin = self.origins.new(caller().user, request_id.bytes)
+        with telling_request_id(request_id):
+            # The pull mirror is the first, so the push mirrors send what it has brought.
+            for mirror in found:
+                ask = SetPolicy(kind=MIRROR_ASKED, scope=place.repository_id, name=mirror.name)
+                ask.mirror_digest = mirror.digest
+                change = ChangeAccess(set_policy=ask)
+                result = await self.access_changes.propose(change, origin.step(mirror.name))
+                answer.mirrors.append(await self._after_run(mirror, result.log_index))
+        await self.reads.confirm()  # so that a stale read at this node has the refs too
+        return answer
+
+    async def _after_run(self, mirror: Mirror, asked: int) -> pb.Mirror:
+        while not self.stopping.is_set():
+            found = self.permits.of_repository(mirror.repository_id)
+            now = next((each for each in found if each.key == mirror.key), None)
+            if now is None:
+                raise Rejected("the mirror or its repository was removed before the run ended")
+            if now.state.answered >= asked or self.permits.waits(now):
+                return self._message(now)
+            await asyncio.sleep(_POLL_S)
+        raise Unavailable("this node is stopping; the run goes on", next_step="ask another node")
+
+    async def ListMirrors(
+        self, request: pb.ListMirrorsRequest, context: Context
+    ) -> pb.ListMirrorsResponse:
+        """A page in the order of the paths."""
+        place = await self.guard.administered(caller(), request.path or "/")
+        key = PageKey("mirrors", place.path)
+        path, _, name = key.key(request.page_token).decode(errors="replace").partition("\0")
+        size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE)
+        if place.repository_id:
+            found = [m for m in self.permits.of_repository(place.repository_id) if m.name > name]
+        else:
+            start = place.path.removeprefix("/")
+            rows = await self.directory.many_rows(mirrors_below, start, (path, name), size + 1)
+            found = [Mirror.of(row) for row in rows]
+        answer = pb.ListMirrorsResponse(mirrors=map(self._message, found[:size]))
+        if len(found) > size:
+            last = found[size - 1]
+            answer.next_page_token = key.token(f"{last.path}\0{last.name}".encode())
+        return answer
+
+    async def _chosen(self, path: str, url: str) -> tuple[Place, list[Mirror]]:
+        place = await self.guard.administered(caller(), path)
+        _require_repository(place)
+        if url:  # a refusal quotes it, so it must hold no password
+            check_url(url, "name the mirror as `quorepo mirror list` shows it")
+        await self.reads.confirm()
+        found = self.permits.of_repository(place.repository_id)
+        return place, [mirror for mirror in found if url in ("", mirror.url)]
+
+    def _message(self, mirror: Mirror) -> pb.Mirror:
+        record, state = mirror.record, mirror.state
+        status = pb.MirrorStatus(
+            last_error=state.last_error,
+            is_failing=state.is_failing,
+            left_alone=[pb.MirrorRef(name=name, reason=why) for name, why in state.left_alone],
+            left_alone_count=state.left_alone_count,
+            waits=self.permits.waits(mirror),
+            node=state.node,
+        )
+        if state.success_ms:
+            status.success_time.FromMilliseconds(state.success_ms)
+        if state.error_ms:
+            status.error_time.FromMilliseconds(state.error_ms)
+        return pb.Mirror(
+            path=mirror.path,
+            url=record.url,
+            direction=f"DIRECTION_{mirror.direction.upper()}",
+            refs=record.refs,
+            overwrite=record.overwrite,
+            interval_s=record.interval_s,
+            owner=owner_name(record.owner),
+            status=status,
+        )
+
+
+def _change(place: Place, name: str, record: MirrorRecord, replaced: bytes) -> ChangeAccess:
+    policy = SetPolicy(kind=MIRROR, scope=place.repository_id, name=name, summary=record.url)
+    policy.record, policy.mirror_digest = msgspec.json.encode(record), replaced
+    return ChangeAccess(set_policy=policy)
+
+
+def _require_repository(place: Place) -> None:
+    if place.path.endswith("/"):
+        raise InvalidArgument(f"a mirror belongs to one repository, and {place.path!r} is a folder")
+
+
+def _only(place: Place, found: list[Mirror]) -> Mirror:
+    if not found:
+        raise _no_mirror(place)
+    if len(found) > 1:
+        raise InvalidArgument(
+            f"{place.path!r} has {len(found)} mirrors", next_step="name one by its URL"
+        )
+    return found[0]
+
+
+def _no_mirror(place: Place) -> NotFound:
+    advice = f"quorepo mirror list {shlex.quote(place.path)}"
+    return NotFound(f"{place.path!r} has no such mirror", next_step=advice)

@@ -1,0 +1,60 @@
+"""Whether a mirror may work now, and as whom."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from quorepo.cluster.state.mirror_lookups import mirrors_of
+from quorepo.rpc.edge.access.owners import Owners
+from quorepo.rpc.edge.access.silence import Silence
+from quorepo.rpc.edge.mirrors.records import Mirror
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.request.rights import Identity
+from quorepo.storage.errors import PermissionDenied, Unavailable
+
+_RESTORED = "the cluster was restored or recovered since an admin added or resumed it"
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class Permits:
+    """Lives in the edge's event loop."""
+
+    directory: Directory
+    owners: Owners
+    reads: Reads
+    silence: Silence
+
+    def of_repository(self, repository_id: str) -> list[Mirror]:
+        """The mirrors of a repository by what this node knows."""
+        return [Mirror.of(row) for row in self.directory.rows(mirrors_of, repository_id)]
+
+    def waits(self, mirror: Mirror) -> str:
+        """Why the mirror needs an admin to resume it; else empty. Raises Unavailable."""
+        if mirror.record.timeline != self.owners.timeline():
+            return _RESTORED
+        try:
+            self.owners.admin_of(mirror.record.owner, mirror.place)
+        except PermissionDenied as error:
+            return error.message
+        return ""
+
+    async def require_voice(self) -> None:
+        """Raises Unavailable if this node must not talk to other servers."""
+        if reason := await self.silence.reason():
+            raise Unavailable(f"no mirror runs here, because {reason}")
+
+    async def identity(self, mirror: Mirror) -> Identity:
+        """The owner, if the mirror still stands after every change that was acknowledged so far.
+
+        Raises: Unavailable, PermissionDenied.
+        """
+        await self.require_voice()
+        await self.reads.confirm()
+        for now in self.of_repository(mirror.repository_id):
+            if now.digest == mirror.digest:
+                if why := self.waits(now):
+                    raise PermissionDenied(why, next_step="quorepo mirror resume PATH")
+                owner = self.owners.admin_of(now.record.owner, now.place)
+                return dataclasses.replace(owner, mirror=now.digest)
+        raise Unavailable("the mirror was removed or changed meanwhile")

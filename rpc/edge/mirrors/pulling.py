@@ -1,0 +1,281 @@
+"""One run of a pull mirror: lists the source, fetches what is new, and sets refs as a push does.
+
+Every change expects the value that the run's view had, and the mirror is confirmed after that view
+was taken. So no run can overwrite a push that came after the mirror's removal.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+
+from quorepo.cluster.state.work_schema import WORK_LEVEL
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.config.sections import ImportsSection
+from quorepo.rpc.edge.access.ref_patterns import starts_of
+from quorepo.rpc.edge.core_client.batches import beside_the_log
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.core_client.rejections import check_result
+from quorepo.rpc.edge.imports.fetching import (
+    Ask,
+    Fetched,
+    Source,
+    SourceFailed,
+    fetch_chosen,
+    source_process,
+)
+from quorepo.rpc.edge.imports.lfs_import import LfsImport, LfsImports, LfsOutcome
+from quorepo.rpc.edge.mirrors.permits import Permits
+from quorepo.rpc.edge.mirrors.records import Mirror, Outcome
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.origin import Origin, Origins
+from quorepo.rpc.edge.request.record import Change, RefChange
+from quorepo.rpc.edge.request.rights import Identity
+from quorepo.rpc.edge.request.slots import PushSlots
+from quorepo.rpc.edge.request.uploads import Upload
+from quorepo.rpc.edge.writes.new_repositories import Content, NewRepositories
+from quorepo.rpc.edge.writes.push_checks import early_refusals
+from quorepo.rpc.edge.writes.ref_parts import Room
+from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
+from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecker
+from quorepo.rpc.edge.writes.transactions import Series, Transactions, refusal_reasons
+from quorepo.rpc.edge.writes.verification import Target, Verification, Verified, Verifier
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.limits import StorageLimits
+
+_DIVERGED = "has diverged from the source"
+_HAVES_MAX = 5000  # tips that the source is told of
+_KEPT_MAX = 1000  # names in the replicated state
+_LOST_FILES = "if the source has lost files, use `quorepo repo import` first, then add the mirror"
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class PullRuns:
+    """The parts that every pull of a node uses."""
+
+    core: Core
+    disk: DiskReserve
+    lfs_imports: LfsImports
+    new_repositories: NewRepositories
+    permits: Permits
+    push_slots: PushSlots
+    reads: Reads
+    repository_rules: RepositoryRules
+    room: Room
+    rule_checker: RuleChecker
+    transactions: Transactions
+    verifier: Verifier
+    origins: Origins
+    config: ImportsSection
+    limits: StorageLimits
+
+    def __post_init__(self) -> None:
+        # By repository, so that a ref which stays diverged is not fetched at every run.
+        self.diverged: dict[str, set[RefChange]] = {}
+
+    async def create(self, path: str, source: Source, origin: Origin) -> None:
+        """Makes an empty repository with the source's object format and default branch."""
+        await self.permits.require_voice()
+        async with source_process(source, self.config, "; nothing was made") as ask:
+            found = await fetch_chosen(ask, [b"refs/heads/"], self.limits.refs_per_push_max)
+        content = Content(found.object_format, [], found.head)
+        await self.new_repositories.make_empty(path, content, origin)
+
+    async def run(self, mirror: Mirror, view: RepositoryView, identity: Identity) -> Outcome:
+        """Raises a QuorepoError that names the cause; refs that were set before stay set."""
+        mirror.source.check(self.config)
+        return await _Pull(self, mirror, view, identity).run()
+
+
+class _Pull:
+    def __init__(
+        self, parts: PullRuns, mirror: Mirror, view: RepositoryView, identity: Identity
+    ) -> None:
+        self._parts, self._mirror, self._view, self._identity = parts, mirror, view, identity
+        self._target = Target(view.path, view, view.object_format)
+        self._visible: dict[bytes, bytes] = {}
+        self._left: dict[bytes, str] = {}
+        self._diverged: set[RefChange] = set()
+        self._changed = 0
+
+    async def run(self) -> Outcome:
+        parts, mirror, view = self._parts, self._mirror, self._view
+        self._visible = await parts.reads.in_thread(
+            lambda: dict(parts.new_repositories.visible(list(view.refs.items())))
+        )
+        async with Upload(parts.reads.layout(view.group), parts.disk) as upload:
+            async with source_process(mirror.source, parts.config) as ask:
+                source, theirs = await self._fetch(ask, upload)
+            changes, kept = await parts.reads.in_thread(lambda: self._compare(theirs))
+            # The default branch can be deleted only when HEAD has left it.
+            last = [c for c in changes if c.new is None and c.name == view.head]
+            changes = self._possible([c for c in changes if c not in last], view.head)
+            if changes:
+                await self._apply(changes, upload if source.objects else None)
+        head = await self._follow_head(source.head, theirs)
+        if last := self._possible(last, head):
+            await self._apply(last, None)
+        parts.diverged[view.repository_id] = self._diverged
+        kept |= {change.name for change in self._diverged}
+        known = tuple(sorted(kept)) if len(kept) <= _KEPT_MAX else None
+        return Outcome(self._changed, self._left, known)
+
+    async def _fetch(self, ask: Ask, upload: Upload) -> tuple[Fetched, dict[bytes, bytes]]:
+        """The source's answer, and its refs that the mirror chooses."""
+        parts, view, ours = self._parts, self._view, self._visible
+        starts = [start for one in self._mirror.record.patterns for start in starts_of(one)]
+        refs_max = parts.limits.refs_per_push_max
+        source = await fetch_chosen(ask, starts, refs_max)
+        visible = parts.new_repositories.visible(source.refs)
+        theirs = {name: oid for name, oid in visible if self._mirror.matches(name)}
+        if not theirs and any(map(self._mirror.matches, ours)):
+            raise SourceFailed("the source shows none of the mirror's refs; nothing was deleted")
+        if theirs and source.object_format != view.object_format:
+            raise SourceFailed(
+                f"the source has the object format {source.object_format.value}, and the "
+                f"repository {view.object_format.value}"
+            )
+        known, tips = self._known_diverged(), set(ours.values())
+        wanted = {
+            name: oid
+            for name, oid in theirs.items()
+            if oid not in tips and RefChange(name, oid, ours.get(name)) not in known
+        }
+        if not wanted:
+            return source, theirs
+        nearest = [ours[name] for name in (view.head, *wanted) if name in ours]
+        haves = list(dict.fromkeys([*nearest, *tips]))[:_HAVES_MAX]
+        await parts.permits.identity(self._mirror)
+        source = await fetch_chosen(
+            ask, starts, refs_max, list(wanted), haves, upload.path, self._check_disk
+        )
+        # The source may have moved since the listing, and the pack has its later values.
+        later = dict(source.refs)
+        for name in wanted:
+            if (oid := later.get(name) or ours.get(name)) is None:
+                del theirs[name]
+            else:
+                theirs[name] = oid
+        return source, theirs
+
+    def _check_disk(self, *_progress: int) -> None:
+        self._parts.disk.check_new()
+
+    def _known_diverged(self) -> set[RefChange]:
+        known = self._parts.diverged.get(self._view.repository_id, set())
+        return set() if self._mirror.overwrite else known
+
+    def _compare(self, theirs: Mapping[bytes, bytes]) -> tuple[list[RefChange], set[bytes]]:
+        """The changes, deletions first, and the refs that stay though the source lacks them."""
+        mirror, ours, known = self._mirror, self._visible, self._known_diverged()
+        gone = {name for name in ours if name not in theirs and mirror.matches(name)}
+        kept = gone if mirror.state.kept is None else gone.intersection(mirror.state.kept)
+        kept = set() if mirror.overwrite else kept
+        changes = [RefChange(name, None, ours[name]) for name in sorted(gone - kept)]
+        for name, oid in theirs.items():
+            if (change := RefChange(name, oid, ours.get(name))) in known:
+                self._leave_diverged(change)
+            elif oid != change.expected:
+                changes.append(change)
+        return changes, kept
+
+    def _leave_diverged(self, change: RefChange) -> None:
+        self._left[change.name] = _DIVERGED
+        self._diverged.add(change)
+
+    def _possible(self, changes: list[RefChange], head: bytes) -> list[RefChange]:
+        view = self._view
+        refused = early_refusals(changes, view.refs, head, view.object_format, self._parts.limits)
+        self._left |= {changes[position].name: why for position, why in refused.items()}
+        return [change for change in changes if change.name not in self._left]
+
+    async def _apply(self, changes: list[RefChange], upload: Upload | None) -> None:
+        parts, view = self._parts, self._view
+        verification = parts.verifier.begin(changes, lambda _text: None)
+        async with parts.push_slots.take():
+            if upload is None:
+                verified = await verification.verify(self._target)
+            else:
+                verified = await verification.verify_upload(self._target, upload.path, self._left)
+            changes = [change for change in changes if change.name not in self._left]
+            if not self._mirror.overwrite:
+                forced = await parts.rule_checker.forced(view, changes, verified.packs)
+                for change in changes:
+                    if change.name in forced:
+                        self._leave_diverged(change)
+        if changes := [change for change in changes if change.name not in self._left]:
+            await self._bring_files(verified, [change.new for change in changes if change.new])
+            await self._commit(verified, verification, changes)
+
+    async def _bring_files(self, verified: Verified, tips: Sequence[bytes]) -> None:
+        parts, view = self._parts, self._view
+        files = LfsImport(
+            parts.lfs_imports, view.path, self._identity.user, self._mirror.source, True,
+            LfsOutcome(), self._check_disk, way_out=_LOST_FILES,
+        )  # fmt: skip
+        if tips and await files.are_needed(verified, tips, list(set(self._visible.values()))):
+            await parts.permits.identity(self._mirror)
+            await files.add_to(view)
+
+    async def _commit(
+        self, verified: Verified, verification: Verification, changes: Sequence[RefChange]
+    ) -> None:
+        parts = self._parts
+        origin = parts.origins.new(self._identity.user)
+        series = Series(await parts.transactions.place(self._target, origin))
+        for pack in beside_the_log(verified.packs):
+            await parts.transactions.replicate(series.place, pack)
+        for part in parts.room.parts(changes):
+            await parts.permits.identity(self._mirror)
+            with self._record():
+                result = await parts.transactions.commit(
+                    verified,
+                    part,
+                    atomic=False,
+                    origin=parts.origins.new(self._identity.user),
+                    verify=verification.verify,
+                    series=series,
+                    any_names=True,
+                )
+            refused = refusal_reasons(result, part, self._view.object_format)
+            self._left |= {part[position].name: why for position, why in refused.items()}
+            self._changed += len(part) - len(refused)
+
+    async def _follow_head(self, head: bytes, theirs: Mapping[bytes, bytes]) -> bytes:
+        """Points HEAD at the source's default branch, if that is here. Returns HEAD's branch."""
+        parts, before = self._parts, self._view
+        if head == before.head or head not in theirs or not head.startswith(b"refs/heads/"):
+            return before.head
+        view = await parts.reads.open(before.path)
+        await parts.permits.identity(self._mirror)
+        if view.repository_id != before.repository_id or head not in view.refs or head == view.head:
+            return view.head
+        change = log_pb2.SetHead(
+            repository_id=view.repository_id,
+            branch=head,
+            expected_branch=view.head,
+            expected_detached_oid=view.row.detached_head or b"",
+            keeps_former=True,
+        )
+        try:
+            with self._record() as record:
+                record.details["head"] = head.decode(errors="backslashreplace")
+                origin = parts.origins.new(self._identity.user)
+                await parts.repository_rules.ask_about_head(origin, view, change)
+                parts.repository_rules.check_head(view, change)
+                command = origin.command()
+                command.set_head.CopyFrom(change)
+                command.level = WORK_LEVEL
+                check_result(await parts.core.propose(view.group, command, PROPOSE_TIMEOUT_S))
+        except RefsRefused as error:
+            self._left |= error.reasons
+            return view.head
+        self._changed += 1
+        return head
+
+    def _record(self) -> Change:
+        """The line in the node's log that every change has."""
+        record = Change("mirror pull", "mirror", "")
+        record.identity, record.path = self._identity, self._view.path
+        return record

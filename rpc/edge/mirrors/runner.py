@@ -1,0 +1,262 @@
+"""Decides when each mirror runs, and records what came of it. Must not know how refs travel.
+
+The leader of the storage group runs all mirrors. Its schedule is in memory: a new leader looks at
+every push mirror at once, and spreads the pull mirrors over some minutes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import dataclasses
+import logging
+import random
+import time
+from urllib.parse import urlsplit
+
+import msgspec
+
+from quorepo.cluster.state.mirror_lookups import MIRROR_STATE, counters, mirrors_below
+from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
+from quorepo.rpc.config.sections import NodeSection
+from quorepo.rpc.edge.access.access_changes import AccessChanges
+from quorepo.rpc.edge.audit.auditor import Auditor
+from quorepo.rpc.edge.core_client.client import Core
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.mirrors.permits import Permits
+from quorepo.rpc.edge.mirrors.pulling import PullRuns
+from quorepo.rpc.edge.mirrors.records import PULL, PUSH, Mirror, Outcome, State
+from quorepo.rpc.edge.mirrors.sending import MirrorSender
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
+from quorepo.rpc.edge.request.failures import Failures
+from quorepo.rpc.edge.request.origin import Clock, Origin
+from quorepo.storage.errors import QuorepoError, Unavailable
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_TICK_S, _IDLE_TICK_S = 0.2, 1.0
+# Each run has a process. One server, or all that fail, can take only a part of the places.
+_RUNS_MAX, _RUNS_OF_A_SERVER_MAX, _RETRIES_MAX = 8, 3, 2
+_FIRST_RETRY_S, _RETRY_S_MAX = 2.0, 300.0
+_SPREAD_S_MAX = 300.0
+_NOTE_IDLE_MS, _NOTE_CHANGE_MS = 3_600_000, 5000  # between two records of the same result
+_REFS_NAMED_MAX, _TEXT_CHARACTERS_MAX = 20, 500
+
+
+@dataclasses.dataclass(slots=True)
+class _Turn:
+    """The schedule of one version of one mirror."""
+
+    mirror: Mirror
+    due: float  # monotonic
+    answered: int
+    failures: int = 0  # in a row
+    counter: int | None = None  # of the repository, when the last run began
+    task: asyncio.Task[None] | None = None
+
+    @property
+    def is_running(self) -> bool:
+        return self.task is not None and not self.task.done()
+
+    @property
+    def is_asked(self) -> bool:
+        return self.mirror.asked > self.answered
+
+    @property
+    def server(self) -> str:
+        return urlsplit(self.mirror.url).netloc
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class MirrorRunner:
+    """Lives in the edge's event loop."""
+
+    access_changes: AccessChanges
+    auditor: Auditor
+    core: Core
+    directory: Directory
+    permits: Permits
+    pulls: PullRuns
+    reads: Reads
+    sender: MirrorSender
+    clock: Clock
+    failures: Failures
+    metrics: EdgeMetrics
+    node: NodeSection
+
+    def __post_init__(self) -> None:
+        self._mirrors: list[Mirror] = []
+        self._waiting: set[bytes] = set()
+        self._counters: dict[str, int] = {}
+        self._applied: dict[int, int] = {}
+        self._reviewed = 0.0
+        self._turns: dict[bytes, _Turn] = {}  # by the mirror's digest
+        self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  # also those that are ending
+        self.troubled = 0  # mirrors that wait, fail or leave refs alone; every node knows it
+
+    async def run(self) -> None:
+        """Runs for ever."""
+        try:
+            while True:
+                await asyncio.sleep(_TICK_S if self._mirrors else _IDLE_TICK_S)
+                try:
+                    await self._look()
+                    self._follow(self._mirrors if await self._is_in_charge() else [])
+                except QuorepoError as error:  # another node may be in charge by now
+                    log.debug("mirrors are put off", extra=fields(error=str(error)))
+                    self._follow([])
+                self._start_due()
+        finally:
+            self._follow([])
+            if self._tasks:
+                await asyncio.wait(self._tasks.values())
+
+    async def _look(self) -> None:
+        applied = await self.reads.applied()
+        if applied[GROUP_DIRECTORY] != self._applied.get(GROUP_DIRECTORY):
+            self._mirrors = await self.directory.many_rows(
+                lambda state: [Mirror.of(row) for row in mirrors_below(state)]
+            )
+        pushed = [m.repository_id for m in self._mirrors if m.direction == PUSH]
+        if pushed and applied != self._applied:
+            self._counters = dict(
+                await self.reads.in_group(GROUP_STORAGE, lambda state: counters(state, pushed))
+            )
+        # A right can also end with the time, or with an edit of the file of users.
+        if applied[GROUP_DIRECTORY] != self._applied.get(GROUP_DIRECTORY) or self._is_review_due():
+            self._waiting = {m.digest for m in self._mirrors if self.permits.waits(m)}
+            self.troubled = sum(
+                m.digest in self._waiting or m.state.is_failing or m.state.left_alone_count > 0
+                for m in self._mirrors
+            )
+            self._reviewed = time.monotonic()
+        self._applied = applied
+
+    def _is_review_due(self) -> bool:
+        return time.monotonic() > self._reviewed + _FIRST_RETRY_S
+
+    async def _is_in_charge(self) -> bool:
+        if not self._mirrors or await self.permits.silence.reason():
+            return False
+        status = await self.core.status(this_node_only=True)
+        return any(g.group == GROUP_STORAGE and g.role == "leader" for g in status.groups)
+
+    def _follow(self, mirrors: list[Mirror]) -> None:
+        """Schedules these mirrors, and ends the runs of all others."""
+        former, self._turns = self._turns, {}
+        changed = {turn.mirror.key for turn in former.values()}
+        for mirror in mirrors:
+            if mirror.digest in self._waiting:
+                continue
+            turn = former.pop(mirror.digest, None)
+            if turn is None:
+                state, pause_s = mirror.state, 0.0
+                is_settled = state.success_ms and not state.is_failing
+                if mirror.direction == PULL and is_settled and mirror.key not in changed:
+                    pause_s = random.uniform(0, min(mirror.record.interval_s, _SPREAD_S_MAX))
+                turn = _Turn(mirror, time.monotonic() + pause_s, state.answered)
+            turn.mirror = mirror
+            self._turns[mirror.digest] = turn
+        for turn in former.values():
+            if turn.task is not None:
+                turn.task.cancel()
+
+    def _start_due(self) -> None:
+        self._tasks = {key: task for key, task in self._tasks.items() if not task.done()}
+        running = [turn for turn in self._turns.values() if turn.is_running]
+        servers = collections.Counter(turn.server for turn in running)
+        retries = sum(turn.failures > 0 for turn in running)
+        due = [t for t in self._turns.values() if t.mirror.key not in self._tasks and self._due(t)]
+        for turn in sorted(due, key=lambda turn: (not turn.is_asked, turn.due)):
+            is_retry = turn.failures > 0 and not turn.is_asked
+            if len(self._tasks) >= _RUNS_MAX:
+                break
+            if servers[turn.server] >= _RUNS_OF_A_SERVER_MAX or is_retry * retries >= _RETRIES_MAX:
+                continue
+            servers[turn.server] += 1
+            retries += is_retry
+            turn.counter = self._counters.get(turn.mirror.repository_id)
+            turn.task = asyncio.create_task(self._take(turn), name=f"mirror {turn.mirror.path}")
+            self._tasks[turn.mirror.key] = turn.task
+
+    def _due(self, turn: _Turn) -> bool:
+        if turn.is_asked or turn.due <= time.monotonic():
+            return True
+        is_behind = turn.counter != self._counters.get(turn.mirror.repository_id)
+        return turn.mirror.direction == PUSH and is_behind and not turn.failures
+
+    async def _take(self, turn: _Turn) -> None:
+        """One run and its record. Never raises."""
+        mirror = turn.mirror
+        told = {"path": mirror.path, "direction": mirror.direction, "host": mirror.source.host}
+        result: Outcome | str
+        try:
+            result = await self._run_as_owner(mirror)
+        except QuorepoError as error:
+            result = str(error)
+            log.warning("mirror failed", extra=fields(**told, error=result))
+        except Exception as error:  # whatever it is, the run has an end  # noqa: BLE001
+            result = self.failures.report(log, "mirror failed", mirror.path, error)
+        turn.failures = turn.failures + 1 if isinstance(result, str) else 0
+        self.metrics.mirror_runs.labels(mirror.direction, "failed" if turn.failures else "ok").inc()
+        pause_s = mirror.record.interval_s
+        if turn.failures:
+            pause_s = min(_FIRST_RETRY_S * 2 ** min(turn.failures - 1, 10), _RETRY_S_MAX)
+        try:
+            await self._note(mirror, result)
+            turn.answered = mirror.asked
+        except QuorepoError as error:
+            log.info("mirror's run is not recorded", extra=fields(**told, error=str(error)))
+            pause_s = min(pause_s, _FIRST_RETRY_S)
+        turn.due = time.monotonic() + pause_s * random.uniform(0.9, 1.1)
+
+    async def _run_as_owner(self, mirror: Mirror) -> Outcome:
+        identity = await self.permits.identity(mirror)
+        with self.auditor.visit(
+            identity, f"mirror {mirror.direction}", "mirror", "", None
+        ) as visit:
+            visit.is_read = mirror.direction == PUSH
+            view = await self.reads.open(mirror.path)
+            if view.repository_id != mirror.repository_id:
+                raise Unavailable("the repository was renamed meanwhile")
+            if mirror.direction == PULL:
+                return await self.pulls.run(mirror, view, identity)
+            return Outcome(
+                *await self.sender.send(view, mirror.source, mirror.matches, mirror.overwrite)
+            )
+
+    async def _note(self, mirror: Mirror, result: Outcome | str) -> None:
+        """Most runs find nothing new, and cost no entry of the log."""
+        found = (m for m in self.permits.of_repository(mirror.repository_id) if m.key == mirror.key)
+        old, now_ms = next(found, mirror).state, self.clock.now_ms()
+        new = msgspec.structs.replace(_after(old, result), answered=mirror.asked)
+        has_changed = isinstance(result, Outcome) and result.changed
+        age_ms = now_ms - max(old.success_ms, old.error_ms)
+        if new == old and age_ms < (_NOTE_CHANGE_MS if has_changed else _NOTE_IDLE_MS):
+            return
+        when = {"error_ms" if new.is_failing else "success_ms": now_ms}
+        note = SetPolicy(
+            kind=MIRROR_STATE,
+            scope=mirror.repository_id,
+            name=mirror.name,
+            record=msgspec.json.encode(msgspec.structs.replace(new, node=self.node.name, **when)),
+            mirror_digest=mirror.digest,
+        )
+        origin = Origin.new(f"node:{self.node.name}", clock_ms=self.clock.now_ms)
+        await self.access_changes.propose(ChangeAccess(set_policy=note), origin)
+
+
+def _after(state: State, result: Outcome | str) -> State:
+    if isinstance(result, str):
+        error = result[:_TEXT_CHARACTERS_MAX]
+        return msgspec.structs.replace(state, last_error=error, is_failing=True)
+    named = tuple(
+        (name.decode(errors="backslashreplace")[:_TEXT_CHARACTERS_MAX], why[:_TEXT_CHARACTERS_MAX])
+        for name, why in sorted(result.left_alone.items())[:_REFS_NAMED_MAX]
+    )
+    count = len(result.left_alone)
+    return msgspec.structs.replace(
+        state, is_failing=False, left_alone=named, left_alone_count=count, kept=result.kept
+    )
