@@ -11,6 +11,10 @@ from __future__ import annotations
 import sqlite3
 
 ACCESS_FORMAT = 3
+MIRROR = "mirror"
+# Notes lie beside a mirror under its name. They end with it, and the history does not have them.
+MIRROR_STATE = "mirror state"
+MIRROR_ASKED = "mirror asked"  # its record is the log index of the last request for a run
 BINDING = "binding"  # a kind in `policies`, on the scope `/` and with the name ISSUER/BINDING
 # Kinds in `policies`. A webhook's name is its id, and the name of a skip is WEBHOOK/DELIVERY.
 WEBHOOK, WEBHOOK_SKIP = "webhook", "webhook skip"

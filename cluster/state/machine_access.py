@@ -14,6 +14,9 @@ from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_schema import (
     BINDING,
     ID_BYTES,
+    MIRROR,
+    MIRROR_ASKED,
+    MIRROR_STATE,
     WEBHOOK,
     WEBHOOK_CURSOR,
     WEBHOOK_SKIP,
@@ -23,7 +26,6 @@ from quorepo.cluster.state.access_schema import (
 )
 from quorepo.cluster.state.commands import ROLES, rejection
 from quorepo.cluster.state.effects import Applied, Context
-from quorepo.cluster.state.mirror_lookups import MIRROR, MIRROR_ASKED, MIRROR_STATE
 from quorepo.cluster.state.recovery_schema import has_recovery_tables
 from quorepo.internal.v1 import access_pb2, log_pb2
 from quorepo.storage.errors import FatalError

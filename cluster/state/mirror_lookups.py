@@ -6,10 +6,7 @@ import json
 from sqlite3 import Connection
 from typing import NamedTuple
 
-MIRROR = "mirror"
-# Notes lie beside a mirror under its name. They end with it, and the history does not have them.
-MIRROR_STATE = "mirror state"
-MIRROR_ASKED = "mirror asked"  # its record is the log index of the last request for a run
+from quorepo.cluster.state.access_schema import MIRROR, MIRROR_ASKED, MIRROR_STATE
 
 
 class MirrorRow(NamedTuple):
@@ -29,7 +26,7 @@ _SELECT = f"""
     FROM policies m JOIN paths ON repository_id = m.scope
     LEFT JOIN policies s ON (s.kind, s.scope, s.name) = ('{MIRROR_STATE}', m.scope, m.name)
     LEFT JOIN policies a ON (a.kind, a.scope, a.name) = ('{MIRROR_ASKED}', m.scope, m.name)
-    WHERE m.kind = '{MIRROR}'"""
+    WHERE m.kind = '{MIRROR}'"""  # noqa: S608 - constants only
 
 
 def mirrors_of(connection: Connection, repository_id: str) -> list[MirrorRow]:

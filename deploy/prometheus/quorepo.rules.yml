@@ -268,6 +268,13 @@ groups:
         annotations:
           summary: "A node of {{ $labels.job }} has not got an issuer's keys for an hour: CI jobs may fail after a rotation, and a withdrawn key may still work"
           action: "quorepo cluster health names the node and the issuer; the log of that node has the cause"
+      - alert: QuorepoMirrorStuck
+        expr: max by (job) (quorepo_health_problems{kind="mirror_stuck"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A mirror of {{ $labels.job }} waits for an admin, fails, or leaves refs alone: its copy grows old"
+          action: "quorepo mirror status names the mirror and the cause"
       - alert: QuorepoAccessOutdated
         expr: quorepo_access_age_seconds > 300
         labels: {severity: warning}

@@ -263,6 +263,7 @@ class GetStatusResponse(_message.Message):
     BACKUP_FIELD_NUMBER: _builtins.int
     RESTORED_VOTERS_FIELD_NUMBER: _builtins.int
     JOINS_BY_FIELD_NUMBER: _builtins.int
+    TROUBLED_MIRRORS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     answered_by: _builtins.str
     """the node whose view this is"""
@@ -276,6 +277,8 @@ class GetStatusResponse(_message.Message):
     """How a new node gets in, by the configuration of the node that answers: token (cluster.join and
     a join token), join (cluster.join and a certificate) or peers (cluster.peers).
     """
+    troubled_mirrors: _builtins.int
+    """that wait for an admin, fail, or leave refs alone"""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeStatus]:
         """in order of their names"""
@@ -299,10 +302,11 @@ class GetStatusResponse(_message.Message):
         backup: _backup_pb2.BackupStatus | None = ...,
         restored_voters: _builtins.int = ...,
         joins_by: _builtins.str = ...,
+        troubled_mirrors: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered_by", b"answered_by", "backup", b"backup", "cluster_id", b"cluster_id", "groups", b"groups", "joins_by", b"joins_by", "level", b"level", "nodes", b"nodes", "restored_voters", b"restored_voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered_by", b"answered_by", "backup", b"backup", "cluster_id", b"cluster_id", "groups", b"groups", "joins_by", b"joins_by", "level", b"level", "nodes", b"nodes", "restored_voters", b"restored_voters", "troubled_mirrors", b"troubled_mirrors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -194,6 +194,7 @@ class ClusterStatus:
     backup: BackupStatus | None = added(None)  # noqa: RUF009 - it is a field
     restored_voters: int = added(0)  # of the cluster that this lone node was restored from
     joins_by: str = added("")  # how a new node gets in: token, join or peers
+    troubled_mirrors: int = added(0)  # that wait for an admin, fail, or leave refs alone
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from datetime import datetime
+from typing import Literal
 
 __all__ = ["Mirror", "MirrorRef", "MirrorStatus"]
 
@@ -36,7 +37,7 @@ class Mirror:
 
     path: str
     url: str
-    direction: str
+    direction: Literal["pull", "push"]
     refs: tuple[str, ...]
     overwrite: bool
     interval_s: float

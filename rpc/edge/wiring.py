@@ -83,7 +83,8 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                own_status            core, derivation, directory, fetch_cache, imports, pack_switch,
                                      push_slots, stale_reads, workers
                readiness             core, node_reports, own_status, push_slots, stale_reads
-               cluster_status        core, node_reports, own_status, peers, readiness, reads
+               cluster_status        core, mirror_runner,
+                                     node_reports, own_status, peers, readiness, reads
                health_watch          cluster_status, push_slots, readiness
                activity              guard, imports, peers, questions, reads
 
@@ -541,7 +542,8 @@ class Edge:
             self.stopping, config.node,
         )
         self.cluster_status = ClusterStatus(
-            self.core, self.node_reports, self.own_status, self.peers, self.readiness, self.reads,
+            self.core, self.mirror_runner,
+            self.node_reports, self.own_status, self.peers, self.readiness, self.reads,
             config.backup, config.cluster, config.node,
         )
         self.activity = Activity(

@@ -161,6 +161,11 @@ def test_problems_with_users_are_told_and_an_election_is_not(tmp_path):
     check_alerts(tmp_path, series | problem("n1", "users_files_differ"), fires)
 
 
+def test_a_stuck_mirror_is_told(tmp_path):
+    series = node("n1") | problem("n1", "mirror_stuck")
+    check_alerts(tmp_path, series, {"QuorepoMirrorStuck": (15, None)})
+
+
 def test_old_keys_of_an_issuer_are_told(tmp_path):
     series = node("n1") | problem("n1", "issuer_keys_old")
     check_alerts(tmp_path, series, {"QuorepoIssuerKeysOld": (0, None)})

@@ -43,7 +43,7 @@ class Mirrors:
         mirror = pb.Mirror(
             path=path,
             url=url,
-            direction=f"DIRECTION_{direction.upper()}",
+            direction=pb.Mirror.Direction.Value(f"DIRECTION_{direction.upper()}"),
             refs=[refs] if isinstance(refs, str) else refs,
             overwrite=overwrite,
             interval_s=interval_s or 0,

@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator
 
 from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.mirror_lookups import MIRROR
+from quorepo.cluster.state.access_schema import MIRROR
 from quorepo.rpc.edge.access.grants import subjects_of
 from quorepo.rpc.edge.access.mirror_records import PULL, decoded, digest_of
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns, is_literal, starts_of

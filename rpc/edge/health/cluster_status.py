@@ -28,6 +28,7 @@ from quorepo.rpc.edge.health.own_status import OwnStatus
 from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.members.member_views import fill_in, group_message, node_message
 from quorepo.rpc.edge.members.peer_channels import PeerChannels
+from quorepo.rpc.edge.mirrors.runner import MirrorRunner
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, Reads
 from quorepo.storage.errors import Unavailable
 from quorepo.v1 import cluster_pb2
@@ -42,6 +43,7 @@ class ClusterStatus:
     def __init__(
         self,
         core: Core,
+        mirror_runner: MirrorRunner,
         node_reports: NodeReports,
         own_status: OwnStatus,
         peers: PeerChannels,
@@ -52,6 +54,7 @@ class ClusterStatus:
         node: NodeSection,
     ) -> None:
         self._core = core
+        self._mirror_runner = mirror_runner
         self._node_reports = node_reports
         self._own_status = own_status
         self._peers = peers
@@ -95,6 +98,7 @@ class ClusterStatus:
             nodes=sorted(nodes, key=lambda node: node.name),
             groups=[group_message(group) for group in status.groups],
             level=status.cluster_level,
+            troubled_mirrors=self._mirror_runner.troubled,
             backup=backup if backup.enabled else None,
             restored_voters=0 if has_removed else self._restored_voters,
             joins_by="peers" if cluster.peers else "token" if cluster.tls.ca_key_file else "join",

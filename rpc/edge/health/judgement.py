@@ -34,7 +34,7 @@ KINDS = (
     *("next_failure", "node_silent", "node_not_ready", "disk_full", "disk_stalled", "clock_off"),
     *("packs_missing", "replica_behind", "learner_behind", "disconnected", "versions"),
     *("users_files_differ", "users_file_unusable", "file_users_only", "issuer_keys_old"),
-    "webhook_stuck",
+    *("webhook_stuck", "mirror_stuck"),
     *("backup_behind", "backup_backlog", "backup_gap", "backup_failing", "backup_differs"),
     *("backup_unsound", "backup_unverified"),
     *("removed_member", "drained", "learner"),
@@ -135,6 +135,7 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
         *(problem for node in status.nodes for problem in _of_node(node, status)),
         *_of_groups(status),
         *_of_backup(status),
+        *_of_mirrors(status),
         *_of_users([node for node in status.nodes if node.reachable and _member(node)]),
     ]
     problems = sorted(found, key=lambda problem: _ORDER.index(problem.severity))
@@ -302,6 +303,12 @@ def _of_backup(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
     for one in status.backup.problems:
         severity: Severity = "info" if one.severity == "info" else "warning"
         yield Problem(one.kind, severity, one.what, one.next_step)
+
+
+def _of_mirrors(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    if count := status.troubled_mirrors:
+        what = f"mirrors that wait for an admin, fail, or leave refs alone: {count}"
+        yield Problem("mirror_stuck", "warning", what, "quorepo mirror status")
 
 
 def _of_users(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:

@@ -16,7 +16,8 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from quorepo.cluster.state.mirror_lookups import MIRROR_STATE, counters, mirrors_below
+from quorepo.cluster.state.access_schema import MIRROR_STATE
+from quorepo.cluster.state.mirror_lookups import counters, mirrors_below
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
@@ -36,6 +37,7 @@ from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
 
+_RANDOM = random.SystemRandom()
 _TICK_S, _IDLE_TICK_S = 0.2, 1.0
 # Each run has a process. One server, or all that fail, can take only a part of the places.
 _RUNS_MAX, _RUNS_OF_A_SERVER_MAX, _RETRIES_MAX = 8, 3, 2
@@ -155,7 +157,7 @@ class MirrorRunner:
                 state, pause_s = mirror.state, 0.0
                 is_settled = state.success_ms and not state.is_failing
                 if mirror.direction == PULL and is_settled and mirror.key not in changed:
-                    pause_s = random.uniform(0, min(mirror.record.interval_s, _SPREAD_S_MAX))
+                    pause_s = _RANDOM.uniform(0, min(mirror.record.interval_s, _SPREAD_S_MAX))
                 turn = _Turn(mirror, time.monotonic() + pause_s, state.answered)
             turn.mirror = mirror
             self._turns[mirror.digest] = turn
@@ -210,7 +212,7 @@ class MirrorRunner:
         except QuorepoError as error:
             log.info("mirror's run is not recorded", extra=fields(**told, error=str(error)))
             pause_s = min(pause_s, _FIRST_RETRY_S)
-        turn.due = time.monotonic() + pause_s * random.uniform(0.9, 1.1)
+        turn.due = time.monotonic() + pause_s * _RANDOM.uniform(0.9, 1.1)
 
     async def _run_as_owner(self, mirror: Mirror) -> Outcome:
         identity = await self.permits.identity(mirror)

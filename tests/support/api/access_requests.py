@@ -100,6 +100,20 @@ FIELDS: dict[str, Callable[[Demo, str], dict[str, Any]]] = {
     "WebhookService/RemoveWebhook": lambda demo, path: {
         "path": _made(demo, path, "WebhookService/AddWebhook")["path"]
     },
+    "MirrorService/AddMirror": lambda demo, path: {
+        "mirror": {
+            "path": path,
+            "url": f"{demo.nodes['n1'].http.replace('http:', 'https:')}/{unique('copy')}",
+            "direction": "DIRECTION_PUSH",
+        }
+    },
+    **{
+        f"MirrorService/{method}": lambda demo, path: {
+            "path": path,
+            "url": _made(demo, path, "MirrorService/AddMirror")["mirror"]["url"],
+        }
+        for method in ("RemoveMirror", "ResumeMirror", "SyncMirrors")
+    },
     "AccessService/AddIssuer": lambda _, path: {
         "issuer": {
             "name": unique("issuer"),

@@ -71,6 +71,7 @@ READS = {
     "BackupService/GetBackupStatus",
     *("WebhookService/ListWebhooks", "WebhookService/GetDeliveries"),
     "CallbackService/ListCallbacks",
+    "MirrorService/ListMirrors",
     *(f"AccessService/{name}" for name in ("ListGrants", "CheckAccess", "ListIssuers")),
     *(f"ClusterService/{name}" for name in ("GetStatus", "ListNodes", "GetNode", "ListJoinTokens")),
     *("ClusterService/GetMembershipChange", "ClusterService/ListMembershipChanges"),

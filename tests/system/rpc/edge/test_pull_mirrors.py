@@ -71,7 +71,7 @@ def test_a_team_moves_in(demo, client, work, source, tmp_path):
     work.git("--git-dir", there, "symbolic-ref", "HEAD", "refs/heads/trunk")
     assert synced(client, path) == {}
     assert refs_of(here) == refs_of(there)
-    assert client.repositories.get(path).default_branch.endswith("trunk")
+    assert "refs/heads/trunk\tHEAD" in git("ls-remote", "--symref", here).stdout
 
     before = refs_of(here)
     work.git("commit", "--amend", "--message=rewritten")
