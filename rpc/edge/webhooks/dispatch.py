@@ -24,7 +24,7 @@ from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.webhooks import records
 from quorepo.rpc.edge.webhooks.courier import Courier
 from quorepo.rpc.edge.webhooks.outbox import Outbox
-from quorepo.rpc.edge.webhooks.pages import Page, Pages
+from quorepo.rpc.edge.webhooks.pages import Item, Page, Pages
 from quorepo.storage.errors import FatalError, PermissionDenied, QuorepoError, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.v1.webhook_pb2 import Delivery
@@ -132,7 +132,7 @@ class Dispatch:
                     await self._continue(stream, behind.pop(0))
                     continue
                 takers = {box for box in behind if _reaches(start, page, box.read_to)}
-                self._hand_out(page, takers)
+                self._hand_out(page, await self._pages.erased(page), takers)
                 current.update(() if page.has_more else takers)
                 behind = [box for box in behind if box not in takers]
 
@@ -151,18 +151,23 @@ class Dispatch:
     async def _continue(self, stream: EventStream, box: Outbox) -> None:
         box.read_to, was_cut = await self._pages.continued(stream, box.read_to)
         if was_cut:
-            why = "a cut of the history took events that were not delivered"
-            box.lost = Delivery(id=str(uuid.uuid4()), state="lost", error=why)
-            box.lost.time.FromMilliseconds(self._directory.now_ms())
-            log.error("webhook lost events to a cut", extra=fields(webhook=box.webhook.id))
+            self._note_loss(box, "a cut of the history")
 
-    def _hand_out(self, page: Page, takers: set[Outbox]) -> None:
+    def _note_loss(self, box: Outbox, cause: str) -> None:
+        why = f"{cause} took events that were not delivered"
+        box.lost = Delivery(id=str(uuid.uuid4()), state="lost", error=why)
+        box.lost.time.FromMilliseconds(self._directory.now_ms())
+        log.error("webhook lost events", extra=fields(webhook=box.webhook.id, cause=cause))
+
+    def _hand_out(self, page: Page, erased: list[Item], takers: set[Outbox]) -> None:
         by_scope = defaultdict(list)
         for box in takers:
             by_scope[box.webhook.scope].append(box)
         for item in page.items:
             for box in (box for scope in item.scopes for box in by_scope.get(scope, ())):
                 if _later(item.after, box.read_to) != box.read_to:
+                    if item in erased and "push" in box.webhook.stored.events:
+                        self._note_loss(box, "a purge")
                     own = item._replace(before=_later(item.before, box.read_to))
                     for due in self._pages.due(box.webhook, own):
                         box.add(due)

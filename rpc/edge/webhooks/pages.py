@@ -11,6 +11,7 @@ from typing import NamedTuple, cast
 
 from quorepo.cluster.state.path_lookups import PathChange, path_at
 from quorepo.cluster.state.path_schema import is_temporary
+from quorepo.cluster.state.recovery_schema import has_recovery_tables
 from quorepo.cluster.state.rows import TransactionRow
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns
@@ -19,7 +20,7 @@ from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.events.event_cursors import Cursor, continued, parsed
 from quorepo.rpc.edge.events.event_paths import EventPaths, Paths, Whereabouts
 from quorepo.rpc.edge.events.event_stream import EventStream
-from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, Reads
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
 from quorepo.rpc.edge.request.rights import Identity, Place
 from quorepo.rpc.edge.webhooks.records import Webhook
 from quorepo.v1.event_pb2 import Event, WatchRequest, WatchResponse
@@ -110,6 +111,19 @@ class Pages:
         )
         return Page(items, stream.cursor, is_full or stream.has_more)
 
+    async def erased(self, page: Page) -> list[Item]:
+        """The page's changes of refs that a purge has emptied."""
+        empty = [
+            item
+            for item in page.items
+            if item.event.kind == Event.KIND_REFS_CHANGED and not item.event.ref_changes
+        ]
+        if not empty:
+            return []
+        return await self._reads.in_group(
+            GROUP_STORAGE, lambda state: [item for item in empty if _is_purged(state, item.event)]
+        )
+
     def due(self, webhook: Webhook, item: Item) -> Iterator[Due]:
         """The deliveries of an event that the webhook's scope covers."""
         event, stored = item.event, webhook.stored
@@ -130,6 +144,11 @@ class Pages:
             yield Due(str(uuid.uuid5(_IDS, key)), item.before, event, None)
 
 
+def _is_purged(storage: Connection, event: Event) -> bool:
+    query, key = "SELECT 1 FROM purged WHERE repository_id = ?", (event.repository_id,)
+    return has_recovery_tables(storage) and storage.execute(query, key).fetchone() is not None
+
+
 def _scopes(directory: Connection, event: Event) -> frozenset[str]:
     paths = [event.old_path, event.new_path]
     if not any(paths):
@@ -137,4 +156,4 @@ def _scopes(directory: Connection, event: Event) -> frozenset[str]:
         then = path_at(directory, event.repository_id, event.index) if is_transaction else ""
         paths = [then or event.path]
     places = (Place(path, event.repository_id) for path in paths if path)
-    return frozenset(scope for place in places for scope in place.scopes)
+    return frozenset([event.repository_id, "/", *(s for place in places for s in place.scopes)])

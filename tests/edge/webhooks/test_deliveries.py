@@ -12,7 +12,10 @@ from support.webhook_receiver import ANSWER, SECRET, receiving
 
 import quorepo
 from quorepo import errors
+from quorepo.internal.v1.core_pb2 import CoreStatus
+from quorepo.rpc.edge.health.judgement import judge
 from quorepo.rpc.edge.webhooks import dispatch, outbox
+from quorepo.v1.cluster_pb2 import GetStatusResponse
 
 
 @pytest.fixture(scope="module")
@@ -45,10 +48,10 @@ def receiver(client, monkeypatch):
         monkeypatch.setattr(dispatch, name, 0.1)
     monkeypatch.setattr(outbox, "_PAUSE_S", 0.05)
     monkeypatch.setattr(outbox, "_PAUSE_MAX_S", 0.1)
-    with receiving() as receiver:
-        yield receiver
     for each in list(client.webhooks.list()):
         client.webhooks.remove(each.path, each.id)
+    with receiving() as receiver:
+        yield receiver
 
 
 @pytest.fixture
@@ -134,6 +137,29 @@ def test_a_webhook_stops_with_its_owners_right(api, client, endpoint, team, rece
     push(f"{team}/app", "late")
     with delivering(api):
         [finding] = until(lambda: api.under_test.edge.dispatch.stuck)
+    edge, status = api.under_test.edge, GetStatusResponse()
+    status.nodes.add(name=edge.config.node.name, reachable=True, member="voter")
+    edge.node_reports.add_reports(status.nodes, CoreStatus())
+    assert "webhook_stuck" in {problem.kind for problem in judge(status).problems}
     assert added.id in finding
     assert "is no admin" in finding
     assert not receiver.requests
+
+
+@pytest.mark.parametrize("cause", ["purge", "cut"])
+def test_erased_events_are_reported(api, client, team, receiver, push, cause):
+    folder, edge = f"{team}/", api.under_test.edge
+    client.webhooks.add(folder, receiver.url, secret=SECRET)
+    key = create(api, f"{team}/app")
+    push(f"{team}/app", "erased")
+    if cause == "purge":
+        delete(api, f"{team}/app")
+        client.repositories.purge(key)
+    else:
+        api.under_test.core.ahead_ms = ahead_ms = 400 * 86_400_000  # for good: keep this test last
+        edge.clock.now_ms = lambda: time.time_ns() // 1_000_000 + ahead_ms
+        api.under_test.do(edge.history_cuts.cut(edge.origins.new("admin"), 2**50))
+    with delivering(api):
+        [lost] = until(lambda: client.webhooks.deliveries(folder))
+    assert lost.state == "lost"
+    assert [cause in each.problem for each in client.webhooks.list(folder)] == [True]
