@@ -5,7 +5,8 @@
     <target>/unnamed/<id>.git            a repository whose path is unknown or fits no folder
 
 LFS files lie in each repository's `lfs/objects`, where git-lfs looks for them. Needs no cluster.
-Repositories that shared a pack or an LFS file share its exported file.
+Repositories that shared a pack or an LFS file share its exported file. Evicted files come from the
+tier straight into the export.
 """
 
 from __future__ import annotations
@@ -28,14 +29,20 @@ from quorepo.cluster.state import machine_repositories
 from quorepo.cluster.state.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.lfs_lookups import lfs_files_page
 from quorepo.cluster.state.machine import load_position
+from quorepo.cluster.state.pack_table import pack_holders
 from quorepo.cluster.state.repository_row import Repository
+from quorepo.cluster.state.tier_lookups import stored_among
+from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout, pack_copies
-from quorepo.storage.disk.lfs_files import lfs_name
+from quorepo.storage.disk.lfs_files import lfs_name, lfs_oid
 from quorepo.storage.disk.links import share
 from quorepo.storage.disk.syncing import sync_file_system
 from quorepo.storage.errors import NO_ROOM, FatalError, Rejected
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.verify.bare_check import first_fault
+
+# Writes a stored file, or a stored pack and its index. Returns why it could not, or nothing.
+Load = Callable[[log_pb2.PackAddition, Sequence[Path]], str]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -64,6 +71,7 @@ def export_node(
     target: Path,
     below: str = "",
     on_progress: Callable[[int, int], None] = lambda done, total: None,
+    load: Load = lambda file, targets: "no store was given",
 ) -> Export:
     """The export is durable on return. `below` is a normalized path; empty: everything.
 
@@ -81,7 +89,7 @@ def export_node(
             if (state := disk.state(group)) is None:
                 disk.faults.append(f"the disk has no state of group {group}")
                 continue
-            writer = _Writer(disk, GroupLayout(data_dir, group), state, target, scratch)
+            writer = _Writer(disk, GroupLayout(data_dir, group), state, target, scratch, load)
             chosen = list(_chosen(state, paths, below))
             for done, (repository, path) in enumerate(chosen, 1):
                 exported += filter(None, [writer.write(repository, path)])
@@ -136,8 +144,10 @@ class _Writer:
     state: sqlite3.Connection
     target: Path
     scratch: Path
+    load: Load
     written: dict[bytes, Path] = dataclasses.field(default_factory=dict)  # whole files, by digest
     verdicts: dict[bytes, str] = dataclasses.field(default_factory=dict)  # forks repeat them
+    unloaded: dict[bytes, str] = dataclasses.field(default_factory=dict)  # why, by name
 
     def write(self, repository: Repository, path: str) -> Exported | None:
         """None for a deleted repository of which nothing has to be left."""
@@ -152,7 +162,7 @@ class _Writer:
         folder = self._new_folder(repository, path)
         Repo.init_bare(folder, object_format=object_format.value).close()
         lacking = [
-            digests[0].hex()
+            digests[0]
             for digests in packs
             if not self._write_pack(repository.repository_id, digests, folder / "objects/pack")
         ]
@@ -166,7 +176,7 @@ class _Writer:
         if content not in self.verdicts:
             tips = [*refs, (b"HEAD", detached)] if detached else refs
             self.verdicts[content] = first_fault(folder, tips, object_format)
-        faults = [self.verdicts[content], lacking and f"pack {lacking[0]} is missing or damaged"]
+        faults = [self.verdicts[content], lacking and f"pack {self._lack(lacking[0])}"]
         faults.append(self._write_lfs_files(repository.repository_id, folder / "lfs"))
         fault = "; ".join(str(one) for one in faults if one)
         return Exported(path, *key, is_deleted, str(folder), len(refs), fault)
@@ -202,15 +212,17 @@ class _Writer:
                 target.parent.mkdir(parents=True, exist_ok=True)
                 if written := self.written.get(lfs_name(oid)):
                     share(written, target, self.scratch / "copies")
-                elif _copied_whole(self.layout.lfs_path(oid), target, oid):
+                elif _copied_whole(self.layout.lfs_path(oid), target, oid) or self._loaded(
+                    lfs_name(oid), [target]
+                ):
                     self.written[lfs_name(oid)] = target
                 else:
-                    lacking.append(name)
+                    lacking.append(lfs_name(oid))
                     if target.exists():
                         (folder / "bad").mkdir(exist_ok=True)
                         target.rename(folder / "bad" / name)
         more = f", and {len(lacking) - 1} more" if len(lacking) > 1 else ""
-        return f"LFS file {lacking[0]} is missing or damaged{more}" if lacking else ""
+        return f"LFS file {self._lack(lacking[0])}{more}" if lacking else ""
 
     def _write_pack(self, repository_id: str, digests: tuple[bytes, bytes], folder: Path) -> bool:
         """Whether pack and index are whole. A damaged file stays: most of it may be good."""
@@ -225,13 +237,39 @@ class _Writer:
             else:
                 places = itertools.chain(
                     [own, *self.layout.pack_paths_elsewhere(repository_id, digests[0])],
-                    pack_copies(self.layout, digests[0]),
+                    self._other_places(digests[0]),
                 )
                 if not any(_copied_whole(place[part], target, digest) for place in places):
+                    targets = [folder / path.name for path in own]
+                    if self._loaded(digests[0], targets):
+                        self.written.update(zip(digests, targets, strict=True))
+                        return True
                     is_whole = False
                     continue
             self.written[digest] = target
         return is_whole
+
+    def _other_places(self, digest: bytes) -> Iterator[Sequence[Path]]:
+        """A search of all folders for each evicted pack would take days."""
+        if stored_among(self.state, [digest]):
+            yield from (
+                self.layout.pack_paths(one, digest) for one in pack_holders(self.state, digest)
+            )
+        else:
+            yield from pack_copies(self.layout, digest)
+
+    def _loaded(self, name: bytes, targets: Sequence[Path]) -> bool:
+        if name in self.unloaded or not (stored := stored_among(self.state, [name])):
+            return False
+        if why := self.load(stored[0], targets):
+            self.unloaded[name] = why
+        return not why
+
+    def _lack(self, name: bytes) -> str:
+        digest = (lfs_oid(name) or name).hex()
+        if why := self.unloaded.get(name):
+            return f"{digest} could not be loaded from the tier ({why})"
+        return f"{digest} is missing or damaged"
 
 
 def _copied_whole(source: Path, target: Path, digest: bytes) -> bool:

@@ -87,6 +87,29 @@ def backlog_of(connection: Connection, repository_id: str) -> Iterator[log_pb2.P
             yield from (_file(*row) for row in rows)
 
 
+def stored_names(connection: Connection) -> set[bytes]:
+    """All of them at once, for a command that runs while the node is stopped."""
+    if not has_outside_tables(connection):
+        return set()
+    return {name for (name,) in connection.execute("SELECT name FROM stored")}
+
+
+def rows_after(connection: Connection, after: bytes, limit: int) -> list[tuple[bytes, int]]:
+    """The next names of both tables, each with whether the file is stored. One order serves both,
+    so the pages miss no file that is stored meanwhile. Needs a tier."""
+    return connection.execute(
+        "SELECT name, 1 FROM stored WHERE name > ?1"
+        " UNION ALL SELECT name, 0 FROM backlog WHERE name > ?1 ORDER BY 1 LIMIT ?2",
+        (after, limit),
+    ).fetchall()
+
+
+def has_row(connection: Connection, name: bytes) -> bool:
+    """Whether the file is stored or waits. Needs a tier."""
+    query = "SELECT 1 FROM stored WHERE name = ?1 UNION ALL SELECT 1 FROM backlog WHERE name = ?1"
+    return connection.execute(query, (name,)).fetchone() is not None
+
+
 def holder_of(connection: Connection, name: bytes, now_ms: int) -> str | None:
     """A repository with this file that lives, or can be undeleted at log time `now_ms`."""
     table, key, value = _place(name)

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quorepo/v1/tier.proto\x12\nquorepo.v1\x1a\x18quorepo/v1/options.proto\"\x16\n\x14GetTierStatusRequest\"?\n\x15GetTierStatusResponse\x12&\n\x06status\x18\x01 \x01(\x0b\x32\x16.quorepo.v1.TierStatus\"\x13\n\x11\x45nableTierRequest\"<\n\x12\x45nableTierResponse\x12&\n\x06status\x18\x01 \x01(\x0b\x32\x16.quorepo.v1.TierStatus\",\n\x16\x45victRepositoryRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\"B\n\x17\x45victRepositoryResponse\x12\'\n\x05nodes\x18\x01 \x03(\x0b\x32\x18.quorepo.v1.NodeEviction\"D\n\x0cNodeEviction\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x15\n\revicted_bytes\x18\x02 \x01(\x04\x12\x0f\n\x07problem\x18\x03 \x01(\t\"\x8b\x01\n\nTierStatus\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12\x12\n\nhas_backup\x18\x02 \x01(\x08\x12\x14\n\x0cstored_bytes\x18\x03 \x01(\x04\x12\x14\n\x0cstored_files\x18\x04 \x01(\x04\x12\x15\n\rbacklog_bytes\x18\x05 \x01(\x04\x12\x15\n\rbacklog_files\x18\x06 \x01(\x04\x32\xbc\x02\n\x0bTierService\x12\x65\n\rGetTierStatus\x12 .quorepo.v1.GetTierStatusRequest\x1a!.quorepo.v1.GetTierStatusResponse\"\x0f\x90\x02\x01\xe2\x84\x1c\x08\x08\x01\x10\x00(\x01\x30\x00\x12Z\n\nEnableTier\x12\x1d.quorepo.v1.EnableTierRequest\x1a\x1e.quorepo.v1.EnableTierResponse\"\r\x90\x02\x02\xe2\x84\x1c\x06\x08\x03\x10\x00\x18x\x12j\n\x0f\x45victRepository\x12\".quorepo.v1.EvictRepositoryRequest\x1a#.quorepo.v1.EvictRepositoryResponse\"\x0e\x90\x02\x02\xe2\x84\x1c\x07\x08\x03\x10\x00\x18\xd8\x04\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quorepo/v1/tier.proto\x12\nquorepo.v1\x1a\x18quorepo/v1/options.proto\"\x16\n\x14GetTierStatusRequest\"?\n\x15GetTierStatusResponse\x12&\n\x06status\x18\x01 \x01(\x0b\x32\x16.quorepo.v1.TierStatus\"\x13\n\x11\x45nableTierRequest\"<\n\x12\x45nableTierResponse\x12&\n\x06status\x18\x01 \x01(\x0b\x32\x16.quorepo.v1.TierStatus\",\n\x16\x45victRepositoryRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\"B\n\x17\x45victRepositoryResponse\x12\'\n\x05nodes\x18\x01 \x03(\x0b\x32\x18.quorepo.v1.NodeEviction\"*\n\x14ListTierFilesRequest\x12\x12\n\npage_token\x18\x01 \x01(\t\"x\n\x15ListTierFilesResponse\x12$\n\x05place\x18\x01 \x01(\x0b\x32\x15.quorepo.v1.TierPlace\x12\x0e\n\x06needed\x18\x02 \x03(\t\x12\x10\n\x08unneeded\x18\x03 \x03(\t\x12\x17\n\x0fnext_page_token\x18\x04 \x01(\t\"M\n\x17ReleaseTierFilesRequest\x12\x0f\n\x07tier_id\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\r\n\x05\x66iles\x18\x03 \x03(\t\",\n\x18ReleaseTierFilesResponse\x12\x10\n\x08released\x18\x01 \x03(\t\"O\n\tTierPlace\x12\x0f\n\x07tier_id\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x0b\n\x03url\x18\x03 \x01(\t\x12\x10\n\x08key_file\x18\x04 \x01(\t\"D\n\x0cNodeEviction\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x15\n\revicted_bytes\x18\x02 \x01(\x04\x12\x0f\n\x07problem\x18\x03 \x01(\t\"\x8b\x01\n\nTierStatus\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12\x12\n\nhas_backup\x18\x02 \x01(\x08\x12\x14\n\x0cstored_bytes\x18\x03 \x01(\x04\x12\x14\n\x0cstored_files\x18\x04 \x01(\x04\x12\x15\n\rbacklog_bytes\x18\x05 \x01(\x04\x12\x15\n\rbacklog_files\x18\x06 \x01(\x04\x32\x8b\x04\n\x0bTierService\x12\x65\n\rGetTierStatus\x12 .quorepo.v1.GetTierStatusRequest\x1a!.quorepo.v1.GetTierStatusResponse\"\x0f\x90\x02\x01\xe2\x84\x1c\x08\x08\x01\x10\x00(\x01\x30\x00\x12Z\n\nEnableTier\x12\x1d.quorepo.v1.EnableTierRequest\x1a\x1e.quorepo.v1.EnableTierResponse\"\r\x90\x02\x02\xe2\x84\x1c\x06\x08\x03\x10\x00\x18x\x12j\n\x0f\x45victRepository\x12\".quorepo.v1.EvictRepositoryRequest\x1a#.quorepo.v1.EvictRepositoryResponse\"\x0e\x90\x02\x02\xe2\x84\x1c\x07\x08\x03\x10\x00\x18\xd8\x04\x12\x61\n\rListTierFiles\x12 .quorepo.v1.ListTierFilesRequest\x1a!.quorepo.v1.ListTierFilesResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x00\x12j\n\x10ReleaseTierFiles\x12#.quorepo.v1.ReleaseTierFilesRequest\x1a$.quorepo.v1.ReleaseTierFilesResponse\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x00\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,6 +39,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TIERSERVICE'].methods_by_name['EnableTier']._serialized_options = b'\220\002\002\342\204\034\006\010\003\020\000\030x'
   _globals['_TIERSERVICE'].methods_by_name['EvictRepository']._loaded_options = None
   _globals['_TIERSERVICE'].methods_by_name['EvictRepository']._serialized_options = b'\220\002\002\342\204\034\007\010\003\020\000\030\330\004'
+  _globals['_TIERSERVICE'].methods_by_name['ListTierFiles']._loaded_options = None
+  _globals['_TIERSERVICE'].methods_by_name['ListTierFiles']._serialized_options = b'\220\002\001\342\204\034\004\010\001\020\000'
+  _globals['_TIERSERVICE'].methods_by_name['ReleaseTierFiles']._loaded_options = None
+  _globals['_TIERSERVICE'].methods_by_name['ReleaseTierFiles']._serialized_options = b'\220\002\002\342\204\034\004\010\003\020\000'
   _globals['_GETTIERSTATUSREQUEST']._serialized_start=63
   _globals['_GETTIERSTATUSREQUEST']._serialized_end=85
   _globals['_GETTIERSTATUSRESPONSE']._serialized_start=87
@@ -51,10 +55,20 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EVICTREPOSITORYREQUEST']._serialized_end=279
   _globals['_EVICTREPOSITORYRESPONSE']._serialized_start=281
   _globals['_EVICTREPOSITORYRESPONSE']._serialized_end=347
-  _globals['_NODEEVICTION']._serialized_start=349
-  _globals['_NODEEVICTION']._serialized_end=417
-  _globals['_TIERSTATUS']._serialized_start=420
-  _globals['_TIERSTATUS']._serialized_end=559
-  _globals['_TIERSERVICE']._serialized_start=562
-  _globals['_TIERSERVICE']._serialized_end=878
+  _globals['_LISTTIERFILESREQUEST']._serialized_start=349
+  _globals['_LISTTIERFILESREQUEST']._serialized_end=391
+  _globals['_LISTTIERFILESRESPONSE']._serialized_start=393
+  _globals['_LISTTIERFILESRESPONSE']._serialized_end=513
+  _globals['_RELEASETIERFILESREQUEST']._serialized_start=515
+  _globals['_RELEASETIERFILESREQUEST']._serialized_end=592
+  _globals['_RELEASETIERFILESRESPONSE']._serialized_start=594
+  _globals['_RELEASETIERFILESRESPONSE']._serialized_end=638
+  _globals['_TIERPLACE']._serialized_start=640
+  _globals['_TIERPLACE']._serialized_end=719
+  _globals['_NODEEVICTION']._serialized_start=721
+  _globals['_NODEEVICTION']._serialized_end=789
+  _globals['_TIERSTATUS']._serialized_start=792
+  _globals['_TIERSTATUS']._serialized_end=931
+  _globals['_TIERSERVICE']._serialized_start=934
+  _globals['_TIERSERVICE']._serialized_end=1457
 # @@protoc_insertion_point(module_scope)

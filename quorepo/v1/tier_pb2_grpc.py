@@ -49,6 +49,16 @@ class TierServiceStub:
                 request_serializer=quorepo_dot_v1_dot_tier__pb2.EvictRepositoryRequest.SerializeToString,
                 response_deserializer=quorepo_dot_v1_dot_tier__pb2.EvictRepositoryResponse.FromString,
                 _registered_method=True)
+        self.ListTierFiles = channel.unary_unary(
+                '/quorepo.v1.TierService/ListTierFiles',
+                request_serializer=quorepo_dot_v1_dot_tier__pb2.ListTierFilesRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_tier__pb2.ListTierFilesResponse.FromString,
+                _registered_method=True)
+        self.ReleaseTierFiles = channel.unary_unary(
+                '/quorepo.v1.TierService/ReleaseTierFiles',
+                request_serializer=quorepo_dot_v1_dot_tier__pb2.ReleaseTierFilesRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_tier__pb2.ReleaseTierFilesResponse.FromString,
+                _registered_method=True)
 
 
 class TierServiceServicer:
@@ -76,6 +86,22 @@ class TierServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListTierFiles(self, request, context):
+        """A page of the files that are stored or wait, for `quorepo tier expire`. Only for admins. FAILED_PRECONDITION: the
+        tier is not enabled, or the cluster was superseded.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReleaseTierFiles(self, request, context):
+        """Stops counting on the store for those of the files that nothing needs. Only for `quorepo tier expire`, which has
+        marked their copies before. Only for admins; a repeat is harmless.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_TierServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -93,6 +119,16 @@ def add_TierServiceServicer_to_server(servicer, server):
                     servicer.EvictRepository,
                     request_deserializer=quorepo_dot_v1_dot_tier__pb2.EvictRepositoryRequest.FromString,
                     response_serializer=quorepo_dot_v1_dot_tier__pb2.EvictRepositoryResponse.SerializeToString,
+            ),
+            'ListTierFiles': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListTierFiles,
+                    request_deserializer=quorepo_dot_v1_dot_tier__pb2.ListTierFilesRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_tier__pb2.ListTierFilesResponse.SerializeToString,
+            ),
+            'ReleaseTierFiles': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReleaseTierFiles,
+                    request_deserializer=quorepo_dot_v1_dot_tier__pb2.ReleaseTierFilesRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_tier__pb2.ReleaseTierFilesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -176,6 +212,60 @@ class TierService:
             '/quorepo.v1.TierService/EvictRepository',
             quorepo_dot_v1_dot_tier__pb2.EvictRepositoryRequest.SerializeToString,
             quorepo_dot_v1_dot_tier__pb2.EvictRepositoryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListTierFiles(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.TierService/ListTierFiles',
+            quorepo_dot_v1_dot_tier__pb2.ListTierFilesRequest.SerializeToString,
+            quorepo_dot_v1_dot_tier__pb2.ListTierFilesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReleaseTierFiles(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.TierService/ReleaseTierFiles',
+            quorepo_dot_v1_dot_tier__pb2.ReleaseTierFilesRequest.SerializeToString,
+            quorepo_dot_v1_dot_tier__pb2.ReleaseTierFilesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -39,6 +39,14 @@ class TierServiceStub:
     """Stores a repository now, and returns when all reachable nodes have freed its packs and LFS files. Only for
     admins. UNAVAILABLE: a node has kept some until the deadline.
     """
+    ListTierFiles: _grpc.UnaryUnaryMultiCallable[_tier_pb2.ListTierFilesRequest, _tier_pb2.ListTierFilesResponse]
+    """A page of the files that are stored or wait, for `quorepo tier expire`. Only for admins. FAILED_PRECONDITION: the
+    tier is not enabled, or the cluster was superseded.
+    """
+    ReleaseTierFiles: _grpc.UnaryUnaryMultiCallable[_tier_pb2.ReleaseTierFilesRequest, _tier_pb2.ReleaseTierFilesResponse]
+    """Stops counting on the store for those of the files that nothing needs. Only for `quorepo tier expire`, which has
+    marked their copies before. Only for admins; a repeat is harmless.
+    """
 
 @_typing.type_check_only
 class TierServiceAsyncStub(TierServiceStub):
@@ -50,6 +58,14 @@ class TierServiceAsyncStub(TierServiceStub):
     EvictRepository: _aio.UnaryUnaryMultiCallable[_tier_pb2.EvictRepositoryRequest, _tier_pb2.EvictRepositoryResponse]  # type: ignore[assignment]
     """Stores a repository now, and returns when all reachable nodes have freed its packs and LFS files. Only for
     admins. UNAVAILABLE: a node has kept some until the deadline.
+    """
+    ListTierFiles: _aio.UnaryUnaryMultiCallable[_tier_pb2.ListTierFilesRequest, _tier_pb2.ListTierFilesResponse]  # type: ignore[assignment]
+    """A page of the files that are stored or wait, for `quorepo tier expire`. Only for admins. FAILED_PRECONDITION: the
+    tier is not enabled, or the cluster was superseded.
+    """
+    ReleaseTierFiles: _aio.UnaryUnaryMultiCallable[_tier_pb2.ReleaseTierFilesRequest, _tier_pb2.ReleaseTierFilesResponse]  # type: ignore[assignment]
+    """Stops counting on the store for those of the files that nothing needs. Only for `quorepo tier expire`, which has
+    marked their copies before. Only for admins; a repeat is harmless.
     """
 
 class TierServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -77,6 +93,26 @@ class TierServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_tier_pb2.EvictRepositoryResponse, _abc.Awaitable[_tier_pb2.EvictRepositoryResponse]]:
         """Stores a repository now, and returns when all reachable nodes have freed its packs and LFS files. Only for
         admins. UNAVAILABLE: a node has kept some until the deadline.
+        """
+
+    @_abc_1.abstractmethod
+    def ListTierFiles(
+        self,
+        request: _tier_pb2.ListTierFilesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_tier_pb2.ListTierFilesResponse, _abc.Awaitable[_tier_pb2.ListTierFilesResponse]]:
+        """A page of the files that are stored or wait, for `quorepo tier expire`. Only for admins. FAILED_PRECONDITION: the
+        tier is not enabled, or the cluster was superseded.
+        """
+
+    @_abc_1.abstractmethod
+    def ReleaseTierFiles(
+        self,
+        request: _tier_pb2.ReleaseTierFilesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_tier_pb2.ReleaseTierFilesResponse, _abc.Awaitable[_tier_pb2.ReleaseTierFilesResponse]]:
+        """Stops counting on the store for those of the files that nothing needs. Only for `quorepo tier expire`, which has
+        marked their copies before. Only for admins; a repeat is harmless.
         """
 
 def add_TierServiceServicer_to_server(servicer: TierServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-__all__ = ["NodeEviction", "TierStatus"]
+__all__ = ["NodeEviction", "TierFiles", "TierPlace", "TierStatus"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -26,3 +26,23 @@ class NodeEviction:
     node: str
     evicted_bytes: int
     problem: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class TierPlace:
+    """The tier and the cluster of the node that answered. `key_file` is a path on that node."""
+
+    tier_id: str
+    cluster_id: str
+    url: str
+    key_file: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class TierFiles:
+    """A page of the files that are stored or wait."""
+
+    place: TierPlace
+    needed: tuple[str, ...]
+    unneeded: tuple[str, ...]
+    next_page_token: str

@@ -336,10 +336,10 @@ class SharedFolder:
             raise ArchiveRefused(attempt, "the folder is no longer mounted", "mount it again")
         # obstore would create a root that has vanished, open to all users and on the wrong disk.
         self.root.stat()
-        try:
-            owner = (self.root / "timelines").stat().st_uid
-        except FileNotFoundError:
-            return  # a new archive
+        firsts = (self.root / name for name in ("timelines", "tier"))  # of an archive, of a tier
+        if (first := next(filter(Path.exists, firsts), None)) is None:
+            return  # a new store
+        owner = first.stat().st_uid
         if owner != os.geteuid() and owner != self._owner_of_new_files():
             name = _user_name(owner)
             raise ArchiveRefused(

@@ -24,24 +24,24 @@ class TierStore(Archive):
     def claim(self, cluster_id: str) -> bytes:
         """Gives an empty place an id, and returns the id. Raises ArchiveUnusable if the place has
         anything but an earlier claim of this cluster."""
-        own = (ID, PROBE, f"{CLUSTERS}/{cluster_id}")
-
-        def refuse_foreign() -> None:
-            for one in self.bucket.listing():
-                if one.name not in own and not one.name.startswith(INCOMING):
-                    raise ArchiveUnusable(
-                        f"{self.bucket.url.location} is not empty: it has {one.name[:100]!r}",
-                        next_step="give tier.url a folder or prefix that nothing else uses",
-                    )
-
-        refuse_foreign()
+        self.refuse_foreign(cluster_id)
         self.bucket.check_conditional_writes()
         self.register(cluster_id)
-        refuse_foreign()  # of two clusters at once, at least one sees the other
+        self.refuse_foreign(cluster_id)  # of two clusters at once, at least one sees the other
         self.create(ID, secrets.token_bytes(16))
         if (tier_id := self.read(ID)) is None:
             raise ArchiveUnavailable("the store has lost the tier's id")
         return tier_id
+
+    def refuse_foreign(self, cluster_id: str) -> None:
+        """The check of `claim`. It writes nothing."""
+        own = (ID, PROBE, f"{CLUSTERS}/{cluster_id}")
+        for one in self.bucket.listing():
+            if one.name not in own and not one.name.startswith(INCOMING):
+                raise ArchiveUnusable(
+                    f"{self.bucket.url.location} is not empty: it has {one.name[:100]!r}",
+                    next_step="give tier.url a folder or prefix that nothing else uses",
+                )
 
     def check_id(self, tier_id: bytes) -> None:
         """Raises ArchiveUnusable unless this place is the tier that the log names."""

@@ -7,7 +7,7 @@ that stops a node from starting until all groups are installed. Both steps can b
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Container
+from collections.abc import Callable, Container
 from pathlib import Path
 from sqlite3 import Connection
 from typing import Protocol
@@ -47,9 +47,14 @@ class Installable(Protocol):
 
 
 def install_packs(
-    data_dir: Path, rebuilt: Installable, fetched: Path, lost: Container[bytes] = ()
+    data_dir: Path,
+    rebuilt: Installable,
+    fetched: Path,
+    lost: Container[bytes] = (),
+    stored: Container[bytes] = (),
 ) -> None:
-    """Links the state's packs and LFS files into their places, durably, except the `lost`.
+    """Links the state's packs and LFS files into their places, durably, except the `lost`
+    and those that are `stored` in the tier.
 
     `fetched` is the folder of `fetch_packs`, on the same file system. It must not be the
     quarantine, where a node trusts every file. It keeps its files, for a second run. A pack that is
@@ -57,8 +62,8 @@ def install_packs(
     """
     layout = GroupLayout(data_dir, rebuilt.position.group)
     layout.create()
-    _install_lfs_files(layout, rebuilt.state, fetched, lost)
-    places = list(live_packs(rebuilt.state))
+    _install_lfs_files(layout, rebuilt.state, fetched, lambda name: name in lost or name in stored)
+    places = [place for place in live_packs(rebuilt.state) if place.digest not in stored]
     if not places:
         return
     formats = {place.repository_id: place.object_format for place in places}
@@ -81,7 +86,7 @@ def install_packs(
 
 
 def _install_lfs_files(
-    layout: GroupLayout, state: Connection, fetched: Path, lost: Container[bytes]
+    layout: GroupLayout, state: Connection, fetched: Path, is_left_out: Callable[[bytes], bool]
 ) -> None:
     if not live_lfs_page(state):
         return
@@ -90,7 +95,7 @@ def _install_lfs_files(
     for place in live_lfs_files(state):
         oid = lfs_oid(place.digest)
         assert oid is not None
-        if place.digest not in lost and not (target := layout.lfs_path(oid)).exists():
+        if not is_left_out(place.digest) and not (target := layout.lfs_path(oid)).exists():
             failpoint("restore.install.before_link")
             target.parent.mkdir(mode=0o700, exist_ok=True)
             share(fetched_paths(fetched, place.digest)[0], target, layout.copies)

@@ -23,7 +23,7 @@ from quorepo.storage.errors import Rejected
 
 
 class OwnArchive:
-    """Only `claim` writes, and never to the source unless `url` names it."""
+    """Only `opened` and `claim` write, and never to the source unless `url` names it."""
 
     def __init__(
         self,
@@ -55,11 +55,14 @@ class OwnArchive:
                 next_step="set backup.url to an empty place, or to the archive of --from",
             )
 
+    def opened(self) -> Archive | None:
+        """None without a backup.url. It makes a missing folder."""
+        return Archive.open(self._url, self._key_file, create=True) if self._url else None
+
     def claim(self, plan: Plan, number: int, cluster_id: str, say: Callable[[str], None]) -> None:
         """Creates the timeline, and waits until the old cluster's leases have ended."""
-        if not self._url:
+        if (own := self.opened()) is None:
             return
-        own = Archive.open(self._url, self._key_file, create=True)
         record = archive_pb2.Timeline(
             number=number,
             cluster_id=cluster_id,

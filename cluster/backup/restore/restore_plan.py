@@ -6,13 +6,13 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.catalog import Source
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
-from quorepo.cluster.backup.archive.needed_files import holdings
+from quorepo.cluster.backup.archive.needed_files import holdings, needed_files
 from quorepo.cluster.backup.archive.replay import (
     LATEST,
     Moment,
@@ -31,6 +31,8 @@ from quorepo.cluster.backup.restore.revocations import Narrowing, carry_revocati
 from quorepo.cluster.state.access_lookups import paths_of
 from quorepo.cluster.state.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.lfs_lookups import live_lfs_rows
+from quorepo.cluster.state.tier_lookups import stored_among, tier_of
+from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.lfs_files import lfs_name
 from quorepo.storage.errors import NotFound
 
@@ -46,6 +48,7 @@ class Wanted:
     narrowing: Narrowing
     moment: Moment = LATEST
     timeline: int | None = None  # None: the timeline that was in force at the moment
+    keeps_stored: bool = False  # the node has a tier, so stored files need not come to its disk
 
 
 class Plan:
@@ -76,9 +79,45 @@ class Plan:
         self.revoked = [
             text for one in later for text in carry_revocations(draft, one.state, wanted.narrowing)
         ]
-        self.sources: dict[int, list[Source]] = {
-            group: plan_packs(one) for group, one in self.groups.items()
-        }
+        self.tier_id = b""  # at the moment
+        self.stored = {group: self._take_tier_rows(one) for group, one in self.groups.items()}
+        self.sources: dict[int, list[Source]] = {}  # of the other files
+        self._plan_sources()
+
+    def fetch_too(self, names: Collection[bytes]) -> None:
+        """These files count as stored no longer."""
+        for stored in self.stored.values():
+            for name in names:
+                stored.pop(name, None)
+        if names:
+            self._plan_sources()
+
+    def enable_tier(self, tier_id: bytes) -> None:
+        """Writes the tier's rows, once the pack table is final. All but `stored` is backlog."""
+        for group in self.draft.storage:
+            self.draft.apply(group, log_pb2.EnableTier(tier_id=tier_id))
+            names = list(self.stored[group])
+            self.draft.apply(group, log_pb2.Stored(tier_id=tier_id, epoch=1, names=names))
+
+    def _take_tier_rows(self, rebuilt: Rebuilt) -> dict[bytes, Source]:
+        """Removes the rows, because a row of the past says nothing of today's stores. Returns the
+        needed files that had one, each with its own place in the archive (rule S3)."""
+        state, stored = rebuilt.state, {}
+        if (tier := tier_of(state)) is None:
+            return {}
+        self.tier_id = tier.tier_id
+        for _, pack in needed_files(state) if self._wanted.keeps_stored else ():
+            if stored_among(state, [pack.digest]):
+                known = rebuilt.catalog.sources(pack.digest)
+                itself = (one for one in known if one.pack.digest == pack.digest)
+                stored[pack.digest] = next(itself, Source(pack))
+        for table in ("tier", "stored", "backlog"):
+            state.execute(f"DELETE FROM {table}")  # noqa: S608
+        return stored
+
+    def _plan_sources(self) -> None:
+        for group, one in self.groups.items():
+            self.sources[group] = plan_packs(one, is_held=self.stored[group].__contains__)
 
     @property
     def known_until_ms(self) -> int | None:

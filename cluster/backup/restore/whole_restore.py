@@ -1,13 +1,14 @@
 """The order of a whole restore: plan, ask, fetch, claim the timeline, install.
 
-A claim that supersedes the old cluster comes only after every pack is on this disk. The plan is
-then made again, because the old cluster may have archived more until it was fenced.
+A claim that supersedes the old cluster comes only after every pack is on this disk or in the tier.
+The plan is then made again, because the old cluster may have archived more until it was fenced.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import math
 import os
 import shutil
@@ -25,6 +26,7 @@ from quorepo.cluster.backup.archive.unpacking import disk_bytes, fetch_packs, fe
 from quorepo.cluster.backup.archive.vault import side_by_side
 from quorepo.cluster.backup.restore.installing import install_packs, install_state
 from quorepo.cluster.backup.restore.own_archive import OwnArchive
+from quorepo.cluster.backup.restore.own_tier import OwnTier, TierOrder
 from quorepo.cluster.backup.restore.restore_plan import Plan, Wanted, planned
 from quorepo.cluster.backup.restore.smallest_packs import merge_smallest_packs
 from quorepo.cluster.backup.restore.target_disk import Attempt, TargetDisk
@@ -54,6 +56,7 @@ class Order:
     disk: TargetDisk
     backup_url: str
     backup_key_file: Path | None
+    tier: TierOrder | None
     lease_s: float
     limits: StorageLimits
     reserve_bytes: int
@@ -67,9 +70,14 @@ def dry_run(order: Order, folder: Path) -> Report:
         started, run = time.monotonic(), _Run(order, may_write=False)
         with planned(run.wanted, run.attempt.number, folder) as plan:
             planning_s = (time.monotonic() - started) * (2 if run.own_archive.supersedes else 1)
+            needed_bytes = run.report(plan)["needed_bytes"]
+            if tier := run.tier_of(plan):  # these files only pass through the disk
+                plan.fetch_too(tier.lacking(plan))
             run.lost = absent_packs(plan, folder)
             report = run.report(plan) | {"dry_run": True, "cluster_id": None, "refs": _refs(plan)}
-            report["needed_bytes"] += sum(one.stat().st_size for one in folder.glob("*/*"))
+            report["needed_bytes"] = needed_bytes + sum(
+                f.stat().st_size for f in folder.glob("*/*")
+            )
             return report | {"estimated_s": math.ceil(planning_s + fetch_seconds(plan))}
 
 
@@ -135,7 +143,10 @@ class _Run:
         if not order.backup_url:  # nothing is claimed, and the source may have a new timeline
             attempt.number = self.own_archive.next_number
         self.attempt = attempt
-        self.wanted = dataclasses.replace(wanted, moment=Moment(attempt.at_ms))
+        self._tier = OwnTier(order.tier, wanted.archive, attempt.clusters) if order.tier else None
+        self.wanted = dataclasses.replace(
+            wanted, moment=Moment(attempt.at_ms), keeps_stored=bool(order.tier)
+        )
         self.lost: dict[bytes, str] = {}
         self._fetched: set[tuple[int, bytes]] = set()
 
@@ -160,11 +171,21 @@ class _Run:
             self.own_archive.refuse_overtaken(number)
             return report
 
+    def tier_of(self, plan: Plan) -> OwnTier | None:
+        """None if the restored cluster has no tier. Raises Rejected."""
+        return self._tier if self._tier and self._tier.is_used_by(plan) else None
+
     def _scratch(self, group: int) -> GroupLayout:
         return GroupLayout(self._order.disk.scratch, group)
 
     def _fetch(self, plan: Plan, advance: Advance) -> None:
         self.lost = {}
+        if tier := self.tier_of(plan):
+            folder, copied = (
+                self._order.disk.scratch / "tier",
+                functools.partial(advance, "storing"),
+            )
+            plan.fetch_too(tier.fill(plan, self.own_archive.opened(), folder, copied))
         for group, all_sources in plan.sources.items():
             sources = [one for one in all_sources if (group, one.pack.digest) not in self._fetched]
             folder = self._scratch(group).quarantine
@@ -184,9 +205,15 @@ class _Run:
         disk = self._order.disk
         founding = disk.found(cluster_id)
         for group, rebuilt in plan.groups.items():
+            absent = {*self.lost, *plan.stored[group]}
+            merge_smallest_packs(rebuilt.state, self._scratch(group), self._order.limits, absent)
+        if (tier := self.tier_of(plan)) and tier.tier_id:
+            tier.refuse_forgotten()
+            plan.enable_tier(tier.tier_id)
+        for group, rebuilt in plan.groups.items():
             plan.draft.configure(group, founding)
-            merge_smallest_packs(rebuilt.state, self._scratch(group), self._order.limits, self.lost)
-            install_packs(disk.data_dir, rebuilt, self._scratch(group).quarantine, self.lost)
+            fetched = self._scratch(group).quarantine
+            install_packs(disk.data_dir, rebuilt, fetched, self.lost, plan.stored[group])
             install_state(disk.data_dir, rebuilt)
 
     def report(self, plan: Plan) -> Report:
@@ -213,14 +240,29 @@ class _Run:
             "revoked": plan.revoked,
             "purged": plan.purged,
             "mended": [one._asdict() for one in plan.mended],
-            "notes": plan.notes,
+            "notes": [*plan.notes, *self._tier_notes(plan)],
             "needed_bytes": self._unfetched_bytes(plan)
             + repositories * _BLOCKS_PER_REPOSITORY * _BLOCK_BYTES,
             "free_bytes": shutil.disk_usage(existing).free,
         }
 
+    def _tier_notes(self, plan: Plan) -> list[str]:
+        if (tier := self.tier_of(plan)) is None:
+            whole = (
+                "the cluster had a tier, and this node has no tier.url: all files come to its disk"
+            )
+            return [whole] if plan.tier_id else []
+        if tier.is_new:
+            return [f"{tier.location} was empty: it becomes a new tier, filled from the archive"]
+        return [
+            f"stored files stay in the tier {tier.location}; quorepo tier expire waits until the "
+            "old cluster is forgotten"
+        ]
+
     def _unfetched_bytes(self, plan: Plan) -> int:
-        total = 0
+        # A stored file may have to pass through this disk.
+        stored = (source for group in plan.stored.values() for source in group.values())
+        total = max(map(disk_bytes, stored), default=0)
         for group, sources in plan.sources.items():
             folder = self._scratch(group).quarantine
             present = set(os.listdir(folder)) if folder.exists() else ()

@@ -36,6 +36,7 @@ from quorepo.cluster.members.lost_majority import Recovering, Survivor, copy_sta
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.state.access_lookups import paths_of
 from quorepo.cluster.state.machine_membership import CANCELLED, CANCELLING, RUNNING
+from quorepo.cluster.state.tier_lookups import stored_names
 from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.disk.inventory import packs_anywhere
 from quorepo.storage.disk.layout import GroupLayout, write_durably
@@ -219,10 +220,11 @@ class Takeover:
             for group, log in logs.items():
                 scratch = GroupLayout(self._scratch, group)
                 scratch.quarantine.mkdir(mode=0o700, parents=True, exist_ok=True)
-                held = _held(GroupLayout(self._data_dir, group))
+                stored = stored_names(log.state)  # a node loads these when it needs them
+                held = _held(GroupLayout(self._data_dir, group)) | stored
                 lost = log.gather_packs(held, scratch.quarantine)
                 merge_smallest_packs(log.state, scratch, self._settings.limits, lost | held)
-                install_packs(self._data_dir, log, scratch.quarantine, lost)
+                install_packs(self._data_dir, log, scratch.quarantine, lost, stored)
                 damaged.update(key for key, digest in holdings(log.state) if digest in lost)
             paths = (min(paths_of(draft.directory, key), default=key) for key in damaged)
             return report | {"damaged": sorted(paths)}

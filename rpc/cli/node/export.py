@@ -27,7 +27,7 @@ def export(target: Path, config: str, below: str, output: str) -> None:
     It needs no cluster and no majority, and changes nothing in the data directory. It includes
     hidden refs, deleted repositories, and pushes that stand only in the journal. DIR must be new or
     empty. Every object that a ref reaches is read again; the exit code is 6 if a repository is not
-    whole.
+    whole. Evicted files come from the tier, or else from the backup.
 
     \b
     Examples:
@@ -38,6 +38,7 @@ def export(target: Path, config: str, below: str, output: str) -> None:
 
     from quorepo.cluster.core import GROUPS
     from quorepo.cluster.disk.exporting import export_node
+    from quorepo.cluster.tier.offline_loads import OfflineLoads
     from quorepo.rpc.config.node_config import load_config
     from quorepo.storage.errors import ConfigError, FatalError, InvalidArgument, Rejected
     from quorepo.storage.names import normalize_path
@@ -45,11 +46,16 @@ def export(target: Path, config: str, below: str, output: str) -> None:
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # dulwich opens every pack
     try:
-        data_dir = load_config(Path(config)).node.data_dir
+        node = load_config(Path(config))
         below = below.strip("/") and normalize_path(below)
         with progress("export") as advance:
             done = export_node(
-                data_dir, GROUPS, target, below, lambda *counts: advance("repositories", *counts)
+                node.node.data_dir,
+                GROUPS,
+                target,
+                below,
+                lambda *counts: advance("repositories", *counts),
+                OfflineLoads(node.tier, node.backup).load,
             )
     except (ConfigError, InvalidArgument) as error:
         raise Failure(error.message, next_step=error.next_step) from error

@@ -198,8 +198,8 @@ def purge(path: str, repository_id: str, dry_run: bool, yes: bool, settings: Set
     """Removes a deleted repository for good.
 
     Its refs and their history go at once. Each node removes its files at its next sweep
-    (storage.sweep_interval_s), whatever the retention. Forks and the backup keep their copies.
-    Needs the role admin on /.
+    (storage.sweep_interval_s), whatever the retention. Forks and the backup keep their copies,
+    and a tier keeps its copies until `quorepo tier expire`. Needs the role admin on /.
 
     \b
     Examples:
@@ -212,12 +212,25 @@ def purge(path: str, repository_id: str, dry_run: bool, yes: bool, settings: Set
         plan = client.repositories.purge(repository_id, path=path, dry_run=True)
         name = f"{plan.path} ({plan.repository_id})"
         _tell_copies(plan)
+        if _has_tier(client):
+            click.echo("the tier keeps its files until: quorepo tier expire", err=True)
         if not dry_run:
             again = f"quorepo repo purge --id {plan.repository_id} --yes"
             confirm(f"Purge the deleted repository {name} for good?", yes=yes, again=again)
             client.repositories.purge(plan.repository_id)
     document = {**dataclasses.asdict(plan), "revision": str(plan.revision), "purged": not dry_run}
     emit_done(document, settings.output, f"{name} {'would be' if dry_run else 'is'} purged")
+
+
+def _has_tier(client: Client) -> bool:
+    from quorepo.errors import ApiError
+
+    try:
+        return client.tier.status().enabled
+    except ApiError as error:
+        if error.code != "UNIMPLEMENTED":  # an older node
+            raise
+        return False
 
 
 def _tell_copies(plan: Purge) -> None:

@@ -14,6 +14,7 @@ from quorepo.cluster.backup.archive.replay import LATEST, Moment
 from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.restore import whole_restore
+from quorepo.cluster.backup.restore.own_tier import TierOrder
 from quorepo.cluster.backup.restore.restore_plan import Wanted
 from quorepo.cluster.backup.restore.revocations import Narrowing
 from quorepo.cluster.backup.restore.target_disk import TargetDisk
@@ -103,7 +104,7 @@ def restore_demo(options: RestoreOptions, config: Path) -> None:
             )
 
     with _as_failure():
-        report = _restore(_order(options, load_config(config)), consent)
+        report = _restore(_order(options, load_config(config), is_rehearsal=True), consent)
     say("\n".join(_summary(report)))
 
 
@@ -120,8 +121,8 @@ def _as_failure() -> Iterator[None]:
         raise Failure(error.message, next_step=error.next_step, exit_code=code) from error
 
 
-def _order(options: RestoreOptions, node: NodeConfig) -> Order:
-    backup, source = node.backup, options.source
+def _order(options: RestoreOptions, node: NodeConfig, *, is_rehearsal: bool = False) -> Order:
+    backup, tier, source = node.backup, node.tier, options.source
     location = StoreUrl.parse(source.url).location
     has_its_key = not backup.url or StoreUrl.parse(backup.url).location == location
     key_file = source.key_file or (backup.key_file if has_its_key else None)
@@ -134,6 +135,7 @@ def _order(options: RestoreOptions, node: NodeConfig) -> Order:
         disk=TargetDisk(node.node.data_dir, node.node.name, address, node.cluster.marker),
         backup_url=backup.url,
         backup_key_file=backup.key_file,
+        tier=TierOrder(tier.url, tier.key_file, is_rehearsal) if tier.url else None,
         lease_s=backup.lease_s,
         say=note,
         limits=node.limits,

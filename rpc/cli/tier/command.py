@@ -13,6 +13,7 @@ from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.options import Settings, common_options
 from quorepo.rpc.cli.common.output import emit, emit_done, emit_one, print_table
+from quorepo.rpc.cli.tier.expire import expire, forget
 
 _WAIT_S = 600.0
 _yes_option = click.option("--yes", is_flag=True, help="Do not ask.")
@@ -26,6 +27,10 @@ def command() -> None:
     Example:
       quorepo tier status
     """
+
+
+command.add_command(expire)
+command.add_command(forget)
 
 
 @command.command("status")

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.by_name import taken
-from quorepo.rpc.client.tier_types import NodeEviction, TierStatus
+from quorepo.rpc.client.tier_types import NodeEviction, TierFiles, TierPlace, TierStatus
 from quorepo.v1 import tier_pb2 as pb
 
 
@@ -27,3 +29,15 @@ class Tier:
         request = pb.EvictRepositoryRequest(repository=repository)
         answer = await self._calls.unary(request, timeout_s=timeout_s)
         return [taken(NodeEviction, node) for node in answer.nodes]
+
+    async def files(self, *, page_token: str = "") -> TierFiles:
+        """A page of the files that are stored or wait, for `quorepo tier expire`."""
+        request = pb.ListTierFilesRequest(page_token=page_token)
+        return taken(TierFiles, await self._calls.unary(request))
+
+    async def release(self, place: TierPlace, files: Sequence[str]) -> list[str]:
+        """A step of `quorepo tier expire`. Returns the files that the cluster has given up."""
+        request = pb.ReleaseTierFilesRequest(
+            tier_id=place.tier_id, cluster_id=place.cluster_id, files=files
+        )
+        return list((await self._calls.unary(request)).released)

@@ -3,9 +3,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.synchronous.calls import Calls
-from quorepo.rpc.client.tier_types import NodeEviction, TierStatus
+from quorepo.rpc.client.tier_types import NodeEviction, TierFiles, TierPlace, TierStatus
 from quorepo.v1 import tier_pb2 as pb
 
 
@@ -28,3 +30,15 @@ class Tier:
         request = pb.EvictRepositoryRequest(repository=repository)
         answer = self._calls.unary(request, timeout_s=timeout_s)
         return [taken(NodeEviction, node) for node in answer.nodes]
+
+    def files(self, *, page_token: str = "") -> TierFiles:
+        """A page of the files that are stored or wait, for `quorepo tier expire`."""
+        request = pb.ListTierFilesRequest(page_token=page_token)
+        return taken(TierFiles, self._calls.unary(request))
+
+    def release(self, place: TierPlace, files: Sequence[str]) -> list[str]:
+        """A step of `quorepo tier expire`. Returns the files that the cluster has given up."""
+        request = pb.ReleaseTierFilesRequest(
+            tier_id=place.tier_id, cluster_id=place.cluster_id, files=files
+        )
+        return list((self._calls.unary(request)).released)

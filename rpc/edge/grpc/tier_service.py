@@ -16,6 +16,7 @@ from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.grpc.tier_releases import TierReleases
 from quorepo.rpc.edge.health.activity import Activity
 from quorepo.rpc.edge.members.peer_channels import (
     NoAnswer,
@@ -52,6 +53,7 @@ class TierService(tier_pb2_grpc.TierServiceServicer):
         self._activity, self._core, self._guard = activity, core, guard
         self._origins, self._peers, self._reads = origins, peers, reads
         self._config = config
+        self._releases = TierReleases(core, reads, config)
 
     async def GetTierStatus(
         self, request: pb.GetTierStatusRequest, context: Context
@@ -90,6 +92,18 @@ class TierService(tier_pb2_grpc.TierServiceServicer):
         if kept := next((node for node in nodes if node.problem.startswith("keeps")), None):
             raise Unavailable(f"{kept.node} {kept.problem}", next_step="quorepo tier status")
         return pb.EvictRepositoryResponse(nodes=nodes)
+
+    async def ListTierFiles(
+        self, request: pb.ListTierFilesRequest, context: Context
+    ) -> pb.ListTierFilesResponse:
+        await self._guard.authorize("admin")
+        return await self._releases.list_files(request)
+
+    async def ReleaseTierFiles(
+        self, request: pb.ReleaseTierFilesRequest, context: Context
+    ) -> pb.ReleaseTierFilesResponse:
+        await self._guard.authorize("admin")
+        return await self._releases.release(request, self._origins.new(caller().user).command())
 
     async def _status(self) -> pb.TierStatus:
         status = pb.TierStatus(has_backup=bool(self._config.backup.url))

@@ -1,0 +1,161 @@
+"""`quorepo tier expire` and `forget`: the only commands that delete in the tier."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from quorepo.rpc.cli.backup.archive_options import archive_failures, as_url, under_way
+from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.confirm import confirm
+from quorepo.rpc.cli.common.failures import EXIT_REFUSED, EXIT_UNKNOWN, Failure
+from quorepo.rpc.cli.common.options import Settings, common_options, config_option
+from quorepo.rpc.cli.common.output import emit_done
+from quorepo.storage.errors import Rejected
+
+if TYPE_CHECKING:
+    from quorepo.cluster.tier.expiry import Expiry
+    from quorepo.rpc.client.tier_types import TierPlace
+
+_AGAIN = "repeat the command with --yes"
+
+
+def _options(function: Callable[..., Any]) -> Callable[..., Any]:
+    options = (
+        click.option("--dry-run", is_flag=True, help="Only say what would happen."),
+        click.option("--yes", is_flag=True, help="Do not ask."),
+        click.option(
+            "--from",
+            "url",
+            metavar="URL",
+            default="",
+            help="The tier: the cluster's tier.url, or a folder. The store's credentials come from "
+            "the environment.",
+        ),
+        click.option(
+            "--key-file",
+            type=click.Path(dir_okay=False, path_type=Path),
+            help="The key of an encrypted tier: a copy of tier.key_file.",
+        ),
+        config_option(required=False),
+        common_options,
+    )
+    for option in reversed(options):
+        function = option(function)
+    return function
+
+
+@click.command("expire")
+@_options
+def expire(settings: Settings, dry_run: bool, yes: bool, **where: Any) -> None:
+    """Deletes the stored files that the cluster does not need. Run it daily.
+
+    A replaced pack and the files of a deleted repository stay for storage.retired_retention_s; the
+    files of a purged repository go at once. Nothing is deleted while another cluster counts on the
+    tier. The command needs an admin's token, and credentials that may delete in the store. Without
+    --from and --config it asks the cluster where the tier is.
+
+    \b
+    Examples:
+      quorepo tier expire --dry-run
+      quorepo tier expire --from file:///mnt/tier --yes
+    """
+    from quorepo.errors import ApiError
+
+    with api_client(settings) as client:
+        place = client.tier.files().place
+
+        def rows() -> Iterator[tuple[bytes, bool]]:
+            page = None
+            while page is None or page.next_page_token:
+                page = client.tier.files(page_token=page.next_page_token if page else "")
+                if (page.place.tier_id, page.place.cluster_id) != (place.tier_id, place.cluster_id):
+                    raise Failure("the endpoints belong to different clusters")
+                yield from ((bytes.fromhex(one), True) for one in page.needed)
+                yield from ((bytes.fromhex(one), False) for one in page.unneeded)
+
+        def release(names: Sequence[bytes]) -> list[bytes]:
+            try:
+                released = client.tier.release(place, [one.hex() for one in names])
+            except ApiError as error:
+                raise Failure(str(error), exit_code=EXIT_UNKNOWN) from error
+            return [bytes.fromhex(one) for one in released]
+
+        with _opened(place, dry_run, **where) as expiry:
+            plan = expiry.plan(rows())
+            names = list(plan.files)
+            if not dry_run:
+                if names:
+                    what = f"{len(names):,} files, {plan.size_bytes(names):,} bytes"
+                    confirm(f"Delete {what} from the tier?", yes=yes, again=_AGAIN)
+                with under_way("the expiry"):
+                    names = expiry.run(plan, release)
+    size, kept = plan.size_bytes(names), len(plan.files) - len(names)
+    text = f"{'would delete' if dry_run else 'deleted'}: {len(names):,} files, {size:,} bytes"
+    text += f"; {kept:,} more are needed again, and stay" if kept else ""
+    document = {"dry_run": dry_run, "deleted": len(names), "deleted_bytes": size, "kept": kept}
+    emit_done(document, settings.output, text)
+
+
+@click.command("forget")
+@click.argument("cluster_id")
+@_options
+def forget(settings: Settings, cluster_id: str, dry_run: bool, yes: bool, **where: Any) -> None:
+    """Removes a dead cluster's record from the tier, so that `tier expire` works again.
+
+    A restore, a recovery and a takeover each make a new cluster, and the old record stays. Run this
+    against the new cluster. The next expiry deletes the files that only the old cluster needs.
+
+    \b
+    Example:
+      quorepo tier forget 5b0c1c52-6f0e-4d0b-9c3e-0f6f4a1d2e77
+    """
+    with api_client(settings) as client:
+        place = client.tier.files().place
+    with _opened(place, dry_run, **where) as expiry:
+        expiry.check_forgettable(cluster_id)
+        if not dry_run:
+            question = (
+                f"Keep only the files of cluster {place.cluster_id}, which answers here? Cluster "
+                f"{cluster_id} loses its cold data, and must never run again"
+            )
+            confirm(question, yes=yes, again=_AGAIN)
+            with under_way("the removal"):
+                expiry.forget(cluster_id)
+    text = f"cluster {cluster_id} {'would be' if dry_run else 'is'} forgotten"
+    emit_done({"dry_run": dry_run, "forgotten": cluster_id}, settings.output, text)
+
+
+@contextlib.contextmanager
+def _opened(
+    place: TierPlace, dry_run: bool, url: str, key_file: Path | None, config: str | None
+) -> Iterator[Expiry]:
+    """Errors within the block become a Failure."""
+    from quorepo.cluster.backup.archive.tier_store import TierStore
+    from quorepo.cluster.tier.expiry import Expiry
+    from quorepo.rpc.config.node_config import load_config
+
+    with archive_failures():
+        if config and not url:
+            section = load_config(Path(config)).tier
+            url, key_file = section.url, key_file or section.key_file
+        elif not url:
+            url, key_file = (
+                place.url,
+                key_file or (Path(place.key_file) if place.key_file else None),
+            )
+        if not url:
+            raise Failure(
+                f"{config or 'the node'} has no tier.url", next_step="name the tier with --from URL"
+            )
+        store = TierStore.open(as_url(url), key_file)
+        if not dry_run:
+            store.bucket.check_writer()
+        try:
+            yield Expiry(store, bytes.fromhex(place.tier_id), place.cluster_id)
+        except Rejected as no:
+            raise Failure(no.message, next_step=no.next_step, exit_code=EXIT_REFUSED) from no

@@ -1,0 +1,98 @@
+"""The cluster's side of `quorepo tier expire`: rules D2 and D4 of cluster/tier/DESIGN.md."""
+
+from __future__ import annotations
+
+import re
+import time
+from sqlite3 import Connection
+
+from quorepo.cluster.state.machine import load_position
+from quorepo.cluster.state.recovery_schema import retention_horizon_ms
+from quorepo.cluster.state.tier_lookups import has_row, may_release, rows_after, tier_of
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.core_client.rejections import check_result
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
+from quorepo.storage.errors import InvalidArgument, Rejected
+from quorepo.v1 import tier_pb2 as pb
+
+_PAGE_FILES = 5000
+_RELEASED_MAX = 1000  # apply runs two queries for each
+_NAME = re.compile(r"(4c)?[0-9a-f]{64}")
+
+
+class TierReleases:
+    """The caller has authorized an admin."""
+
+    def __init__(self, core: Core, reads: Reads, config: NodeConfig) -> None:
+        self._core, self._reads, self._tier = core, reads, config.tier
+        self._kept_ms = int(min(config.storage.retired_retention_s * 1000, 2**62))
+
+    async def list_files(self, request: pb.ListTierFilesRequest) -> pb.ListTierFilesResponse:
+        after = _name(request.page_token) if request.page_token else b""
+        answer = pb.ListTierFilesResponse(place=await self._place())
+
+        def fill(state: Connection) -> None:
+            # A quiet log's time stands still.
+            now_ms = max(load_position(state).log_time_ms, time.time_ns() // 1_000_000)
+            horizon_ms = retention_horizon_ms(state, now_ms, self._kept_ms)
+            rows = rows_after(state, after, _PAGE_FILES)
+            for name, is_stored in rows:
+                is_free = is_stored and may_release(state, name, now_ms, horizon_ms)
+                (answer.unneeded if is_free else answer.needed).append(name.hex())
+            if len(rows) == _PAGE_FILES:
+                answer.next_page_token = rows[-1][0].hex()
+
+        await self._reads.in_group(GROUP_STORAGE, fill)
+        return answer
+
+    async def release(
+        self, request: pb.ReleaseTierFilesRequest, command: log_pb2.Command
+    ) -> pb.ReleaseTierFilesResponse:
+        """`command` is empty but for its origin."""
+        if len(request.files) > _RELEASED_MAX:
+            raise InvalidArgument(f"one call releases at most {_RELEASED_MAX} files")
+        names, place = [_name(one) for one in request.files], await self._place()
+        if (request.tier_id, request.cluster_id) != (place.tier_id, place.cluster_id):
+            raise Rejected(
+                f"this node belongs to cluster {place.cluster_id} with tier {place.tier_id}, and "
+                "the request names another",
+                next_step="give only endpoints of one cluster",
+            )
+        tier_id = bytes.fromhex(place.tier_id)
+        command.release.CopyFrom(
+            log_pb2.Release(tier_id=tier_id, names=names, files_kept_ms=self._kept_ms)
+        )
+        check_result(await self._core.propose(GROUP_STORAGE, command, PROPOSE_TIMEOUT_S))
+        await self._reads.confirm()  # a state from before the command may lack a new row
+        released = await self._reads.in_group(
+            GROUP_STORAGE, lambda state: [one.hex() for one in names if not has_row(state, one)]
+        )
+        return pb.ReleaseTierFilesResponse(released=released)
+
+    async def _place(self) -> pb.TierPlace:
+        """Raises unless this node has the newest state of a cluster that is still in charge."""
+        await self._reads.confirm()
+        status = await self._core.status(CORE_TIMEOUT_S, this_node_only=True)
+        if status.condition.superseded_by:
+            raise Rejected(
+                "this cluster was superseded, so it does not know which files are needed",
+                next_step="give an endpoint of the new cluster",
+            )
+        if (tier := await self._reads.in_group(GROUP_STORAGE, tier_of)) is None:
+            raise Rejected("the tier is not enabled", next_step="quorepo tier status")
+        return pb.TierPlace(
+            tier_id=tier.tier_id.hex(),
+            cluster_id=status.cluster_id,
+            url=self._tier.url,
+            key_file=str(self._tier.key_file or ""),
+        )
+
+
+def _name(text: str) -> bytes:
+    if not _NAME.fullmatch(text):
+        raise InvalidArgument(
+            f"{text[:80]!a} names no file of the tier", next_step="take names from ListTierFiles"
+        )
+    return bytes.fromhex(text)

@@ -1,0 +1,173 @@
+"""A whole restore keeps a `stored` row only for a file that the tier and the archive have."""
+
+import shutil
+
+import pytest
+from support.backup.lost_cluster import NewNode, contents, id_of
+from support.every_failpoint import at_every_failpoint
+from support.state.state_log import replacement
+
+from quorepo.cluster.backup.archive.blob_copies import Blob, is_sound, upload
+from quorepo.cluster.backup.archive.needed_files import needed_files
+from quorepo.cluster.backup.archive.tier_store import TierStore
+from quorepo.cluster.backup.archive.timelines import timeline_numbers
+from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.internal.v1 import log_pb2
+
+
+class Tier:
+    """The tier of the lost cluster. `cold` has a stored pack and LFS file, `warm` a new pack."""
+
+    def __init__(self, lost):
+        self.lost, self.root = lost, lost.folder / "tier"
+        self.store = TierStore.open(self.root.as_uri(), create=True)
+        self.id = self.store.claim("tested")
+        self.pack = lost.create("cold")
+        lost.storage.upload(id_of("cold"), b"large")
+        self.before = lost.save()
+        lost.storage.apply(log_pb2.EnableTier(tier_id=self.id))
+        self.files = self.store_all()
+        self.warm = lost.create("warm")
+        lost.save()
+
+    def store_all(self):
+        files = [file for _, file in needed_files(self.lost.storage.connection)]
+        for file in files:
+            blob, places = Blob.of_pack(file), self.lost.storage.places("", file.digest)
+            assert self.store.put(blob, places)
+            assert upload(self.lost.archive, blob, places)
+        names = [file.digest for file in files]
+        self.lost.storage.apply(log_pb2.Stored(tier_id=self.id, epoch=1, names=names))
+        return files
+
+    def has_all(self, store):
+        marks, blobs = store.marks(), map(Blob.of_pack, self.files)
+        return all(is_sound(store, blob, blob.current_copy(marks)) for blob in blobs)
+
+    def piece(self, root):
+        return next(root.glob(f"packs/*/{self.pack.digest.hex()}*"))
+
+
+@pytest.fixture
+def tier(lost):
+    return Tier(lost)
+
+
+def with_tier(node, root):
+    node.environment["QUOREPO_TIER__URL"] = root.as_uri()
+    return node
+
+
+def names(node, table):
+    return {name for (name,) in node.rows(f"SELECT name FROM {table}", 1)}
+
+
+def on_disk(node):
+    files = [*node.data.rglob("*.pack"), *node.data.glob("groups/1/lfs/*/*")]
+    return sorted(path.read_bytes() for path in files)
+
+
+def only_warm_came(node, tier):
+    assert on_disk(node) == [b"warm 1"]
+    assert names(node, "stored") == {file.digest for file in tier.files}
+    assert names(node, "backlog") == {tier.warm.digest}
+    assert node.rows("SELECT stored_files, backlog_files, new_bytes FROM tier", 1) == [(2, 1, 0)]
+
+
+def test_stored_files_stay_in_the_tier_and_the_cluster_is_registered(tier, heir):
+    before = contents(tier.root)
+    assert with_tier(heir, tier.root).run("--dry-run").exit_code == 0
+    assert contents(tier.root) == before
+    tier.piece(tier.lost.root).write_bytes(b"a download would notice")
+    report = heir.restore()
+    only_warm_came(heir, tier)
+    assert heir.rows("SELECT tier_id FROM tier", 1) == [(tier.id,)]
+    assert tier.store.clusters() == {"tested", report["cluster_id"]}
+
+
+def test_a_mark_that_comes_before_the_registration_is_seen(tier, node):
+    copy = next(Blob.of_pack(tier.pack).copy_names())
+
+    def expire(hit):
+        if hit == "restore.tier.after_register":
+            assert len(tier.store.clusters()) == 2
+            (tier.root / "marks" / copy).parent.mkdir(parents=True)
+            (tier.root / "marks" / copy).touch()
+
+    with at_every_failpoint(expire):
+        with_tier(node, tier.root).restore()
+    tier.store.bucket.delete(f"{copy}.0")
+    only_warm_came(node, tier)
+    assert tier.has_all(tier.store)
+
+
+def test_a_lost_tier_is_filled_from_the_archive_also_after_a_kill(tier, heir):
+    shutil.rmtree(tier.root)
+    assert "the folder does not exist" in with_tier(heir, tier.root).refusal("--yes")
+    tier.root.mkdir()
+    heir.kill_at("restore.tier.after_batch")
+    assert timeline_numbers(tier.lost.archive) == [1]
+    heir.restore()
+    only_warm_came(heir, tier)
+    assert tier.has_all(tier.store)
+    assert heir.rows("SELECT tier_id FROM tier", 1) == [(tier.store.read("tier"),)] != [(tier.id,)]
+
+
+def test_another_archive_gets_the_stored_files_even_those_that_only_the_tier_has(tier, tmp_path):
+    tier.piece(tier.lost.root).unlink()
+    url = (tmp_path / "other").as_uri()
+    node = with_tier(NewNode(tmp_path / "n", tier.lost.root, backup_url=url), tier.root)
+    assert node.restore()["whole"]
+    only_warm_came(node, tier)
+    assert tier.has_all(Archive.open(url))
+
+
+def test_a_file_that_no_store_has_is_named_and_loses_its_row(tier, node):
+    for root in (tier.root, tier.lost.root):
+        tier.piece(root).unlink()
+    for option in ("--dry-run", "--yes"):
+        assert "cold: packs/" in with_tier(node, tier.root).refusal(option)
+    node.restore("--allow-partial")
+    assert tier.pack.digest in names(node, "backlog") - names(node, "stored")
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_stored_merged_pack_becomes_its_parts_only_if_it_is_lost(lost, tier, node, is_lost):
+    merge = replacement([], [], repository_id=id_of("warm"))
+    merge.removed.extend([tier.warm.digest, lost.push("warm", 2).digest])
+    merge.added.append(merged := lost.storage.pack(b"merged"))
+    assert not lost.storage.rejection(merge)
+    tier.store_all()
+    lost.save()
+    for path in lost.folder.glob(f"*/packs/*/{merged.digest.hex()}*") if is_lost else ():
+        path.unlink()
+    assert with_tier(node, tier.root).restore()["whole"]
+    assert on_disk(node) == [b"warm 1", b"warm 2"] * is_lost
+    assert names(node, "backlog") == set(merge.removed if is_lost else ())
+    assert (merged.digest in names(node, "stored")) != is_lost
+
+
+def test_without_a_tier_everything_comes_to_the_disk(tier, node):
+    assert "no tier.url" in node.restore()["notes"][0]
+    assert on_disk(node) == [b"cold 1", b"large", b"warm 1"]
+    assert not any(node.rows(f"SELECT 1 FROM {one}", 1) for one in ("tier", "stored", "backlog"))
+
+
+def test_a_moment_before_the_tier_takes_the_tier_too(tier, node):
+    with_tier(node, tier.root).restore("--at", tier.before)
+    assert node.rows("SELECT tier_id, stored_files, backlog_files FROM tier", 1) == [
+        (tier.id, 0, 2)
+    ]
+
+
+def test_a_wrong_place_or_key_changes_nothing(tier, heir, tmp_path):
+    TierStore.open((tmp_path / "foreign").as_uri(), create=True).claim("stranger")
+    (key := tmp_path / "key").write_text("ab" * 32)
+    key.chmod(0o600)
+    TierStore.open((tmp_path / "sealed").as_uri(), key, create=True).claim("tested")
+    stores = [tmp_path / name for name in ("foreign", "sealed", "archive")]
+    before = list(map(contents, stores))
+    for root, cause in zip(stores, ("another cluster", "key", "is not empty"), strict=True):
+        assert cause in with_tier(heir, root).refusal("--yes")
+    assert list(map(contents, stores)) == before
+    assert not (heir.data / "restoring").exists()

@@ -1,0 +1,209 @@
+"""`tier expire` against the real state machine and a folder, with a rival at each of its steps."""
+
+import contextlib
+
+import pytest
+from support.backup.archives import ArchivedGroup
+from support.state.state_log import REPOSITORY, update
+
+from quorepo.cluster.backup.archive.blob_copies import Blob, is_sound
+from quorepo.cluster.backup.archive.faults import ArchiveUnusable
+from quorepo.cluster.backup.archive.needed_files import needed_files
+from quorepo.cluster.backup.archive.tier_store import TierStore
+from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.state import tier_lookups as lookups
+from quorepo.cluster.tier.expiry import Expiry
+from quorepo.internal.v1 import log_pb2
+from quorepo.storage.errors import NotFound, Rejected
+
+OTHER = "f" * 32
+
+
+class Killed(Exception):
+    pass
+
+
+class Cluster:
+    """It has stored a pack and an LFS file of a repository."""
+
+    def __init__(self, group, root):
+        self.group, self.root, self.state = group, root, group.connection
+        self.store = TierStore.open(root.as_uri(), create=True)
+        self.id = self.store.claim("own")
+        group.apply(log_pb2.EnableTier(tier_id=self.id))
+        self.pack = self.push(REPOSITORY)
+        group.upload(REPOSITORY, b"large")
+        group.apply(self.upload())
+        self.expiry = Expiry(self.store, self.id, "own")
+
+    def push(self, key):
+        pack = self.group.pack(b"pack")
+        self.group.push(update("refs/heads/main", 1), repository_id=key, packs=[pack])
+        return pack
+
+    def upload(self):
+        epoch, files = lookups.tier_of(self.state).epoch, lookups.backlog_after(self.state)
+        for one in files:
+            assert self.store.put(Blob.of_pack(one.file), self.group.places("", one.file.digest))
+        names = [one.file.digest for one in files]
+        return log_pb2.Stored(tier_id=self.id, epoch=epoch, names=names)
+
+    def delete(self, key=REPOSITORY, *, purge=True):
+        body = log_pb2.DeleteRepository(repository_id=key, path="app", retention_ms=10**9)
+        assert not self.group.rejection(body)
+        assert not (purge and self.group.rejection(log_pb2.PurgeRepository(repository_id=key)))
+
+    def plan(self):
+        rows, after, now_ms = [], b"", self.group.log.now_ms
+        while page := lookups.rows_after(self.state, after, 1):
+            ((after, is_stored),) = page
+            is_free = is_stored and lookups.may_release(self.state, after, now_ms, 0)
+            rows.append((after, not is_free))
+        return self.expiry.plan(rows)
+
+    def release(self, names):
+        assert not self.group.rejection(log_pb2.Release(tier_id=self.id, names=names))
+        return [name for name in names if not lookups.has_row(self.state, name)]
+
+    def expire(self):
+        return self.expiry.run(self.plan(), self.release)
+
+    def pieces(self):
+        return [path for kind in ("packs", "lfs") for path in self.root.glob(f"{kind}/*/*")]
+
+    def check(self):
+        """Each needed file that counts as stored can be read."""
+        names = [file.digest for _, file in needed_files(self.state)]
+        for blob in map(Blob.of_pack, lookups.stored_among(self.state, names)):
+            assert any(is_sound(self.store, blob, f"{blob.name}.{copy}") for copy in range(3))
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    archive = Archive.open((tmp_path / "archive").as_uri(), create=True)
+    with ArchivedGroup(archive, tmp_path / "disk") as group:
+        yield Cluster(group, tmp_path / "tier")
+
+
+def test_only_a_purge_frees_the_files_of_a_repository_that_can_be_undeleted(cluster):
+    cluster.delete(purge=False)
+    assert (cluster.expire(), cluster.store.marks()) == ([], {})
+    cluster.group.apply(log_pb2.PurgeRepository(repository_id=REPOSITORY))
+    cluster.pieces()[0].unlink()  # a row without a copy goes too
+    assert len(cluster.expire()) == 2
+    assert (cluster.pieces(), lookups.stored_after(cluster.state), cluster.expire()) == ([], [], [])
+
+
+def test_a_fork_and_an_upload_under_way_keep_their_files(cluster):
+    cluster.group.apply(log_pb2.ForkRepository(repository_id=OTHER, source_id=REPOSITORY))
+    cluster.delete()
+    cluster.group.upload(OTHER, b"new")
+    stored = cluster.upload()
+    assert (cluster.expire(), len(cluster.pieces())) == ([], 3)
+    assert not cluster.group.rejection(stored)
+
+
+@pytest.mark.parametrize("is_orphan", [False, True])
+@pytest.mark.parametrize("stores_at", range(4))
+@pytest.mark.parametrize("pushes_at", range(3))
+def test_a_push_of_the_same_pack_at_any_step_is_kept(cluster, pushes_at, stores_at, is_orphan):
+    cluster.delete()
+    if is_orphan:
+        cluster.release([cluster.pack.digest])
+    plan, proposals = cluster.plan(), []
+
+    def step(number):
+        if number == pushes_at:
+            cluster.push(OTHER)
+            proposals.append(cluster.upload())
+        if number == max(pushes_at, stores_at):
+            cluster.group.apply(proposals[0])
+
+    def release(names):
+        step(1)
+        released = cluster.release(names)
+        step(2)
+        return released
+
+    step(0)
+    cluster.expiry.run(plan, release)
+    step(3)
+    cluster.check()
+    cluster.group.apply(cluster.upload())
+    cluster.expire()
+    assert lookups.stored_among(cluster.state, [cluster.pack.digest])
+    cluster.check()
+
+
+def test_an_uploader_that_saw_a_copy_before_its_deletion_is_refused(cluster):
+    cluster.delete()
+    cluster.release([cluster.pack.digest])
+    cluster.push(OTHER)
+    late = cluster.upload()
+    cluster.delete(OTHER)
+    cluster.expire()
+    cluster.push("e" * 32)
+    assert cluster.group.rejection(late) == log_pb2.REJECTION_REASON_REVERIFY
+
+
+def test_a_slow_expiry_leaves_the_copy_that_came_after_a_second_expiry(cluster):
+    cluster.delete()
+
+    def release(names):
+        released = cluster.release(names)
+        cluster.expire()
+        cluster.push(OTHER)
+        cluster.group.apply(cluster.upload())
+        return released
+
+    cluster.expiry.run(cluster.plan(), release)
+    assert len(cluster.pieces()) == 1
+    cluster.check()
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_the_next_run_ends_a_killed_run(cluster, is_released):
+    cluster.delete()
+
+    def release(names):
+        cluster.release(names if is_released else [])
+        raise Killed
+
+    with contextlib.suppress(Killed):
+        cluster.expiry.run(cluster.plan(), release)
+    assert len(cluster.pieces()) == 2
+    cluster.expire()
+    assert (cluster.pieces(), lookups.stored_after(cluster.state)) == ([], [])
+
+
+def test_a_restore_that_registers_before_the_marks_stops_the_deletion(cluster):
+    cluster.delete()
+
+    def release(names):
+        cluster.store.register("restored")
+        return cluster.release(names)
+
+    with pytest.raises(Rejected, match="other clusters count on this tier: restored"):
+        cluster.expiry.run(cluster.plan(), release)
+    assert len(cluster.pieces()) == 2
+
+
+def test_a_forgotten_cluster_deletes_nothing_even_if_it_registers_again(cluster):
+    cluster.delete()
+    cluster.store.register("heir")
+    heir = Expiry(cluster.store, cluster.id, "heir")
+    with pytest.raises(Rejected, match="other clusters"):
+        cluster.expire()
+    with pytest.raises(Rejected, match="it needs the tier"):
+        heir.forget("heir")
+    with pytest.raises(NotFound):
+        heir.forget("../tier")
+    heir.forget("own")
+    assert len(heir.plan([]).files) == 2
+    cluster.store.register("own")
+    for attempt in (cluster.expire, lambda: cluster.expiry.forget("heir")):
+        with pytest.raises(Rejected, match="was forgotten"):
+            attempt()
+    assert list(cluster.store.marks()) == ["clusters/own"]
+    with pytest.raises(ArchiveUnusable, match="another tier"):
+        Expiry(cluster.store, b"other", "heir")
