@@ -6,7 +6,9 @@ import pytest
 from support.demo import Demo
 from support.git import WorkTree, git, refs_of
 from support.http_backend import backend, bare_clone
-from support.importing import hanging
+from support.importing import answer, hanging
+from support.lfs_http import named
+from support.lfs_pointers import pointer
 from support.waiting import eventually
 
 from quorepo import Client, errors
@@ -88,6 +90,45 @@ def test_a_team_moves_in(demo, client, work, source, tmp_path):
 
     demo.cli("mirror", "remove", path)
     work.git("push", "--force", here, "main")
+
+
+def test_a_run_under_way_changes_nothing_after_the_removal(demo, client, work, source):
+    path, here = "team/moved", demo.url("n1", "team/moved")
+    asked, go_on = hanging(source)
+    client.repositories.create(path)
+    client.mirrors.add(path, source.url("app.git"), "pull", overwrite=True)
+    assert asked.wait(60)
+    client.mirrors.remove(path)
+    work.commit("after the removal")
+    work.git("push", here, "main")
+    pushed = refs_of(here)
+    go_on.set()
+    # The next mirror starts only when that run is over, and keeps what the source never had.
+    client.mirrors.add(path, source.url("app.git"), "pull", refs=["main"])
+    assert list(synced(client, path)) == ["refs/heads/main"]
+    assert refs_of(here) == pushed
+
+
+def test_lfs_files_come_before_their_refs(demo, client, work, source):
+    path, content, files = "team/large", b"large", {}
+
+    def serve(handler):
+        if handler.path.endswith("/objects/batch"):
+            told = files.get("told", {"error": {"code": 404, "message": "gone"}})
+            answer(handler, 200, json.dumps({"objects": [named(content) | told]}).encode())
+        elif handler.path == "/file":
+            answer(handler, 200, content)
+        return handler.path.endswith(("/objects/batch", "/file"))
+
+    source.instead = serve
+    work.commit("large", {"a.bin": pointer(content)})
+    work.git("push", "source", "main")
+    client.mirrors.add(path, source.url("app.git"), "pull")
+    assert "LFS files did not come" in client.mirrors.sync(path)[0].status.last_error
+    assert not refs_of(demo.url("n1", path))
+    files["told"] = {"actions": {"download": {"href": source.url("file")}}}
+    assert synced(client, path) == {}
+    assert refs_of(demo.url("n1", path)) == refs_of(source.url("app.git"))
 
 
 def test_another_node_takes_over_from_a_killed_one(demo, client, source):
