@@ -223,7 +223,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
         return pb.Mirror(
             path=mirror.path,
             url=record.url,
-            direction=f"DIRECTION_{mirror.direction.upper()}",
+            direction=pb.Mirror.Direction.Value(f"DIRECTION_{mirror.direction.upper()}"),
             refs=record.refs,
             overwrite=record.overwrite,
             interval_s=record.interval_s,
