@@ -112,14 +112,19 @@ def has_row(connection: Connection, name: bytes) -> bool:
 
 def holder_of(connection: Connection, name: bytes, now_ms: int) -> str | None:
     """A repository with this file that lives, or can be undeleted at log time `now_ms`."""
+    return next(iter(holders_of(connection, name, now_ms, 1)), None)
+
+
+def holders_of(connection: Connection, name: bytes, now_ms: int, limit: int) -> list[str]:
+    """Up to `limit` such repositories."""
     table, key, value = _place(name)
-    row = connection.execute(
+    rows = connection.execute(
         # CROSS JOIN: in this order. SQLite might begin with all repositories.
         f"SELECT repository_id FROM {table} CROSS JOIN repositories USING (repository_id)"  # noqa: S608
-        f" WHERE {key} = ? AND (deleted_ms IS NULL OR purge_ms > ?) LIMIT 1",
-        (value, now_ms),
-    ).fetchone()
-    return None if row is None else str(row[0])
+        f" WHERE {key} = ? AND (deleted_ms IS NULL OR purge_ms > ?) LIMIT ?",
+        (value, now_ms, limit),
+    )
+    return [row[0] for row in rows]
 
 
 def may_release(connection: Connection, name: bytes, now_ms: int, horizon_ms: int) -> bool:

@@ -11,7 +11,7 @@ import sqlite3
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.core_metrics import ClusterMetrics
@@ -39,16 +39,26 @@ class BadCopy(StoreFails):
     """The right store answers, but its copy is missing or damaged."""
 
 
+class ForeignArchive(StoreFails):
+    """The newest timeline at backup.url is not this cluster's, or not yet."""
+
+
+class Unstored(NamedTuple):
+    """A file of the backlog, a repository that has it, and its possible places on this disk."""
+
+    file: log_pb2.PackAddition
+    holder: str
+    places: Sequence[Sequence[Path]]
+
+
 class Stores(Protocol):
     """The tier and the archive. The methods block, and raise StoreFails or OSError."""
 
     def claim(self, cluster_id: str) -> bytes:
         """Gives an empty place a tier's id, and returns the id. A repeat returns the same."""
 
-    def store(
-        self, files: Sequence[tuple[log_pb2.PackAddition, Sequence[Sequence[Path]]]]
-    ) -> list[bytes]:
-        """Rules S2 and S3, for files and their possible places. Returns the stored names."""
+    def store(self, files: Sequence[Unstored], cluster_id: str) -> list[bytes]:
+        """Rules S2 and S3. Returns the stored names; it raises only if it could store none."""
 
     def check(self, tier_id: bytes, cluster_id: str) -> None:
         """Rule S4."""

@@ -1,4 +1,4 @@
-"""The core's access to the tier, and to the archive behind it. Every method blocks."""
+"""A node's access to the tier, and to the archive behind it. Every method blocks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,15 @@ import logging
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from quorepo.cluster.backup.archive.blob_copies import PACKS, Blob, download, upload
+from quorepo.cluster.backup.archive.blob_copies import (
+    PACKS,
+    Blob,
+    by_size,
+    carry_over,
+    download,
+    lacking_pieces,
+    upload,
+)
 from quorepo.cluster.backup.archive.derived_piece import fetch_derived
 from quorepo.cluster.backup.archive.faults import (
     ArchiveDamaged,
@@ -17,16 +25,18 @@ from quorepo.cluster.backup.archive.faults import (
     ArchiveUnusable,
 )
 from quorepo.cluster.backup.archive.tier_store import TierStore
-from quorepo.cluster.backup.archive.vault import Archive, side_by_side
+from quorepo.cluster.backup.archive.timelines import owner_of, timeline_numbers
+from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.backup_config import StoreSection
-from quorepo.cluster.tier.cached_disk import BadCopy, StoreFails
+from quorepo.cluster.tier.cached_disk import BadCopy, ForeignArchive, StoreFails, Unstored
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import QuorepoError
+from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
 
-_FILES_AT_ONCE = 6  # each may hold four pieces
+_FAILURES_MAX = 4  # in one batch; then the store is at fault, and the other files are not tried
 _TIMEOUT_S = 20.0  # of silence; a client waits
 _DERIVED_BYTES_MIN = 256 * 1024  # a smaller pack is not worth a request for its derived files
 
@@ -36,7 +46,17 @@ class TierAndArchive:
 
     def __init__(self, tier: StoreSection, backup: StoreSection) -> None:
         self._tier_section, self._backup_section = tier, backup
-        self._registered = False
+
+    # Uploads show no progress, so they use these two, with the backup's patience.
+
+    @functools.cached_property
+    def tier(self) -> TierStore:
+        return TierStore.open(self._tier_section.url, self._tier_section.key_file)
+
+    @functools.cached_property
+    def archive(self) -> Archive | None:
+        section = self._backup_section
+        return Archive.open(section.url, section.key_file) if section.url else None
 
     @functools.cached_property
     def _tier(self) -> TierStore:
@@ -55,39 +75,66 @@ class TierAndArchive:
         except QuorepoError as error:  # only an admin asks
             raise StoreFails(error.message, next_step=error.next_step) from error
 
-    def store(
-        self, files: Sequence[tuple[log_pb2.PackAddition, Sequence[Sequence[Path]]]]
-    ) -> list[bytes]:
-        def one(item: tuple[log_pb2.PackAddition, Sequence[Sequence[Path]]]) -> bytes:
-            blob, places = Blob.of_pack(item[0]), item[1]
-            is_stored = self._tier.put(blob, places) and (
-                not self._backup_section.url or upload(self._archive, blob, places)
+    def store(self, files: Sequence[Unstored], cluster_id: str) -> list[bytes]:
+        with for_everybody("backup"):
+            archive = self.archive
+            is_foreign = archive and not _is_written_by(archive, cluster_id)
+            purged = archive.purged() if archive else set()
+        if is_foreign:
+            raise ForeignArchive(
+                "the backup does not have this cluster's timeline",
+                next_step="quorepo backup status",
             )
-            return item[0].digest if is_stored else b""
+        failures: list[StoreFails] = []
 
-        with _for_everybody():
-            return list(filter(None, side_by_side(one, files, _FILES_AT_ONCE)))
+        def one(item: Unstored) -> bytes:
+            if len(failures) >= _FAILURES_MAX:
+                return b""
+            try:
+                is_stored = self._store(item, None if item.holder in purged else archive)
+            except StoreFails as failure:  # one object's fault must not hold the others up
+                failures.append(failure)
+                return b""
+            return item.file.digest if is_stored else b""
+
+        names = list(filter(None, by_size(one, files, lambda item: item.file)))
+        if failures and not names:
+            raise failures[0]
+        return names
+
+    def _store(self, item: Unstored, archive: Archive | None) -> bool:
+        blob = Blob.of_pack(item.file)
+        with for_everybody():
+            if not self.tier.put(blob, item.places):
+                return False
+        failpoint("tier.store.before_archive")
+        if archive is None:
+            return True
+        with for_everybody("backup"):
+            if not (upload(archive, blob, item.places) or carry_over(self.tier, archive, blob)):
+                return False
+            if lacking_pieces(archive, blob)[1]:
+                raise ArchiveUnavailable(f"the store acknowledged {blob.name}, but lacks it")
+        return True
 
     def check(self, tier_id: bytes, cluster_id: str) -> None:
-        with _for_everybody():
+        with for_everybody():
             self._tier.check_id(tier_id)
-            if not self._registered:
-                self._tier.register(cluster_id)
-                self._registered = True
+            self._tier.register(cluster_id)
 
     def has_copy(self, file: log_pb2.PackAddition) -> bool:
-        with _for_everybody():
+        with for_everybody():
             return self._tier.has_copy(Blob.of_pack(file))
 
     def heal(self, file: log_pb2.PackAddition, paths: Sequence[Path]) -> bool:
-        with _for_everybody():
-            is_healed = self._tier.put(Blob.of_pack(file), [paths])
+        with for_everybody():
+            is_healed = self.tier.put(Blob.of_pack(file), [paths])
         if is_healed:
             log.warning("a file of the tier was written anew", extra=fields(file=file.digest))
         return is_healed
 
     def download(self, tier_id: bytes, file: log_pb2.PackAddition, targets: Sequence[Path]) -> None:
-        with _for_everybody():
+        with for_everybody():
             try:
                 _download(self._tier, file, targets)
             except ArchiveDamaged:
@@ -97,7 +144,7 @@ class TierAndArchive:
     def download_backup(self, file: log_pb2.PackAddition, targets: Sequence[Path]) -> None:
         if not self._backup_section.url:
             raise StoreFails("there is no backup")
-        with _for_everybody():
+        with for_everybody("backup"):
             _download(self._archive, file, targets)
 
 
@@ -108,21 +155,29 @@ def _download(store: Archive, file: log_pb2.PackAddition, targets: Sequence[Path
         fetch_derived(store, blob.derived_piece(copy), targets[0].parent, file.digest)
 
 
+def _is_written_by(archive: Archive, cluster_id: str) -> bool:
+    """False for an empty mount, another cluster's archive, and a superseded cluster."""
+    numbers = timeline_numbers(archive)
+    return bool(numbers) and owner_of(archive, numbers[-1]) == cluster_id
+
+
 @contextlib.contextmanager
-def _for_everybody() -> Iterator[None]:
+def for_everybody(section: str = "tier") -> Iterator[None]:
     """Logs a store's words, and raises a cause that names no URL and no path."""
+    store = "the store" if section == "tier" else "the backup's store"
     try:
         yield
     except QuorepoError as error:
-        log.warning("the store fails", extra=fields(error=str(error)))
+        log.warning("the store fails", extra=fields(store=section, error=str(error)))
         match error:
             case ArchiveDamaged():
-                raise BadCopy("the store has no sound copy of it") from error
+                raise BadCopy(f"{store} has no sound copy of it") from error
             case ArchiveRefused():
-                raise StoreFails(f"the store refuses this node: {error.cause}") from error
+                raise StoreFails(f"{store} refuses this node: {error.cause}") from error
             case ArchiveUnusable():
-                cause = "this node's tier.url or tier.key_file is not that of the cluster's tier"
+                keys = f"{section}.url or {section}.key_file"
+                cause = f"this node's {keys} is not that of the cluster's {section}"
                 raise StoreFails(f"{cause}, or the folder is not mounted") from error
             case ArchiveUnavailable():
-                raise StoreFails("the store does not answer") from error
-        raise StoreFails("this node cannot open the store") from error
+                raise StoreFails(f"{store} does not answer") from error
+        raise StoreFails(f"this node cannot open {store}") from error

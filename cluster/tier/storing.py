@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sqlite3
+import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from quorepo.cluster.state.machine import load_position
 from quorepo.cluster.state.tier_lookups import Tier, backlog_of, holder_of, tier_of
-from quorepo.cluster.tier.cached_disk import CachedDisk, StoreFails, Stores
+from quorepo.cluster.tier.cached_disk import (
+    CachedDisk,
+    ForeignArchive,
+    StoreFails,
+    Stores,
+    Unstored,
+)
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import lfs_oid
@@ -20,6 +28,8 @@ log = logging.getLogger(__name__)
 
 _FILES_MAX = 500  # of one command
 _BYTES_MAX = 256 * 1024**2  # a full disk waits for the command
+_END_OF_TIME_MS = 2**62
+_CLAIM_WAIT_S = 10.0  # for the archiver of a new cluster to claim its timeline
 
 
 class Batch(NamedTuple):
@@ -36,7 +46,8 @@ def next_batch(connection: sqlite3.Connection, waiting: Iterable[log_pb2.PackAdd
         raise StoreFails("the tier is not enabled", next_step="quorepo tier enable")
     batch, size, now_ms = Batch(tier, [], []), 0, load_position(connection).log_time_ms
     for file in waiting:
-        if (holder := holder_of(connection, file.digest, now_ms)) is None:
+        living = holder_of(connection, file.digest, _END_OF_TIME_MS)  # no purge has named it
+        if (holder := living or holder_of(connection, file.digest, now_ms)) is None:
             batch.unneeded.append(file.digest)
         else:
             batch.files.append((holder, file))
@@ -47,14 +58,15 @@ def next_batch(connection: sqlite3.Connection, waiting: Iterable[log_pb2.PackAdd
 
 
 def store(batch: Batch, stores: Stores, layout: GroupLayout, cluster_id: str) -> log_pb2.Stored:
-    """Returns the command to propose. It leaves out a file that this disk has lost, or that a
-    replacement has just removed. Raises StoreFails."""
+    """Returns the command to propose. It leaves out a file that a store did not take, that this
+    disk has lost, or that a replacement has just removed. Raises StoreFails."""
     tier = batch.tier
     stores.check(tier.tier_id, cluster_id)
-    names = stores.store([(file, _places(layout, holder, file)) for holder, file in batch.files])
+    files = [Unstored(file, holder, places(layout, holder, file)) for holder, file in batch.files]
+    names = stores.store(files, cluster_id) if files else []
     if len(names) < len(batch.files):
         lacking = len(batch.files) - len(names)
-        log.info("this disk lacks files of the backlog", extra=fields(files=lacking))
+        log.info("files stay in the backlog", extra=fields(files=lacking))
     return log_pb2.Stored(
         tier_id=tier.tier_id, epoch=tier.epoch, names=names, unneeded=batch.unneeded
     )
@@ -75,12 +87,20 @@ class Storer:
         """The next batch of a repository. Raises StoreFails."""
         disk = self._disk
         batch = await disk.read(lambda state: next_batch(state, backlog_of(state, repository_id)))
-        return await disk.store_threads.read(
-            store, batch, disk.stores, disk.layout, self._cluster_id
-        )
+        deadline = time.monotonic() + _CLAIM_WAIT_S
+        while True:
+            try:
+                return await disk.store_threads.read(
+                    store, batch, disk.stores, disk.layout, self._cluster_id
+                )
+            except ForeignArchive:
+                if time.monotonic() > deadline:
+                    raise
+            await asyncio.sleep(0.5)
 
 
-def _places(layout: GroupLayout, holder: str, file: log_pb2.PackAddition) -> list[Sequence[Path]]:
+def places(layout: GroupLayout, holder: str, file: log_pb2.PackAddition) -> list[Sequence[Path]]:
+    """Where this disk may have a file of the repository."""
     if oid := lfs_oid(file.digest):
         return [[layout.lfs_path(oid)]]
     key = holder, file.digest

@@ -2,79 +2,89 @@
 
 from __future__ import annotations
 
-import logging
 import sqlite3
 import time
 from collections.abc import Iterator
-from typing import NoReturn
 
-from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
+from quorepo.cluster.backup.archiver.archiver_node import OwnNode
 from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.tier_lookups import Waiting, backlog_after, tier_of
-from quorepo.cluster.tier.cached_disk import Stores
+from quorepo.cluster.state.tier_lookups import backlog_after, tier_of
+from quorepo.cluster.tier.cached_disk import StoreFails, Stores
 from quorepo.cluster.tier.storing import Batch, next_batch, store
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import QuorepoError
-from quorepo.storage.logs import fields
-
-log = logging.getLogger(__name__)
+from quorepo.storage.failpoints import failpoint
 
 _AGE_MS_MIN = 3_600_000  # by then a busy repository has merged most of its small packs
-_LOOK_INTERVAL_S = 1.0
-_RETRY_S_MAX = 15.0
+_POSTPONED_S = 10.0  # longer than the pause after a failure, so that the next files get a turn
 
 
 class Uploader:
     """For one thread. It keeps no state that matters, so the process may be killed at any time."""
 
-    def __init__(
-        self, node: OwnNode, stores: Stores, layout: GroupLayout, backlog_bytes_max: int
-    ) -> None:
+    def __init__(self, node: OwnNode, stores: Stores, layout: GroupLayout) -> None:
         self._node, self._stores, self._layout = node, stores, layout
-        self._backlog_bytes_max = backlog_bytes_max
-        self._after: Waiting | None = None  # a file that no disk has must not hold the others up
+        self.stored_ms = 0
+        self.stuck: list[bytes] = []  # files that two attempts have left in the backlog
+        self._postponed: dict[bytes, float] = {}  # when each failed file is tried again
+        self._failure: StoreFails | None = None  # of the last attempt
 
-    def run(self) -> NoReturn:
-        pause_s = _LOOK_INTERVAL_S
-        while True:
-            time.sleep(pause_s)
-            try:
-                while self.step():
-                    pass
-                pause_s = _LOOK_INTERVAL_S
-            except CoreAway as error:
-                log.debug("the tier waits", extra=fields(error=str(error)))
-            except Exception as error:  # a thread that ended would stop the tier unseen
-                is_bug = not isinstance(error, QuorepoError | OSError)
-                log.error("the tier fails", extra=fields(error=str(error)), exc_info=is_bug)
-                pause_s = min(2 * pause_s, _RETRY_S_MAX)
-
-    def step(self) -> bool:
-        """Stores one batch. Returns whether more may be due."""
+    def step(self, cluster_id: str, backlog_bytes_max: int) -> bool:
+        """Stores one batch, and returns whether there was one. Raises StoreFails, CoreAway."""
         node, group = self._node, self._layout.group
-        cluster_id = node.cluster_if_leading(group)
-        batch = node.read(group, self._batch) if cluster_id else None
-        if batch is None or not (batch.files or batch.unneeded):
-            self._after = None
+        batch = node.read(group, lambda state: self._batch(state, backlog_bytes_max))
+        if batch is None:
+            if self._failure and self._postponed:
+                raise self._failure.with_traceback(None)
             return False
-        stored = store(batch, self._stores, self._layout, cluster_id)
+        try:
+            stored, self._failure = store(batch, self._stores, self._layout, cluster_id), None
+        except StoreFails as failure:
+            self._failure = failure
+            self._postpone({file.digest for _, file in batch.files})
+            raise
+        left = {file.digest for _, file in batch.files}.difference(stored.names)
+        again = left & self._postponed.keys()
+        self.stuck = sorted(again.union(self.stuck).difference(stored.names))
+        self._postpone(left)
         if stored.names or stored.unneeded:
-            node.propose(group, log_pb2.Command(stored=stored))
+            failpoint("tier.store.before_command")
+            # After an expiry's Release it is refused, and the next step looks at the files again.
+            if node.propose(group, log_pb2.Command(stored=stored)).tier.files:
+                self.stored_ms = time.time_ns() // 1_000_000
         return True
 
-    def _batch(self, connection: sqlite3.Connection) -> Batch | None:
-        if (tier := tier_of(connection)) is None:
+    def _postpone(self, names: set[bytes]) -> None:
+        self._postponed.update(dict.fromkeys(names, time.monotonic() + _POSTPONED_S))
+
+    def _batch(self, state: sqlite3.Connection, backlog_bytes_max: int) -> Batch | None:
+        if (tier := tier_of(state)) is None:
             return None
-        is_urgent = 2 * tier.new_bytes > self._backlog_bytes_max
-        # A quiet log's time stands still.
-        now_ms = max(load_position(connection).log_time_ms, time.time_ns() // 1_000_000)
+        now, waiting = time.monotonic(), {}
 
-        def due() -> Iterator[log_pb2.PackAddition]:
-            for one in backlog_after(connection, self._after):
-                if one.is_new and not is_urgent and one.arrived_ms > now_ms - _AGE_MS_MIN:
-                    return
-                self._after = one
-                yield one.file
+        def untried() -> Iterator[log_pb2.PackAddition]:
+            for file in _due(state, is_urgent=2 * tier.new_bytes > backlog_bytes_max):
+                if self._postponed.get(file.digest, now) > now:
+                    waiting[file.digest] = self._postponed[file.digest]
+                else:
+                    yield file
 
-        return next_batch(connection, due())
+        batch = next_batch(state, untried())
+        if batch.files or batch.unneeded:
+            return batch
+        self._postponed = waiting  # the others have left the backlog
+        self.stuck = [name for name in self.stuck if name in waiting]
+        return None
+
+
+def _due(state: sqlite3.Connection, *, is_urgent: bool) -> Iterator[log_pb2.PackAddition]:
+    """The oldest first. It reads one row while the backlog waits for its hour."""
+    # A quiet log's time stands still.
+    now_ms = max(load_position(state).log_time_ms, time.time_ns() // 1_000_000)
+    page = backlog_after(state, limit=1)
+    while page:
+        for one in page:
+            if one.is_new and not is_urgent and one.arrived_ms > now_ms - _AGE_MS_MIN:
+                return
+            yield one.file
+        page = backlog_after(state, page[-1])

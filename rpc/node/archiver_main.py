@@ -28,7 +28,7 @@ def _run() -> int:
     from quorepo.cluster.backup.archiver.archiver_tasks import Archiver
     from quorepo.cluster.backup.archiver.trial_schedule import TrialProcess, TrialSchedule
     from quorepo.cluster.tier.stores import TierAndArchive
-    from quorepo.cluster.tier.uploader import Uploader
+    from quorepo.cluster.tier.tier_tasks import TierTasks
     from quorepo.rpc.config.node_config import load_config
     from quorepo.rpc.config.sections import start_logging
     from quorepo.storage.disk.disk_space import DiskReserve
@@ -40,16 +40,14 @@ def _run() -> int:
     data_dir, storage = config.node.data_dir, config.storage
     space = DiskReserve(data_dir, storage.reserve_bytes, storage.reserve_inodes)
     node = OwnNode(arguments.runtime_dir / "core.sock", data_dir, space)
+    stores = TierAndArchive(config.tier, config.backup)
     if config.tier.url:
-        stores, layout = (
-            TierAndArchive(config.tier, config.backup),
-            GroupLayout(data_dir, _GROUP_STORAGE),
-        )
-        uploader = Uploader(node, stores, layout, config.tier.backlog_limit(space.total_bytes()))
+        limit = config.tier.backlog_limit(space.total_bytes())
+        tier = TierTasks(node, stores, GroupLayout(data_dir, _GROUP_STORAGE), limit)
         if not config.backup.url:
-            uploader.run()
-        threading.Thread(target=uploader.run, name="tier", daemon=True).start()
-    archiver = Archiver(config.backup, node)
+            tier.run()
+        threading.Thread(target=tier.run, name="tier", daemon=True).start()
+    archiver = Archiver(config.backup, node, (lambda: stores.tier) if config.tier.url else None)
     trial = TrialProcess(arguments.config, data_dir)
     schedule = TrialSchedule(config.backup.verify_interval_s, trial.run)
 

@@ -9,9 +9,11 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import hashlib
+import itertools
 import logging
 import sqlite3
 import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,18 +23,23 @@ from quorepo.cluster.backup.archive.blob_copies import (
     PACKS,
     Blob,
     PackPlaces,
+    by_size,
+    carry_over,
     download,
     upload,
     upload_packs,
 )
 from quorepo.cluster.backup.archive.catalog import Catalog, Source
-from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged, TierFails
 from quorepo.cluster.backup.archive.needed_files import holdings, needed_files
+from quorepo.cluster.backup.archive.tier_store import TierStore
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.state.database import connect_reader
 from quorepo.cluster.state.machine import load_position
+from quorepo.cluster.state.tier_lookups import stored_among, tier_of
 from quorepo.internal.v1 import archive_pb2, log_pb2
+from quorepo.storage.errors import QuorepoError
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
@@ -41,6 +48,9 @@ logger = logging.getLogger(__name__)
 _BUSY_TIMEOUT_S = 5.0
 # An expiry may mark packs that no record names yet. A base that took longer looks again.
 _STOCK_AGE_S_MAX = 3600.0
+
+OpenTier = Callable[[], TierStore]
+_Held = tuple[str, log_pb2.PackAddition]  # a pack, with a repository that has it
 
 
 class WrittenBase(NamedTuple):
@@ -74,11 +84,18 @@ class Stock:
         return is_listed and log.segment_name(source.segment) not in self._marks
 
 
-def write_base(log: ArchivedLog, state: Path, places: PackPlaces, parts_max: int) -> WrittenBase:
+def write_base(
+    log: ArchivedLog,
+    state: Path,
+    places: PackPlaces,
+    parts_max: int,
+    open_tier: OpenTier | None = None,
+) -> WrittenBase:
     """Archives `state`, a copy of the group's state in a scratch folder of its own.
 
     The log must be archived, or skipped, up to the state's index. A
-    merged pack with more than `parts_max` parts is uploaded itself.
+    merged pack with more than `parts_max` parts is uploaded itself. Evicted packs come from the
+    tier; raises TierFails.
     """
     catalog = state.with_name("catalog.sqlite3")
     with contextlib.closing(connect_reader(state, _BUSY_TIMEOUT_S)) as connection:
@@ -91,7 +108,8 @@ def write_base(log: ArchivedLog, state: Path, places: PackPlaces, parts_max: int
                 catalog.unlink(missing_ok=True)
                 with contextlib.closing(Catalog(catalog)) as own:
                     lacking = _fill(own, known, Stock(log), connection, parts_max)
-                lost = upload_packs(log.archive, lacking, places)
+                rest = _upload_stored(log.archive, connection, lacking, places, open_tier)
+                lost = upload_packs(log.archive, rest, places)
                 for _, pack in lacking:
                     known.add(Source(pack))
         base.pack_bytes = sum(p.pack_bytes + p.index_bytes for _, p in needed_files(connection))
@@ -152,7 +170,7 @@ def _fetch_newest_catalog(
 
 def _fill(
     own: Catalog, known: Catalog, stock: Stock, state: sqlite3.Connection, parts_max: int
-) -> list[tuple[str, log_pb2.PackAddition]]:
+) -> list[_Held]:
     """Enters the state's packs; returns those to upload, each with a repository that has it."""
     lacking = []
     # The cluster may still have a repository that was purged only from the archive.
@@ -160,7 +178,9 @@ def _fill(
     for repository_id, pack in needed_files(state):
         if pack.digest not in wanted:
             continue
-        sources = known.sources(pack.digest)
+        # Parts have other digests, so only the pack itself can heal the tier (its rule S3).
+        is_stored = bool(stored_among(state, [pack.digest]))
+        sources = [Source(pack)] if is_stored else known.sources(pack.digest)
         if not 0 < len(sources) <= parts_max or not all(map(stock.has, sources)):
             sources = [Source(pack)]
             lacking.append((repository_id, pack))
@@ -168,6 +188,36 @@ def _fill(
             own.add(source)
         own.add_merge(pack.digest, [source.pack.digest for source in sources])
     return lacking
+
+
+def _upload_stored(
+    archive: Archive,
+    state: sqlite3.Connection,
+    packs: Sequence[_Held],
+    places: PackPlaces,
+    open_tier: OpenTier | None,
+) -> Sequence[_Held]:
+    """Uploads the stored packs from their repository or from the tier. Returns the other packs."""
+    if open_tier is None or (row := tier_of(state)) is None:
+        return packs
+    stored = {one.digest for one in stored_among(state, (pack.digest for _, pack in packs))}
+
+    def from_disk(held: _Held) -> _Held | None:
+        own_place = itertools.islice(places(held[0], held[1].digest), 1)  # the rest is a search
+        return None if upload(archive, Blob.of_pack(held[1]), own_place) else held
+
+    def from_tier(held: _Held) -> _Held | None:
+        return None if carry_over(tier, archive, Blob.of_pack(held[1])) else held
+
+    left = [held for held in packs if held[1].digest in stored]
+    if left := list(filter(None, by_size(from_disk, left, lambda held: held[1]))):
+        try:
+            tier = open_tier()
+            tier.check_id(row.tier_id)  # an empty mount has lost nothing
+        except QuorepoError as error:
+            raise TierFails(error.message) from error
+        left = list(filter(None, by_size(from_tier, left, lambda held: held[1])))
+    return left + [held for held in packs if held[1].digest not in stored]
 
 
 def _upload_file(archive: Archive, path: Path) -> archive_pb2.BaseFile:

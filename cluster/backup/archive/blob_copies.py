@@ -19,7 +19,7 @@ from typing import BinaryIO
 
 from quorepo.cluster.backup.archive.derived_piece import upload_derived
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
-from quorepo.cluster.backup.archive.vault import Archive, side_by_side
+from quorepo.cluster.backup.archive.vault import A, Archive, B, side_by_side
 from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.disk.lfs_files import lfs_oid
 
@@ -75,20 +75,25 @@ class Blob:
         return f"{copy}.{len(self.pieces(copy))}"
 
 
+def lacking_pieces(archive: Archive, blob: Blob) -> tuple[str, list[int]]:
+    """The copy that a writer counts on, and the numbers of the pieces that it lacks."""
+    # The mark comes first here, and goes last in an expiry. So a copy that is being deleted never
+    # looks both whole and unmarked.
+    copy = next(name for name in blob.copy_names() if not archive.is_marked(name))
+    present = side_by_side(archive.bucket.exists, blob.pieces(copy))
+    return copy, [number for number, exists in enumerate(present) if not exists]
+
+
 def upload(archive: Archive, blob: Blob, places: Iterable[Sequence[Path]]) -> bool:
     """Makes sure that the archive has a whole copy without a mark.
 
     `places` are where this disk may have the blob's files. Returns False if the archive lacks the
     blob and no place has the right bytes.
     """
-    # The mark comes first here, and goes last in an expiry. So a copy that is being deleted never
-    # looks both whole and unmarked.
-    copy = next(name for name in blob.copy_names() if not archive.is_marked(name))
-    pieces = blob.pieces(copy)
-    present = side_by_side(archive.bucket.exists, pieces)
-    lacking = [number for number, exists in enumerate(present) if not exists]
+    copy, lacking = lacking_pieces(archive, blob)
     if not lacking:
         return True
+    pieces = blob.pieces(copy)
     with _opened(blob, places) as files:
         if not files:
             return False
@@ -103,6 +108,31 @@ def upload(archive: Archive, blob: Blob, places: Iterable[Sequence[Path]]) -> bo
     return True
 
 
+def carry_over(source: Archive, target: Archive, blob: Blob) -> bool:
+    """`upload` from another store, without room on a disk. Returns False if both lack the blob."""
+    copy, lacking = lacking_pieces(target, blob)
+    if not lacking:
+        return True
+    sound = next((one for one in stored_copies(source, blob) if is_sound(source, blob, one)), None)
+    if sound is None:
+        return False
+    with contextlib.suppress(ArchiveDamaged):  # no copy needs its derived files
+        if blob.kind == PACKS and (derived := source.read(blob.derived_piece(sound))):
+            target.create(blob.derived_piece(copy), derived, compress=False)
+
+    def send(number: int) -> bool:
+        try:
+            piece = source.read(f"{sound}.{number}")
+        except ArchiveDamaged:
+            piece = None
+        if piece is not None:
+            target.create(f"{copy}.{number}", piece, compress=False)
+        return piece is not None
+
+    sent = list(side_by_side(send, lacking, _PIECES_AT_ONCE))
+    return all(sent)
+
+
 def upload_packs(
     archive: Archive, packs: Sequence[tuple[str, log_pb2.PackAddition]], places: PackPlaces
 ) -> list[tuple[str, bytes]]:
@@ -112,10 +142,15 @@ def upload_packs(
         key = item[0], item[1].digest
         return None if upload(archive, Blob.of_pack(item[1]), places(*key)) else key
 
-    small = (item for item in packs if item[1].pack_bytes <= _SMALL_BYTES)
-    large = (item for item in packs if item[1].pack_bytes > _SMALL_BYTES)
-    done = itertools.chain(side_by_side(lost, small), side_by_side(lost, large, 4))
-    return [key for key in done if key]
+    return [key for key in by_size(lost, packs, lambda item: item[1]) if key]
+
+
+def by_size(
+    work: Callable[[A], B], items: Sequence[A], pack_of: Callable[[A], log_pb2.PackAddition]
+) -> Iterator[B]:
+    """`side_by_side` for many small packs at a time, and then for a few large ones."""
+    yield from side_by_side(work, (i for i in items if pack_of(i).pack_bytes <= _SMALL_BYTES))
+    yield from side_by_side(work, (i for i in items if pack_of(i).pack_bytes > _SMALL_BYTES), 4)
 
 
 def has_content(blob: Blob, paths: Sequence[Path]) -> bool:

@@ -19,6 +19,10 @@ class ArchiveRefused(ArchiveUnavailable):
         self.cause = cause
 
 
+class TierFails(Unavailable):
+    """The archive needs an evicted file, and the tier does not give it. The cause is chained."""
+
+
 class ArchiveDamaged(Rejected):
     """One object is missing or has wrong bytes. The other objects may be sound."""
 

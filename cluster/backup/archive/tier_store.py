@@ -6,13 +6,23 @@ cluster/tier/DESIGN.md lists the names of its objects.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from quorepo.cluster.backup.archive.blob_copies import Blob, is_sound, upload
+from quorepo.cluster.backup.archive.blob_copies import (
+    Blob,
+    carry_over,
+    is_sound,
+    lacking_pieces,
+    upload,
+)
 from quorepo.cluster.backup.archive.bucket import INCOMING, PROBE
-from quorepo.cluster.backup.archive.faults import ArchiveUnavailable, ArchiveUnusable
-from quorepo.cluster.backup.archive.vault import Archive, side_by_side
+from quorepo.cluster.backup.archive.faults import (
+    ArchiveDamaged,
+    ArchiveUnavailable,
+    ArchiveUnusable,
+)
+from quorepo.cluster.backup.archive.vault import Archive
 
 ID, CLUSTERS = "tier", "clusters"
 _COPIES_TRIED = 3
@@ -45,37 +55,52 @@ class TierStore(Archive):
 
     def check_id(self, tier_id: bytes) -> None:
         """Raises ArchiveUnusable unless this place is the tier that the log names."""
-        found = self.read(ID)
-        if found != tier_id:
+        if (found := self._id()) != tier_id:
             raise ArchiveUnusable(
-                "tier.url names " + ("a place without a tier" if found is None else "another tier"),
+                "tier.url names " + ("another tier" if found else "a place without a tier's id"),
                 next_step="give all nodes the same tier.url, and check that a folder is mounted",
             )
 
     def register(self, cluster_id: str) -> None:
         """From now on no other cluster's expiry deletes anything."""
-        self.create(f"{CLUSTERS}/{cluster_id}")
+        if not self.bucket.exists(name := f"{CLUSTERS}/{cluster_id}"):
+            self.create(name)
+            if not self.bucket.exists(name):
+                raise ArchiveUnavailable(f"the store acknowledged {name}, but does not have it")
 
     def clusters(self) -> set[str]:
         return {one.name.rpartition("/")[2] for one in self.bucket.listing(CLUSTERS)}
 
     def has_copy(self, blob: Blob) -> bool:
         """Whether a copy without a mark has all its pieces. It reads none of them."""
-        return all(side_by_side(self.bucket.exists, blob.pieces(self._current_copy(blob))))
+        return not lacking_pieces(self, blob)[1]
 
     def put(self, blob: Blob, places: Sequence[Sequence[Path]]) -> bool:
         """Makes sure of a copy without a mark, and reads it back (rule S2).
 
         Returns False if the tier has no sound copy and no place has the right bytes.
         """
+        return self._put(blob, lambda: upload(self, blob, places))
+
+    def put_from(self, source: Archive, blob: Blob) -> bool:
+        """`put` with the bytes of any sound copy in `source`, which may be this tier."""
+        return self._put(blob, lambda: carry_over(source, self, blob))
+
+    def _put(self, blob: Blob, write: Callable[[], bool]) -> bool:
         for _ in range(_COPIES_TRIED):
-            if not upload(self, blob, places):
+            if not write():
                 return False
             copy = self._current_copy(blob)
             if is_sound(self, blob, copy):
                 return True
             self.mark(copy, "damaged")
         raise ArchiveUnavailable(f"the store lost or damaged {_COPIES_TRIED} copies of {blob.name}")
+
+    def _id(self) -> bytes | None:
+        try:
+            return self.read(ID)
+        except ArchiveDamaged:
+            return None  # it proves as little as a missing id
 
     def _current_copy(self, blob: Blob) -> str:
         return next(name for name in blob.copy_names() if not self.is_marked(name))

@@ -108,6 +108,9 @@ def side_by_side(work: Callable[[A], B], items: Iterable[A], width: int = 32) ->
 
     Each call may hold an object of several MiB, so work on several objects takes a smaller width.
     """
+    if isinstance(items, list) and len(items) <= 1:  # most blobs; a thread costs more than the call
+        yield from map(work, items)
+        return
     with ThreadPoolExecutor(width, thread_name_prefix="archive") as pool:
         running: collections.deque[Future[B]] = collections.deque()
         for item in items:

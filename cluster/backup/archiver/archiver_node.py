@@ -60,11 +60,21 @@ class OwnNode:
     def report(self, report: archiver_pb2.ArchiverReport) -> None:
         _call(self._stub.ReportBackup, report)
 
-    def cluster_if_leading(self, group: int) -> str:
-        """The cluster's id while this node leads the group, else empty."""
-        status = _call(self._stub.GetStatus, core_pb2.CoreStatusRequest(this_node_only=True))
-        leads = any(one.group == group and one.role == "leader" for one in status.groups)
-        return status.cluster_id if leads else ""
+    def report_tier(self, report: archiver_pb2.TierReport) -> None:
+        _call(self._stub.ReportTier, report)
+
+    def status(self, *, with_peers: bool = False) -> core_pb2.CoreStatus:
+        request = core_pb2.CoreStatusRequest(this_node_only=not with_peers)
+        return _call(self._stub.GetStatus, request)
+
+    def load(self, group: int, repository_id: str, digest: bytes) -> None:
+        """Lets the core bring a stored file, from a peer if need be. It may not find the file."""
+        request = core_pb2.LoadRequest(group=group, repository_id=repository_id)
+        if oid := lfs_oid(digest):
+            request.lfs_oids.append(oid)
+        answer = core_pb2.LoadResponse()
+        while not (answer.lease_ms or answer.problem):
+            answer = _call(self._stub.Load, request)
 
     def propose(self, group: int, command: log_pb2.Command) -> log_pb2.Result:
         """Orders a command whose repeat is harmless. Raises CoreAway unless it was applied."""

@@ -15,11 +15,13 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NoReturn
 
+from quorepo.cluster.backup.archive.bases import OpenTier
 from quorepo.cluster.backup.archive.faults import (
     ArchiveDamaged,
     ArchiveRefused,
     ArchiveUnavailable,
     ArchiveUnusable,
+    TierFails,
 )
 from quorepo.cluster.backup.archive.replay import oldest_moment
 from quorepo.cluster.backup.archive.upkeep.trial_report import last_verification
@@ -48,8 +50,10 @@ _FEW_OBJECTS = 1000  # one request lists them
 class Archiver:
     """Waits for the core when it is made."""
 
-    def __init__(self, config: BackupSection, node: OwnNode) -> None:
-        self._config, self._node = config, node
+    def __init__(
+        self, config: BackupSection, node: OwnNode, open_tier: OpenTier | None = None
+    ) -> None:
+        self._config, self._node, self._open_tier = config, node, open_tier
         self.view = self._ask_core(0)
         self._groups = sorted(self.view.groups)
         self._timeline: OwnTimeline | None = None
@@ -126,7 +130,7 @@ class Archiver:
             return
         try:
             led = self._led[group] = self._current(group) or LedGroup(
-                self._own_timeline(), group, view, self._config, self._report
+                self._own_timeline(), group, view, self._config, self._report, self._open_tier
             )
             led.upload()
         except ArchiveUnusable:
@@ -247,6 +251,8 @@ def _problem_of(error: Exception, url: str) -> archiver_pb2.ArchiverProblem:
         what, step = error.cause, error.next_step
     elif isinstance(error, ArchiveUnavailable):
         what, step = "the store fails", f"check backup.url, the credentials and the store; {look}"
+    elif isinstance(error, TierFails):
+        what, step = "a base needs evicted files, and the tier fails", "quorepo tier status"
     elif isinstance(error, NoVerdict):
         what, step = "the trial restore gave no verdict", f"run quorepo backup verify; {look}"
     else:

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Stamp
-from quorepo.cluster.backup.archive.bases import write_base
+from quorepo.cluster.backup.archive.bases import OpenTier, write_base
 from quorepo.cluster.backup.archive.core_feed import now_ms
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.replay import time_text
@@ -46,11 +46,12 @@ class LedGroup:
         view: archiver_pb2.CoreBackupGroup,
         config: BackupSection,
         on_progress: Callable[[], None],
+        open_tier: OpenTier | None = None,
     ) -> None:
         self.view = view  # the caller keeps it current
         self._timeline, self._node, self._config = timeline, timeline.node, config
         self._record = timeline.secure()
-        self._on_progress = on_progress
+        self._on_progress, self._open_tier = on_progress, open_tier
         self._log = ArchivedLog(timeline.archive, self._record.number, group)
         self._upload = LogUpload(
             self._log, self._node, on_progress=on_progress, on_gap=self._note_broken
@@ -180,7 +181,9 @@ class LedGroup:
             index = self._node.copy_state(group, state)
             self._node.read_index(group)  # the core hears of an applied entry after the state
             self._upload.archive_up_to(index)
-            written = write_base(self._log, state, self._upload.places, self._config.parts_max)
+            written = write_base(
+                self._log, state, self._upload.places, self._config.parts_max, self._open_tier
+            )
         # A file may have come back during the base, so it is useless only at its second failure.
         self._lost = {k: self._files(*k) if k in self._lost else set() for k in written.lost}
         self._adopt(written.stamp).check(index, again=False)

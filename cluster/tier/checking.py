@@ -1,0 +1,161 @@
+"""Compares the tier with the stored files, and replaces what is missing, marked or damaged."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import random
+import sqlite3
+import threading
+import time
+from collections.abc import Iterator, Sequence
+
+from quorepo.cluster.backup.archive.blob_copies import (
+    PIECE_BYTES,
+    Blob,
+    by_size,
+    is_sound,
+    lacking_pieces,
+)
+from quorepo.cluster.backup.archive.vault import MARKS
+from quorepo.cluster.backup.archiver.archiver_node import OwnNode
+from quorepo.cluster.state.machine import load_position
+from quorepo.cluster.state.tier_lookups import Tier, holders_of, stored_after, stored_among
+from quorepo.cluster.tier.cached_disk import StoreFails
+from quorepo.cluster.tier.stores import TierAndArchive, for_everybody
+from quorepo.cluster.tier.storing import places
+from quorepo.internal.v1 import archiver_pb2, log_pb2
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_SAMPLE_FILES, _SAMPLE_BYTES = 100, 1024**3  # that one check reads
+_LOST_MAX, _HOLDERS_MAX = 100, 10  # in the report
+
+_File = log_pb2.PackAddition
+
+
+class Check:
+    """One pass over the stored files, for one thread. A step that fails may be repeated."""
+
+    def __init__(
+        self, node: OwnNode, stores: TierAndArchive, layout: GroupLayout, tier: Tier, cluster: str
+    ) -> None:
+        self.result = archiver_pb2.TierCheck()
+        self._node, self._stores, self._layout = node, stores, layout
+        self._tier, self._cluster_id = tier, cluster
+        self._after = b""
+        self._sample: list[_File] = []
+        self._loading = threading.Lock()
+        # The names of LFS files sort among those of the packs in one folder.
+        self._listed = functools.lru_cache(maxsize=2)(self._list)
+
+    def step(self) -> bool:
+        """Checks a page of files, at last the sample. Returns whether more is left.
+
+        Raises StoreFails, CoreAway.
+        """
+        page = self._node.read(self._layout.group, lambda state: stored_after(state, self._after))
+        self._stores.check(self._tier.tier_id, self._cluster_id)  # an empty mount has lost nothing
+        with for_everybody():
+            suspects = list(self._unlisted(page) if page else self._damaged())
+        self._heal_all(suspects)
+        if not page:
+            self.result.ended_ms = time.time_ns() // 1_000_000
+            return False
+        share = _SAMPLE_FILES / max(1, self._tier.stored_files)
+        names = {file.digest for file in suspects}
+        self._sample += [f for f in page if random.random() < share and f.digest not in names]  # noqa: S311
+        self._after = page[-1].digest
+        self.result.files += len(page)
+        return True
+
+    def _list(self, folder: str) -> tuple[dict[str, int], set[str]]:
+        """The sizes and the marks in one of 512 folders, so that memory stays small."""
+        listing = self._stores.tier.bucket.listing
+        marks = {one.name.removeprefix(f"{MARKS}/") for one in listing(f"{MARKS}/{folder}")}
+        return {one.name: one.size_bytes for one in listing(folder)}, marks
+
+    def _unlisted(self, page: Sequence[_File]) -> Iterator[_File]:
+        """Files with a piece that is absent or too short. A listing may be out of date."""
+        for file in page:
+            blob = Blob.of_pack(file)
+            sizes, marks = self._listed(blob.name.rpartition("/")[0])
+            if any(
+                sizes.get(piece, 0) < min(PIECE_BYTES, blob.size_bytes - number * PIECE_BYTES)
+                for number, piece in enumerate(blob.pieces(blob.current_copy(marks)))
+            ):
+                yield file
+
+    def _damaged(self) -> Iterator[_File]:
+        read_bytes = 0
+        for file in random.sample(self._sample, len(self._sample)):
+            if read_bytes >= _SAMPLE_BYTES:
+                return
+            read_bytes += Blob.of_pack(file).size_bytes
+            if not self._is_sound(file):
+                yield file
+
+    def _is_sound(self, file: _File) -> bool:
+        tier, blob = self._stores.tier, Blob.of_pack(file)
+        copy, lacking = lacking_pieces(tier, blob)
+        return not lacking and is_sound(tier, blob, copy)
+
+    def _heal_all(self, files: Sequence[_File]) -> None:
+        loaded: set[str | bytes] = set()
+
+        def heal(item: tuple[_File, list[str]]) -> tuple[_File, list[str], bool] | None:
+            with for_everybody():
+                if self._is_sound(item[0]):
+                    return None
+            return *item, self._heal(item[0], item[1][0], loaded)
+
+        needed = self._node.read(self._layout.group, lambda state: _needed(state, files))
+        ends = list(filter(None, by_size(heal, needed, lambda item: item[0])))
+        if any(not is_healed for _, _, is_healed in ends):  # or the whole tier has just vanished
+            self._stores.check(self._tier.tier_id, self._cluster_id)
+        for file, holders, is_healed in ends:
+            if is_healed:
+                log.warning("a file of the tier was written anew", extra=fields(file=file.digest))
+                self.result.healed_files += 1
+            else:
+                told = fields(file=file.digest, repositories=holders)
+                log.error("a stored file is lost", extra=told)
+                self.result.lost_files += 1
+                if len(self.result.lost) < _LOST_MAX:
+                    self.result.lost.add(name=file.digest, repository_ids=holders)
+
+    def _heal(self, file: _File, holder: str, loaded: set[str | bytes]) -> bool:
+        """From this disk, a marked copy, the archive, or a peer's disk."""
+        tier, blob = self._stores.tier, Blob.of_pack(file)
+        on_disk, failure = places(self._layout, holder, file), None
+        with for_everybody():
+            if tier.put(blob, on_disk) or tier.put_from(tier, blob):
+                return True
+        try:
+            with for_everybody("backup"):
+                if self._stores.archive and tier.put_from(self._stores.archive, blob):
+                    return True
+        except StoreFails as error:
+            failure = error
+        unit = holder if file.index_digest else file.digest  # one load brings all packs
+        with self._loading:
+            if unit not in loaded:
+                self._node.load(self._layout.group, holder, file.digest)
+                loaded.add(unit)
+        with for_everybody():
+            is_healed = tier.put(blob, on_disk)
+        if failure and not is_healed:
+            raise failure  # the archive may have it
+        return is_healed
+
+
+def _needed(state: sqlite3.Connection, files: Sequence[_File]) -> list[tuple[_File, list[str]]]:
+    """Leaves out the files that no repository has: an expiry or a purge may be deleting them."""
+    now_ms = load_position(state).log_time_ms
+    held = (
+        (file, holders_of(state, file.digest, now_ms, _HOLDERS_MAX))
+        for file in stored_among(state, (file.digest for file in files))
+    )
+    return [item for item in held if item[1]]

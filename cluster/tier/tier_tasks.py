@@ -1,0 +1,196 @@
+"""The tier's threads in the archiver: every node checks the id, and the leader stores and heals.
+
+The first thread only talks to the core, so a store that hangs does not look like a dead archiver.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import sqlite3
+import threading
+import time
+from collections.abc import Callable
+from typing import NamedTuple, NoReturn
+
+from quorepo.cluster.backup.archive.core_feed import now_ms
+from quorepo.cluster.backup.archive.faults import ArchiveRefused, ArchiveUnusable
+from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
+from quorepo.cluster.state.tier_lookups import Tier, tier_of
+from quorepo.cluster.tier.cached_disk import StoreFails
+from quorepo.cluster.tier.checking import Check
+from quorepo.cluster.tier.stores import TierAndArchive
+from quorepo.cluster.tier.uploader import Uploader
+from quorepo.internal.v1 import archiver_pb2
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.lfs_files import described
+from quorepo.storage.errors import QuorepoError
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_TICK_S = 1.0
+_RETRY_S_MAX = 5.0
+_ID_INTERVAL_S = _PEERS_INTERVAL_S = 30.0
+_CHECK_INTERVAL_S = 86_400.0
+_LOST_PAUSE_S_MIN, _LOST_PAUSE_FACTOR = 30.0, 20  # a node or the backup may bring lost files back
+
+
+class _Role(NamedTuple):
+    """What this node is to an enabled tier."""
+
+    tier: Tier
+    cluster_id: str
+    leading_term: int  # 0: it does not lead the storage group
+
+
+class TierTasks:
+    """Each task is a step that returns whether it has more to do at once."""
+
+    def __init__(
+        self, node: OwnNode, stores: TierAndArchive, layout: GroupLayout, backlog_bytes_max: int
+    ) -> None:
+        self._node, self._stores, self._layout = node, stores, layout
+        self._uploader = Uploader(node, stores, layout)
+        self._role: _Role | None = None  # None: it must leave the store alone
+        self._problems: dict[str, archiver_pb2.ArchiverProblem] = {}
+        self._own_limit = self._lowest_limit = backlog_bytes_max
+        self._reached_ms = 0
+        self._id_due_at = self._peers_due_at = self._check_due_at = -math.inf
+        self._check: Check | None = None  # under way
+        self._check_began_at = 0.0
+        self._checked_in = (0, 0)  # the term and the epoch
+        self._checked: archiver_pb2.TierCheck | None = None
+
+    def run(self) -> NoReturn:
+        """Runs until the process is killed, which is safe at any moment."""
+        for step in (self.reach, self.upload, self.check):
+            name = f"tier {step.__name__}"
+            threading.Thread(target=self._repeat, args=(step,), name=name, daemon=True).start()
+        while True:
+            self.attempt(self.look)
+            with contextlib.suppress(CoreAway):  # the next tick repeats it
+                self._node.report_tier(self.report())
+            time.sleep(_TICK_S)
+
+    def look(self) -> bool:
+        """Learns this node's role. A superseded cluster has none."""
+        status = self._node.status()
+        own = next((one for one in status.groups if one.group == self._layout.group), None)
+        if own is None or status.condition.superseded_by or status.condition.awaits_archive:
+            self._role = None
+        else:
+            tier, term = self._node.read(own.group, tier_of), own.term * (own.role == "leader")
+            self._role = tier and _Role(tier, status.cluster_id, term)
+        return False
+
+    def reach(self) -> bool:
+        """Rule S4 on every node: it registers a new cluster, and shows a wrong URL or key early."""
+        if (role := self._role) and time.monotonic() >= self._id_due_at:
+            try:
+                self._stores.check(role.tier.tier_id, role.cluster_id)
+            except StoreFails as failure:
+                if isinstance(failure.__cause__, ArchiveUnusable):  # more than the id may be gone
+                    self._checked_in = (0, 0)
+                raise
+            self._reached_ms, self._id_due_at = now_ms(), time.monotonic() + _ID_INTERVAL_S
+        return False
+
+    def upload(self) -> bool:
+        if not (role := self._role) or not role.leading_term:
+            return False
+        if role.tier.new_bytes and time.monotonic() >= self._peers_due_at:
+            # The node with the smallest disk is the first to refuse pushes.
+            views = self._node.status(with_peers=True).views
+            limits = [view.tier.report.backlog_bytes_max for view in views]
+            self._lowest_limit = min([self._own_limit, *filter(None, limits)])
+            self._peers_due_at = time.monotonic() + _PEERS_INTERVAL_S
+        return self._uploader.step(role.cluster_id, self._lowest_limit)
+
+    def check(self) -> bool:
+        """Each day, and in each new term or epoch: a recovery or an expiry may have left gaps."""
+        if not (role := self._role) or not role.leading_term:
+            self._check = self._checked = None
+            return False
+        period = role.leading_term, role.tier.epoch
+        is_due = self._check is None and time.monotonic() >= self._check_due_at
+        if is_due or period != self._checked_in:
+            self._check = Check(self._node, self._stores, self._layout, role.tier, role.cluster_id)
+            self._checked_in, self._check_began_at = period, time.monotonic()
+        if self._check is None:
+            return False
+        if self._check.step():
+            return True
+        self._check, self._checked, now = None, self._check.result, time.monotonic()
+        pause_s = max(_LOST_PAUSE_S_MIN, _LOST_PAUSE_FACTOR * (now - self._check_began_at))
+        self._check_due_at = now + _CHECK_INTERVAL_S
+        if self._checked.lost_files:
+            self._check_due_at = min(self._check_due_at, now + pause_s)
+        return False
+
+    def report(self) -> archiver_pb2.TierReport:
+        checked, role = self._checked, self._role
+        problems = {one.what: one for one in list(self._problems.values())}  # tasks share causes
+        report = archiver_pb2.TierReport(
+            problems=problems.values(),
+            reached_ms=self._reached_ms,
+            stored_ms=self._uploader.stored_ms,
+            check=checked,
+            backlog_bytes_max=self._own_limit,
+        )
+        if role and role.leading_term and (stuck := self._uploader.stuck):
+            report.problems.add(
+                what=f"{len(stuck)} files of the backlog cannot be stored",
+                detail=", ".join(map(described, stuck[:10])),
+                next_step="quorepo cluster verify repairs files that this node's disk has lost; "
+                "the node's log shows other causes",
+            )
+        if checked and checked.lost_files:
+            report.problems.add(
+                what=f"{checked.lost_files} stored files are lost: neither the tier, the backup "
+                "nor a reachable node has them",
+                next_step="start all nodes, or bring the objects back into the store; quorepo tier "
+                "status names the repositories",
+            )
+        return report
+
+    def _repeat(self, step: Callable[[], bool]) -> None:
+        pause_s = _TICK_S
+        while True:
+            if not self.attempt(step):
+                has_failed = step.__name__ in self._problems
+                pause_s = min(2 * pause_s, _RETRY_S_MAX) if has_failed else _TICK_S
+                time.sleep(pause_s)
+
+    def attempt(self, step: Callable[[], bool]) -> bool:
+        """Keeps a step's problem until the step succeeds."""
+        name = step.__name__
+        try:
+            has_more = step()
+        except CoreAway as error:
+            log.debug("the tier waits", extra=fields(task=name, error=str(error)))
+            return False
+        except Exception as error:  # a thread that ended would stop the tier unseen
+            problem, before = _problem_of(error), self._problems.get(name)
+            if before is None or before.what != problem.what:
+                is_bug = not isinstance(error, QuorepoError | OSError | sqlite3.Error)
+                told = fields(task=name, error=problem.detail)
+                log.error("the tier fails", extra=told, exc_info=is_bug)
+            self._problems[name] = problem
+            return False
+        if self._problems.pop(name, None):
+            log.info("the tier's problem has ended", extra=fields(task=name))
+        return has_more
+
+
+def _problem_of(error: Exception) -> archiver_pb2.ArchiverProblem:
+    what, cause, step = "the archiver fails", error, "look at the node's disk and log"
+    if isinstance(error, StoreFails):
+        what, step = error.message, error.next_step or "check the store and the link to it"
+        if isinstance(error.__cause__, Exception):
+            cause = error.__cause__
+        if isinstance(cause, ArchiveRefused | ArchiveUnusable):
+            step = cause.next_step
+    detail = cause.message if isinstance(cause, QuorepoError) else str(cause)
+    return archiver_pb2.ArchiverProblem(what=what, detail=detail[:1000], next_step=step)
