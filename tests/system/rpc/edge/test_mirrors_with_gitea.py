@@ -39,6 +39,8 @@ def test_a_team_moves_in_and_keeps_a_way_back(tmp_path):
             subprocess.run(["bash", "-ec", step], cwd=tmp_path, env=environment, check=True)
 
         work = LfsTree(tmp_path / "work")
+        work.commit("empty")
+        work.git("push", "--no-verify", old, "main")  # creates the repository
         work.commit("first", {"a.bin": b"a" * 300_000})
         work.git("tag", "--annotate", "--message=release", "v1")
         work.git("push", old, "main", "v1", "main:topic")
