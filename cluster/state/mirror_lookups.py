@@ -49,5 +49,8 @@ def mirrors_below(
 
 def counters(connection: Connection, repository_ids: list[str]) -> list[tuple[str, int]]:
     """The revision counters of those repositories that this group has."""
-    query = "SELECT r.id, counter FROM json_each(?) CROSS JOIN repositories r ON r.id = value"
+    query = (
+        "SELECT repository_id, counter FROM json_each(?)"
+        " CROSS JOIN repositories ON repository_id = value"
+    )
     return connection.execute(query, (json.dumps(repository_ids),)).fetchall()
