@@ -72,7 +72,8 @@ def test_an_export_and_a_recovery_keep_cold_data_and_only_the_successor_expires(
         check_export(demo, config, tmp_path)
 
         tier.rename(tmp_path / "unmounted")
-        assert told(demo, "cluster", "recover", *config, "--yes")["damaged"] == []
+        recover = ["cluster", "recover", *config, "--force", "--cluster-name", old]
+        assert told(demo, *recover)["damaged"] == []
         (tmp_path / "unmounted").rename(tier)
         assert not list(demo.nodes["n1"].data_dir.rglob("*.pack"))
         demo.restart("n1")
