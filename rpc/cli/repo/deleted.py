@@ -20,6 +20,7 @@ from quorepo.rpc.cli.common.options import (
     request_id_option,
 )
 from quorepo.rpc.cli.common.output import emit, emit_done, moment, note, print_table, say
+from quorepo.rpc.cli.common.tier_copies import tell_tier_copies
 
 if TYPE_CHECKING:
     from quorepo import Client
@@ -212,25 +213,13 @@ def purge(path: str, repository_id: str, dry_run: bool, yes: bool, settings: Set
         plan = client.repositories.purge(repository_id, path=path, dry_run=True)
         name = f"{plan.path} ({plan.repository_id})"
         _tell_copies(plan)
-        if _has_tier(client):
-            click.echo("the tier keeps its files until: quorepo tier expire", err=True)
+        tell_tier_copies(client)
         if not dry_run:
             again = f"quorepo repo purge --id {plan.repository_id} --yes"
             confirm(f"Purge the deleted repository {name} for good?", yes=yes, again=again)
             client.repositories.purge(plan.repository_id)
     document = {**dataclasses.asdict(plan), "revision": str(plan.revision), "purged": not dry_run}
     emit_done(document, settings.output, f"{name} {'would be' if dry_run else 'is'} purged")
-
-
-def _has_tier(client: Client) -> bool:
-    from quorepo.errors import ApiError
-
-    try:
-        return client.tier.status().enabled
-    except ApiError as error:
-        if error.code != "UNIMPLEMENTED":  # an older node
-            raise
-        return False
 
 
 def _tell_copies(plan: Purge) -> None:

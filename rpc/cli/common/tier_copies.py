@@ -1,0 +1,22 @@
+"""Tells the operator of a purge that the tier needs a step of its own."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from quorepo.rpc.cli.common.output import note
+
+if TYPE_CHECKING:
+    from quorepo import Client
+
+
+def tell_tier_copies(client: Client) -> None:
+    """Says nothing if the cluster has no tier."""
+    from quorepo.errors import ApiError
+
+    try:
+        if client.tier.status().enabled:
+            note("the tier keeps its files until: quorepo tier expire")
+    except ApiError as error:
+        if error.code != "UNIMPLEMENTED":  # an older node has no tier
+            raise
