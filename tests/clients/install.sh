@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# Gets the clients that the tests drive beside the machine's own git: go-git and grpcurl through the Go module proxy,
-# JGit from Maven Central, an old and a new git from conda-forge, git-lfs from there and from Debian. `make clients`
-# calls it. A registry has bad moments and is asked three times. What can't be had is named, and its tests are skipped
-# for that reason; what is here and can't be built is an error.
+# Gets the clients that the tests drive beside the machine's own git: go-git, connect-go and grpcurl through the Go
+# module proxy, the TypeScript package's dependencies from npm, JGit from Maven Central, an old and a new git from
+# conda-forge, git-lfs from there and from Debian. `make clients` calls it. A registry has bad moments and is asked
+# three times. What can't be had is named, and its tests are skipped for that reason; what is here and can't be built is
+# an error.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 target=$(cd "$here/../.." && pwd)/build/clients
@@ -44,6 +45,26 @@ program_in_go() { # NAME PACKAGE
         go -C "$here/$1" build -o "$target/$1" "$2"
         ready "$1"
     fi
+}
+
+# Only the modules: the test generates the client from the protos of its own checkout.
+connectgo() {
+    rm -f "$target/connectgo/.complete"
+    needs connectgo go || return 0
+    download connectgo env GOMODCACHE="$target/connectgo" go -C "$here/connectgo" mod download -modcacherw || return 0
+    touch "$target/connectgo/.complete"
+    ready connectgo
+}
+
+# Only the tools and the dependencies, for the same reason.
+typescript() {
+    rm -f "$target/typescript/.complete"
+    needs typescript node npm || return 0
+    mkdir -p "$target/typescript"
+    cp "$here"/../../protos/typescript/package{,-lock}.json "$target/typescript"
+    download typescript npm ci --prefix "$target/typescript" --include=dev --ignore-scripts --no-audit || return 0
+    touch "$target/typescript/.complete"
+    ready typescript
 }
 
 jgit() {
@@ -93,13 +114,8 @@ from_conda_forge git-lfs-3.7.1
 program_in_go gogit .
 program_in_go hookreceiver .
 program_in_go grpcurl github.com/fullstorydev/grpcurl/cmd/grpcurl
+connectgo
+typescript
 jgit
 from_conda_forge git-2.12.2
 from_conda_forge git-2.56.0
-
-# Only the tools: the test builds the package from the protos of its own checkout.
-mkdir -p "$target/typescript"
-cp "$here"/../../protos/typescript/package{,-lock}.json "$target/typescript"
-if needs typescript npm && download typescript npm ci --prefix "$target/typescript" --include=dev --ignore-scripts; then
-    ready typescript
-fi

@@ -37,3 +37,14 @@ def test_the_changelog_has_this_version_and_every_release_with_its_level():
     assert [(version, int(level), int(state)) for version, level, state in rows] == expected[::-1]
     openings = re.findall(r"^## (.+)\n\n(.+)", text, re.MULTILINE)
     assert openings == [(version, "### Before you upgrade") for version, *_ in rows]
+
+
+def test_the_typescript_package_has_this_version_and_its_lock_names_no_registry():
+    folder = ROOT / "protos/typescript"
+    package = json.loads((folder / "package.json").read_text())
+    locked = json.loads((folder / "package-lock.json").read_text())["packages"]
+    assert package["version"] == __version__
+    for key in ("version", "dependencies", "devDependencies"):
+        assert locked[""][key] == package[key]
+    assert [name for name, one in locked.items() if "resolved" in one] == []
+    assert [name for name, one in locked.items() if "integrity" not in one] == [""]
