@@ -26,7 +26,9 @@ def test_the_page_prints_what_it_says(tmp_path):
 
     def run(script, **variables):
         command = ["bash", "-ec", script]
-        return subprocess.check_output(command, cwd=project, env=os.environ | variables, timeout=300)
+        return subprocess.check_output(
+            command, cwd=project, env=os.environ | variables, timeout=300
+        )
 
     run(
         blocks["sh"] + "go build -o app .",

@@ -1,67 +1,123 @@
-"""The TypeScript package, packed from this checkout and installed as docs/typescript.md says."""
+"""The TypeScript package, packed from this checkout and installed as docs/typescript.md says.
+
+The programs are in typescript/cases.js. Whatever befalls a node befalls n3.
+"""
 
 import os
 import re
 import shutil
+import signal
 import subprocess
 
+import pytest
 from support.demo import Demo
 from support.other_clients import ROOT, installed
 
-LOST_ANSWER = r"""
-import assert from "node:assert";
-import http from "node:http";
-import { createClient } from "quorepo";
-const { NODES, QUOREPO_TOKEN: token } = process.env, node = NODES.split(",")[1];
-let lost = 0;
-const lossy = http.createServer((asked, answer) => {
-  if (asked.method === "GET") return answer.end();
-  asked.pipe(http.request(node + asked.url, { method: "POST", headers: asked.headers }, (got) => {
-    lost += got.resume().statusCode === 200;
-    answer.destroy();
-  }));
-}).unref();
-await new Promise((done) => lossy.listen(0, "127.0.0.1", done));
-const proxy = `http://127.0.0.1:${lossy.address().port}`;
-const client = createClient({ endpoints: [proxy, node], token });
-const path = "team/once", name = "refs/heads/\ufffdxff";
-await client.repository.createRepository({ path, defaultBranch: name });
-assert.equal(lost, 1);
-assert.equal((await client.ref.getDefaultBranch({ repository: path })).name, name);
-await assert.rejects(client.repository.createRepository({ path }), { reason: "ALREADY_EXISTS" });
-const { repository } = createClient({ endpoints: [proxy], token, timeoutMs: 300 });
-await assert.rejects(repository.createRepository({ path: "a/b" }), { reason: "OUTCOME_UNKNOWN" });
-assert.throws(() => createClient({ endpoints: ["http://git.invalid"], token }), /unencrypted/);
-"""
+
+def run(project, script, **variables):
+    done = subprocess.run(
+        ["bash", "-ec", script], cwd=project, env=os.environ | variables,
+        capture_output=True, text=True, timeout=180, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
 
 
-def test_the_page_runs_past_a_killed_node_and_a_lost_answer_is_applied_once(tmp_path):
-    modules = installed("typescript/node_modules")
-    source, project = tmp_path / "source", tmp_path / "project"
+@pytest.fixture(scope="module")
+def project(tmp_path_factory):
+    modules = installed("typescript/.complete").parent / "node_modules"
+    source, project = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("project")
     built = shutil.ignore_patterns("node_modules", "*.tgz")
     for folder in ("protos", "docs"):
         shutil.copytree(ROOT / folder, source / folder, ignore=built)
     (source / "protos/typescript/node_modules").symlink_to(modules)
+    # npm needs no registry for these. It removes one that the package does not declare.
+    for name in ("@bufbuild/protobuf", "@connectrpc"):
+        shutil.copytree(modules / name, project / "node_modules" / name)
     page = (ROOT / "docs/typescript.md").read_text(encoding="utf-8")
     blocks = dict(re.findall(r"^```(\w+)\n(.*?)^```$", page, re.DOTALL | re.MULTILINE))
-    project.mkdir()
     (project / "package.json").write_text('{"type": "module"}')
     (project / "page.ts").write_text(blocks["ts"], encoding="utf-8")
-    (project / "lost.js").write_text(LOST_ANSWER)
-
-    def run(script, **variables):
-        done = subprocess.run(
-            ["bash", "-ec", script], cwd=project, env={**os.environ, **variables},
-            capture_output=True, text=True, timeout=180, check=False,
-        )  # fmt: skip
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
-
-    run(blocks["sh"], SOURCE=str(source))
+    shutil.copy(ROOT / "tests/clients/typescript/cases.js", project)
+    run(project, blocks["sh"], SOURCE=str(source), npm_config_offline="true")
     types = f"--skipLibCheck --typeRoots {modules}/@types"
-    run(f"{modules}/.bin/tsc --strict --module nodenext {types} page.ts")
-    with Demo(tmp_path / "demo") as demo:
-        demo.kill("n1")
-        nodes = ",".join(node.http for node in demo.nodes.values())
-        said = run("node page.js; node lost.js", NODES=nodes, QUOREPO_TOKEN=demo.token)
-    assert said == "grüße.txt hello\nNOT_FOUND rejected\n"
+    run(project, f"{modules}/.bin/tsc --strict --module nodenext {types} page.ts")
+    return project
+
+
+@pytest.fixture(scope="module")
+def demo(project):
+    with Demo(project / "demo") as demo:
+        yield demo
+
+
+@pytest.fixture
+def node(project, demo):
+    """Runs a program, which is told of n3 first."""
+    nodes = f"{demo.nodes['n3'].http},{demo.nodes['n1'].http}"
+    return lambda words, **variables: run(
+        project, f"exec node {words}", NODES=nodes, QUOREPO_TOKEN=demo.token, **variables
+    )
+
+
+@pytest.fixture
+def pids(demo):
+    """The processes of n3."""
+    if not demo.nodes["n3"].alive():
+        demo.make_whole()
+    found = [demo.child_pid("n3", "edge"), demo.child_pid("n3", "core"), demo.nodes["n3"].pid]
+    assert all(found)
+    return found
+
+
+def end_n3(demo):
+    if demo.nodes["n3"].alive():
+        demo.kill("n3")
+
+
+def test_a_lost_answer_is_applied_once_or_reported_as_unknown(node):
+    node("cases.js lost_answer")
+
+
+def test_errors_have_their_details_and_unknown_fields_are_refused(node):
+    node("cases.js errors")
+
+
+def test_a_signal_ends_a_call_wherever_it_waits(node):
+    node("cases.js signals")
+
+
+def test_the_json_codec_of_connect_es_works_with_bytes_and_with_text(node):
+    node("cases.js json")
+
+
+def test_calls_leave_a_hung_node_and_its_stream_fails(node, pids):
+    try:
+        node("cases.js hung", PIDS=",".join(map(str, pids)))
+    finally:
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
+
+
+def test_a_node_is_killed_during_an_upload_and_a_stream(node, pids):
+    node("cases.js killed", PIDS=",".join(map(str, pids)))
+
+
+def test_the_page_runs_past_a_dead_node(node, demo):
+    end_n3(demo)
+    assert node("page.js") == "grüße.txt hello\nNOT_FOUND rejected\n"
+
+
+def test_a_private_ca_is_trusted_only_when_it_is_given(node, demo):
+    end_n3(demo)
+    secrets = demo.directory / "secrets"
+    demo.restart(
+        "n3",
+        QUOREPO_CLUSTER__TLS__CA_KEY_FILE=str(secrets / "ca.key"),
+        QUOREPO_HTTP__TLS__NAMES='["127.0.0.1"]',
+    )
+    try:
+        demo.wait_until_serving("n3")
+        node("cases.js tls", CA=str(secrets / "ca.pem"))
+    finally:
+        end_n3(demo)

@@ -1,4 +1,5 @@
 // Makes any call of the API from its descriptor. Must not name any method.
+import { once } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import { create, getOption, toBinary } from "@bufbuild/protobuf";
 import type { DescMessage, DescMethod, MessageInitShape, MessageShape } from "@bufbuild/protobuf";
@@ -110,7 +111,7 @@ class Caller {
       signal?.addEventListener("abort", stop);
       try {
         signal?.throwIfAborted();
-        const headers = await this.#headers(leftMs).catch(own);
+        const headers = await this.#headers(leftMs, attempt.signal).catch(own);
         const input = await messages(own);
         if (!node.answers) await node.probe(this.#silenceMs / 2, attempt.signal);
         attempt.signal.throwIfAborted();
@@ -125,7 +126,7 @@ class Caller {
         }
         return;
       } catch (raised) {
-        if (ownFailure) throw attempts.stopped(ownFailure.cause);
+        if (ownFailure) throw attempts.stopped(signal?.aborted ? signal.reason : ownFailure.cause);
         const cause = attempt.signal.aborted ? attempt.signal.reason : raised;
         const error = errorOfAttempt(cause, node.url, attempts.changes && sent && !wasRefused(cause));
         if (signal?.aborted) throw attempts.stopped(signal.reason, error);
@@ -143,8 +144,10 @@ class Caller {
     }
   }
 
-  async #headers(leftMs: number): Promise<Record<string, string>> {
-    const token = typeof this.#token === "function" ? await this.#token() : this.#token;
+  async #headers(leftMs: number, signal: AbortSignal): Promise<Record<string, string>> {
+    const given = this.#token;
+    const token = typeof given === "function" ? await Promise.race([once(signal, "abort"), given()]) : given;
+    if (signal.aborted) throw new Error("the token function did not answer in time");
     // Node's own error for a bad header would quote the token.
     if (typeof token !== "string" || !/^[!-~]+$/.test(token.trim())) {
       throw new TypeError("the token is missing, or has a character that no token has");

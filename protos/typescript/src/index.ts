@@ -1,5 +1,4 @@
 // The public names of the package.
-export { timestampDate, timestampFromDate } from "@bufbuild/protobuf/wkt";
 export { type CallOptions, type Client, type ClientOptions, createClient } from "./client.js";
 export { type Conclusion, errorOfItem, QuorepoError } from "./errors.js";
 export * from "./gen/api.js";
