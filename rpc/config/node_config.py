@@ -93,6 +93,13 @@ class NodeConfig(Section):
     def _parts_fit(self) -> NodeConfig:
         listeners = (self.http, self.grpc, self.metrics)
         check_listeners(self.listen, *listeners)
+        of_http, of_grpc = (tls and tls.client_ca_file for tls in (self.http.tls, self.grpc.tls))
+        if self.api.over_http and of_grpc and not of_http:
+            raise ValueError(
+                "api.over_http would serve the API without the client certificate that "
+                "grpc.tls.client_ca_file demands: set api.over_http = false, or set "
+                "http.tls.client_ca_file too, which then holds for git as well"
+            )
         advertise = self.advertise.completed(self.listen, *listeners)
         object.__setattr__(self, "advertise", advertise)  # frozen for everyone else
         self.cluster.check_own_address(self.node.name, advertise.peer_address)

@@ -720,9 +720,8 @@ class Edge:
             self.pushes, self.readiness, self.refused_logins, self.stale_reads, self.metrics,
             self.config.limits,
         )
-        routes = smart_http.routes(self._lfs_routes())
-        if self.config.api.over_http:
-            routes = [*connect_routes(self._methods), *routes]
+        calls = connect_routes(self._methods if self.config.api.over_http else None)
+        routes = smart_http.routes([*self._lfs_routes(), *calls])
         application = git_application(routes, self.failures, self.metrics, self.config.limits)
         if site is not None:
             application.on_response_prepare.append(site.on_prepare)

@@ -10,119 +10,153 @@ import base64
 import functools
 import json
 import time
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import Iterable
+from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any, NoReturn
 
 import grpc
 import grpc.aio
-from aiohttp import web
+from aiohttp import HttpVersion11, web
 from google.rpc import status_pb2
 
 from quorepo.rpc.common.methods import Method, all_methods
 from quorepo.rpc.edge.grpc import openapi
 from quorepo.rpc.edge.grpc.connect_messages import CONTENT_TYPES, Codec, envelope
-from quorepo.rpc.edge.grpc.error_status import to_status
 from quorepo.rpc.edge.grpc.interceptor import Methods
-from quorepo.storage.errors import InvalidArgument, QuorepoError, Unauthenticated
 
 # By the number of gRPC's code.
 _HTTP_STATUS = (200, 499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401)
 _CODE_NAMES = {code.value[0]: code.name.lower() for code in grpc.StatusCode} | {1: "canceled"}
 _TIMEOUT_DIGITS_MAX = 10
 _END_OF_STREAM = 2
+# No URL of git, of LFS or of a page takes a POST at such a path.
+_CALL_PATH = r"/{call:quorepo\.v1\.[A-Za-z]+Service/[A-Z][A-Za-z0-9]*}"
+_OPENAPI_PATH = "/quorepo.v1:openapi.json"
+_METADATA = ("authorization", "traceparent")  # no cookie, and nothing that nodes tell each other
+_JSON_THREADS = 2  # each busy thread keeps the interpreter from the loop for 5 ms at a time
+_OFF = "this node serves no API on its HTTP port: set api.over_http = true, or use gRPC"
 
 
-def connect_routes(methods: Methods) -> list[web.RouteDef]:
-    """One POST for each call but the two-way streams. No URL of git or of a page takes a POST at
-    these paths."""
-    served = [
-        method
+def connect_routes(methods: Methods | None) -> list[web.RouteDef]:
+    """A POST for each call but the two-way streams. Without `methods` the node says that it serves
+    none."""
+    served = {
+        method.path: method
         for method in all_methods()
         if not (method.descriptor.client_streaming and method.descriptor.server_streaming)
-    ]
-    described = json.dumps(openapi.document(served))
+    }
+    threads = ThreadPoolExecutor(_JSON_THREADS, "json")
+
+    async def post(request: web.Request) -> web.StreamResponse:
+        if methods is None:
+            return _unimplemented(request, _OFF)
+        if (method := served.get(request.path)) is None:
+            why = "this node has no such call, or it is a two-way stream, which needs gRPC"
+            return _unimplemented(request, f"{request.path[1:200]}: {why}")
+        return _refusal(request, method) or await _Call(request, method, threads).serve(methods)
+
+    @functools.cache
+    def described() -> str:
+        return json.dumps(openapi.document(served.values()))
 
     async def describe(_request: web.Request) -> web.Response:
-        return web.json_response(text=described)
+        return web.json_response(text=described())
 
-    posts = [web.post(one.path, functools.partial(_serve, methods, one)) for one in served]
-    # With a colon, so that the URL is no repository's page.
-    return [web.get("/quorepo.v1:openapi.json", describe), *posts]
+    routes = [web.post(_CALL_PATH, post)]
+    return routes if methods is None else [*routes, web.get(_OPENAPI_PATH, describe)]
 
 
-async def _serve(methods: Methods, method: Method, request: web.Request) -> web.StreamResponse:
-    streams = method.descriptor.client_streaming or method.descriptor.server_streaming
-    # A form of another site can send none of these types.
-    if request.content_type not in CONTENT_TYPES[streams]:
-        return web.Response(status=415, headers={"Accept-Post": ", ".join(CONTENT_TYPES[streams])})
-    call = _Call(request, method)
-    try:
-        async with asyncio.timeout(call.check_headers()):
-            # A task of its own, as in gRPC: the record of a change belongs to the task.
-            await asyncio.create_task(call.run(methods.handler(method.path)))
-    except grpc.aio.AbortError:
-        pass  # `abort` has kept the status
-    except QuorepoError as error:
-        call.status = to_status(error)
-    except TimeoutError:
-        call.status = status_pb2.Status(
-            code=grpc.StatusCode.DEADLINE_EXCEEDED.value[0],
-            message="Connect-Timeout-Ms has passed; a change may still take effect",
-        )
-    return await call.end()
+def _refusal(request: web.Request, method: Method) -> web.Response | None:
+    """For a request whose body can't be read at all."""
+    types = CONTENT_TYPES[method.descriptor.client_streaming or method.descriptor.server_streaming]
+    if request.content_type not in types:  # a form of another site can send none of them
+        text = f"the Content-Type must be {' or '.join(types)}\n"
+        return web.Response(status=415, text=text, headers={"Accept-Post": ", ".join(types)})
+    for header in ("Content-Encoding", "Connect-Content-Encoding"):
+        if request.headers.get(header, "identity").lower() not in ("identity", "gzip"):
+            return _unimplemented(request, f"{header} must be gzip or identity")
+    return None
+
+
+def _unimplemented(request: web.Request, message: str) -> web.Response:
+    error = {"code": "unimplemented", "message": message}
+    if not request.content_type.startswith("application/connect+"):
+        return web.json_response(error, status=501)
+    end = envelope(_END_OF_STREAM, json.dumps({"error": error}).encode())
+    return web.Response(body=end, content_type=request.content_type)
 
 
 class _Call:
     """One request. The interceptor and the services take it for gRPC's context."""
 
-    def __init__(self, request: web.Request, method: Method) -> None:
+    def __init__(self, request: web.Request, method: Method, threads: Executor) -> None:
         self._request = request
         self._method = method
-        self._codec = Codec(request, method.request)
+        self._codec = Codec(request, method.request, threads)
         self._deadline: float | None = None
         self._trailers: dict[str, str] = {}
         self._stream: web.StreamResponse | None = None
         self._answer = b""
-        self.status = status_pb2.Status()
+        self._status = status_pb2.Status()
+        self._has_ended = False
 
-    def check_headers(self) -> float | None:
-        """Returns the seconds that the client waits. Raises QuorepoError."""
-        headers = self._request.headers
-        # A browser adds a Basic credential by itself.
-        if not headers.get("Authorization", "Bearer ").lower().startswith("bearer "):
-            raise Unauthenticated("the API takes only `Authorization: Bearer TOKEN`")
+    async def serve(self, methods: Methods) -> web.StreamResponse:
+        """Runs the call to its end, or until aiohttp cancels it because the client is gone."""
+        self._codec.mistake = self._read_headers()
+        try:
+            async with asyncio.timeout(self.time_remaining()):
+                # A task of its own, as in gRPC: the record of a change belongs to the task.
+                await asyncio.create_task(self._run(methods.handler(self._method.path)))
+        except grpc.aio.AbortError:
+            pass  # `abort` has kept the status
+        except TimeoutError:
+            doubt = "; the change may still take effect: repeat it with the same request id"
+            self._status = status_pb2.Status(
+                code=grpc.StatusCode.DEADLINE_EXCEEDED.value[0],
+                message=f"Connect-Timeout-Ms has passed{doubt if self._method.changes else ''}",
+            )
+        finally:
+            self._has_ended = True
+        return await self._end()
+
+    def _read_headers(self) -> str:
+        """Notes the deadline. Returns the client's mistake, if there is one."""
+        request, headers = self._request, self._request.headers
+        if (timeout := headers.get("Connect-Timeout-Ms")) is not None:
+            if not (timeout.isascii() and timeout.isdigit()) or len(timeout) > _TIMEOUT_DIGITS_MAX:
+                return "Connect-Timeout-Ms must be a number of at most 10 digits"
+            self._deadline = time.monotonic() + int(timeout) / 1000
+        if headers.get("Connect-Protocol-Version", "1") != "1":
+            return "Connect-Protocol-Version can only be 1"
         if headers.get("Quorepo-Bytes", "text") != "text":
-            raise InvalidArgument("the header Quorepo-Bytes can only be `text`")
-        if (timeout := headers.get("Connect-Timeout-Ms")) is None:
-            return None
-        if not (timeout.isascii() and timeout.isdigit() and len(timeout) <= _TIMEOUT_DIGITS_MAX):
-            raise InvalidArgument("Connect-Timeout-Ms must be a number of at most 10 digits")
-        self._deadline = time.monotonic() + int(timeout) / 1000
-        return self.time_remaining()
+            return "the header Quorepo-Bytes can only be `text`"
+        is_plain_stream = self._method.descriptor.server_streaming and not self._codec.is_framed
+        if is_plain_stream and request.version < HttpVersion11:
+            return "over HTTP/1.0 a cut answer would look whole: use HTTP/1.1, in a proxy too"
+        return ""
 
-    async def run(self, handler: Any) -> None:
-        """Runs the wrapped handler of the method."""
-        sent: Any = self._codec.requests()
-        if not handler.request_streaming:
-            sent = await _only(sent)
+    async def _run(self, handler: Any) -> None:
         if handler.response_streaming:
-            await handler.unary_stream(sent, self)
+            await handler.unary_stream(self._codec, self)
             return
-        answer = await (handler.unary_unary or handler.stream_unary)(sent, self)
+        answer = await (handler.unary_unary or handler.stream_unary)(self._codec, self)
         if self._codec.is_framed:
             await self.write(answer)
         else:
-            self._answer = self._codec.encoded(self._method.response, answer)
+            self._answer = await self._codec.encoded(self._method.response, answer)
 
-    async def end(self) -> web.StreamResponse:
+    async def _end(self) -> web.StreamResponse:
         """Sends the answer, the error, or the end of the stream."""
-        error = self._error() if self.status.code else None
+        error = self._error() if self._status.code else None
         if self._stream is None and not self._codec.is_framed:
+            headers = self._trailer_headers()
+            if (status := _HTTP_STATUS[self._status.code]) == web.HTTPUnauthorized.status_code:
+                headers["WWW-Authenticate"] = "Bearer"
             return web.Response(
-                status=_HTTP_STATUS[self.status.code],
-                body=json.dumps(error).encode() if error else self._answer,
+                status=status,
+                body=json.dumps(error).encode() + b"\n" if error else self._answer,
                 content_type="application/json" if error else self._request.content_type,
-                headers={f"Trailer-{key}": value for key, value in self._trailers.items()},
+                headers=headers,
             )
         last: dict[str, Any] = {"error": error} if error else {}
         stream = await self._started()
@@ -136,17 +170,23 @@ class _Call:
         return stream
 
     def _error(self) -> dict[str, Any]:
-        details = [
-            {"type": one.TypeName(), "value": base64.b64encode(one.value).decode().rstrip("=")}
-            for one in self.status.details
-        ]
-        message = self.status.message + self._codec.hint
-        return {"code": _CODE_NAMES[self.status.code], "message": message, "details": details}
+        details = []
+        for one in self._status.details:
+            value, debug = base64.b64encode(one.value).decode(), self._codec.document(one)
+            del debug["@type"]
+            details.append({"type": one.TypeName(), "value": value.rstrip("="), "debug": debug})
+        message = self._status.message + self._codec.hint
+        return {"code": _CODE_NAMES[self._status.code], "message": message, "details": details}
+
+    def _trailer_headers(self) -> dict[str, str]:
+        return {f"Trailer-{key}": value for key, value in self._trailers.items()}
 
     async def _started(self) -> web.StreamResponse:
         if self._stream is None:
             kind = self._request.content_type if self._codec.is_framed else "application/x-ndjson"
             self._stream = web.StreamResponse(headers={"Content-Type": kind})
+            if not self._codec.is_framed:  # such a stream has no other place for them
+                self._stream.headers.update(self._trailer_headers())
             await self._stream.prepare(self._request)
         return self._stream
 
@@ -156,7 +196,8 @@ class _Call:
         return self._request.remote or ""
 
     def invocation_metadata(self) -> list[tuple[str, str]]:
-        return [(key.lower(), value) for key, value in self._request.headers.items()]
+        headers = self._request.headers
+        return [(key, headers[key]) for key in _METADATA if key in headers]
 
     def time_remaining(self) -> float | None:
         return None if self._deadline is None else self._deadline - time.monotonic()
@@ -165,7 +206,9 @@ class _Call:
         self._trailers = dict(metadata)
 
     async def write(self, answer: bytes) -> None:
-        data = self._codec.encoded(self._method.response, answer)
+        data = await self._codec.encoded(self._method.response, answer)
+        if self._has_ended:  # the interceptor shields the first write from a timeout
+            return
         try:
             stream = await self._started()
             await stream.write(envelope(0, data) if self._codec.is_framed else data)
@@ -175,14 +218,7 @@ class _Call:
     async def abort(
         self, code: grpc.StatusCode, details: str, trailing_metadata: Any = ()
     ) -> NoReturn:
-        self.status = status_pb2.Status(code=code.value[0], message=details)
+        self._status = status_pb2.Status(code=code.value[0], message=details)
         for _key, rich_status in trailing_metadata:
-            self.status.ParseFromString(rich_status)
+            self._status.ParseFromString(rich_status)
         raise grpc.aio.AbortError
-
-
-async def _only(requests: AsyncIterator[Any]) -> Any:
-    first = await anext(requests, None)
-    if first is None or await anext(requests, None) is not None:
-        raise InvalidArgument("this call takes exactly one message")
-    return first

@@ -8,15 +8,17 @@ import json
 import re
 import struct
 import zlib
-from collections.abc import AsyncIterator
-from typing import Any
+from collections.abc import Callable, Iterator
+from concurrent.futures import Executor
+from typing import Any, TypeVar
 
 from aiohttp import web
 from google.protobuf import json_format
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from quorepo.rpc.common import api_json
-from quorepo.storage.errors import InvalidArgument, Unavailable
+from quorepo.rpc.edge.grpc.interceptor import HttpBody
+from quorepo.storage.errors import InvalidArgument, LimitExceeded, Unavailable
 
 # By whether the call streams. Plain JSON on a stream is our addition, for curl.
 CONTENT_TYPES = {
@@ -25,11 +27,21 @@ CONTENT_TYPES = {
 }
 _MESSAGE_BYTES_MAX = 4 * 1024 * 1024  # as gRPC's
 _BODY_BYTES_MAX = 6 * 1024 * 1024  # the same message in base64
+_STRANGERS_BYTES_MAX = 256 * 1024
+_ON_LOOP_BYTES_MAX = 4096  # about a millisecond of JSON
 _READ_TIMEOUT_S = 60.0
+_STRANGERS_TIMEOUT_S = 10.0
 _PREFIX = struct.Struct(">BI")
 _BASE64 = re.compile(r"[A-Za-z0-9+/_-]*={0,2}")
 _USE_TEXT = "to send names as plain text, add the header `Quorepo-Bytes: text`"
-_TOO_LARGE = "a message may have 4 MiB, and 6 MiB as JSON"
+_NO_DOCUMENT = object()
+# protobuf raises SystemError for a key with a lone surrogate, and OverflowError for 1e999.
+_UNDECODABLE = (
+    *(ValueError, DecodeError, json_format.ParseError),
+    *(RecursionError, SystemError, OverflowError, TypeError),
+)
+
+_T = TypeVar("_T")
 
 
 def envelope(flags: int, data: bytes) -> bytes:
@@ -37,39 +49,112 @@ def envelope(flags: int, data: bytes) -> bytes:
     return _PREFIX.pack(flags, len(data)) + data
 
 
-class Codec:
-    """Reads and writes the messages of one request. `hint` belongs behind an error's message."""
+class Codec(HttpBody):
+    """Reads and writes the messages of one request.
 
-    def __init__(self, request: web.Request, kind: Any) -> None:
+    Attributes:
+        hint: belongs behind an error's message.
+        mistake: of the headers. The first read raises it, so that it follows the login and has its
+            line in the record.
+    """
+
+    def __init__(self, request: web.Request, kind: Any, threads: Executor) -> None:
         self._request = request
         self._kind = kind
+        self._threads = threads
         self._is_json = request.content_type.endswith("json")
         self._is_text = "Quorepo-Bytes" in request.headers
+        self._bytes_max = _BODY_BYTES_MAX
+        self._held: Any = None
+        # The rest of the last envelope or of the plain body, and its whole size.
+        self._parts: Iterator[Any] = iter(())
+        self._size: int | None = None
         self.is_framed = "connect+" in request.content_type
-        self.hint = ""
+        self.hint = self.mistake = ""
 
-    def encoded(self, kind: Any, answer: bytes) -> bytes:
+    def document(self, message: Message) -> dict[str, Any]:
+        """A message in the client's form of JSON."""
+        return (api_json.to_document if self._is_text else json_format.MessageToDict)(message)
+
+    async def encoded(self, kind: Any, answer: bytes) -> bytes:
         """A serialized answer in the client's form."""
-        if not self._is_json:
-            return answer
-        convert = api_json.to_document if self._is_text else json_format.MessageToDict
-        return json.dumps(convert(kind.FromString(answer)), ensure_ascii=False).encode() + b"\n"
 
-    async def requests(self) -> AsyncIterator[Any]:
-        """The messages of the body. Raises QuorepoError."""
-        if not self.is_framed:
-            for message in self._decoded(await self._read(_BODY_BYTES_MAX + 1)):
-                yield message
-            return
-        while prefix := await self._read(_PREFIX.size):
-            flags, size = _PREFIX.unpack(prefix.ljust(_PREFIX.size, b"\0"))
-            if size > _BODY_BYTES_MAX:
-                raise InvalidArgument(_TOO_LARGE)
-            data = await self._read(size)
-            if len(prefix) + len(data) < _PREFIX.size + size or flags > 1:
-                raise InvalidArgument("an envelope is cut short or has unknown flags")
-            for message in self._decoded(_inflated(data) if flags else data):
-                yield message
+        def as_json() -> bytes:
+            document = self.document(kind.FromString(answer))
+            return json.dumps(document, ensure_ascii=False).encode() + b"\n"
+
+        return await self._converted(len(answer), as_json) if self._is_json else answer
+
+    async def first(self) -> Any:
+        """None: the body is empty."""
+        self._bytes_max = _STRANGERS_BYTES_MAX
+        try:
+            async with asyncio.timeout(_STRANGERS_TIMEOUT_S):
+                self._held = await anext(self, None)
+        except TimeoutError:
+            raise Unavailable(f"no request came within {_STRANGERS_TIMEOUT_S:g} s") from None
+        self._bytes_max = _BODY_BYTES_MAX
+        return self._held
+
+    async def __anext__(self) -> Any:
+        if self.mistake:
+            raise InvalidArgument(self.mistake)
+        held, self._held = self._held, None
+        if held is not None:
+            return held
+        try:
+            while (part := next(self._parts, _NO_DOCUMENT)) is _NO_DOCUMENT:
+                await self._read_parts()
+            await asyncio.sleep(0)  # many small messages may have arrived: a turn for others
+            message = await self._converted(self._size or 0, lambda: self._parsed(part))
+        except _UNDECODABLE as error:
+            why = str(error)[:500].encode(errors="backslashreplace").decode()
+            raise InvalidArgument(f"the request can't be decoded: {why}") from None
+        if message.ByteSize() > _MESSAGE_BYTES_MAX:
+            raise self._too_large()
+        return message
+
+    async def _converted(self, size: int, convert: Callable[[], _T]) -> _T:
+        if size <= _ON_LOOP_BYTES_MAX or not self._is_json:
+            return convert()
+        return await asyncio.get_running_loop().run_in_executor(self._threads, convert)
+
+    async def _read_parts(self) -> None:
+        """Reads the next envelope, or the plain body. Raises StopAsyncIteration at the end."""
+        if self.is_framed:
+            data = await self._enveloped()
+        elif self._size is None:
+            data = await self._read(self._bytes_max + 1)
+        else:
+            raise StopAsyncIteration
+        if len(data) > self._bytes_max:
+            raise self._too_large()
+        self._size, parts = len(data), [data]
+        if self._is_json:
+            parts = await self._converted(len(data), lambda: api_json.documents_in(data))
+        if self.is_framed and len(parts) != 1:
+            raise InvalidArgument("an envelope must hold exactly one message")
+        self._parts = iter(parts)
+
+    async def _enveloped(self) -> bytes:
+        if not (prefix := await self._read(_PREFIX.size)):
+            raise StopAsyncIteration
+        flags, size = _PREFIX.unpack(prefix.ljust(_PREFIX.size, b"\0"))
+        is_gzip = self._request.headers.get("Connect-Content-Encoding", "").lower() == "gzip"
+        if flags > is_gzip:
+            raise InvalidArgument(
+                f"the body is no envelope of Connect: its flags are {flags}, and only 0 is known, "
+                "or 1 with `Connect-Content-Encoding: gzip`"
+            )
+        if size > self._bytes_max:
+            raise self._too_large()
+        data = await self._read(size)
+        if len(prefix) + len(data) < _PREFIX.size + size:
+            raise InvalidArgument("an envelope is cut short")
+        if flags and data:  # a few bytes may take 20 ms
+            loop = asyncio.get_running_loop()
+            return await loop.run_in_executor(self._threads, _inflated, data, self._bytes_max)
+        return data
 
     async def _read(self, size: int) -> bytes:
         """Fewer bytes only at the body's end. aiohttp has undone a Content-Encoding."""
@@ -85,23 +170,20 @@ class Codec:
             raise Unavailable(f"nothing was sent for {_READ_TIMEOUT_S:g} s") from None
         except web.RequestPayloadError:
             raise InvalidArgument("the body is cut short or wrongly compressed") from None
+        except ConnectionError:  # the client is gone, which is no failure of the node
+            raise asyncio.CancelledError from None
         return bytes(data)
 
-    def _decoded(self, data: bytes) -> Any:
-        if len(data) > _BODY_BYTES_MAX:
-            raise InvalidArgument(_TOO_LARGE)
-        try:
-            parts = api_json.documents_in(data) if self._is_json else [data]
-            for part in parts:
-                message = self._parsed(part) if self._is_json else self._kind.FromString(part)
-                if message.ByteSize() > _MESSAGE_BYTES_MAX:
-                    raise InvalidArgument(_TOO_LARGE)
-                yield message
-        except (ValueError, DecodeError, json_format.ParseError, RecursionError) as error:
-            raise InvalidArgument(f"the request can't be decoded: {error}") from None
+    def _too_large(self) -> LimitExceeded:
+        why = "a message may have 4 MiB, and a body or an envelope 6 MiB"
+        if self._bytes_max == _STRANGERS_BYTES_MAX:
+            why = "with a token that only a callback may know, the first message may have 256 KiB"
+        return LimitExceeded(why, limit="message size", next_step="send content in chunks")
 
     def _parsed(self, document: Any) -> Any:
         """Both parsers refuse unknown fields: a misspelt condition must not force a write."""
+        if not self._is_json:
+            return self._kind.FromString(document)
         if self._is_text or not isinstance(document, dict):
             return api_json.from_document(self._kind, document)
         self._check_bytes(self._kind.DESCRIPTOR, document)
@@ -127,12 +209,13 @@ class Codec:
                 self.hint = f" ({field.name} was read as base64; {_USE_TEXT})"
 
 
-def _inflated(data: bytes) -> bytes:
+def _inflated(data: bytes, bytes_max: int) -> bytes:
+    """At most one byte more than `bytes_max`."""
     inflater = zlib.decompressobj(16 + zlib.MAX_WBITS)
     try:
-        data = inflater.decompress(data, _BODY_BYTES_MAX + 1)
+        data = inflater.decompress(data, bytes_max + 1)
     except zlib.error:
         raise InvalidArgument("a compressed envelope must be gzip") from None
-    if not inflater.eof:
-        raise InvalidArgument(f"a compressed envelope is cut short or too large: {_TOO_LARGE}")
+    if len(data) <= bytes_max and (inflater.unused_data or not inflater.eof):
+        raise InvalidArgument("a compressed envelope is cut short, or goes on after its end")
     return data

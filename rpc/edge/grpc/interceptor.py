@@ -8,6 +8,7 @@ loopback only (`grpc_server.py`).
 
 from __future__ import annotations
 
+import abc
 import asyncio
 import contextlib
 import copy
@@ -73,6 +74,21 @@ def caller() -> Identity:
     visit = current_visit()
     assert visit is not None
     return visit.identity
+
+
+class HttpBody(abc.ABC):
+    """The requests of a call over HTTP. They are read only when the caller has a place."""
+
+    @abc.abstractmethod
+    async def __anext__(self) -> Any:
+        """The next message. Raises QuorepoError."""
+
+    @abc.abstractmethod
+    async def first(self) -> Any:
+        """The first message, before the login: it must be small. It is still the next message."""
+
+    def __aiter__(self) -> Self:
+        return self
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -191,10 +207,12 @@ class Methods(grpc.GenericRpcHandler):
     def _unary(self, behaviour: Any, received: Any, facts: _Facts) -> Any:
         async def call(request: Any, context: Context) -> Any:
             change = self._begin(facts, request, context)
-            if received is _all_decoded:
+            if received is _all_decoded and not isinstance(request, HttpBody):
                 request = Requests(request)
             try:
                 with await self._admit(request, context, facts, change), _CallPlace(self._calls):
+                    if received is _decoded and isinstance(request, HttpBody):
+                        request = await _only(request, change)
                     response = await behaviour(received(request, change), context)
                     encoded = _encoded(response)
                 if change is not None:
@@ -215,7 +233,7 @@ class Methods(grpc.GenericRpcHandler):
     def _stream(self, behaviour: Any, received: Any, facts: _Facts) -> Any:
         async def call(request: Any, context: Context) -> None:
             change = self._begin(facts, request, context)
-            if received is _all_decoded:
+            if received is _all_decoded and not isinstance(request, HttpBody):
                 request = Requests(request)
             # gRPC sends the headers with the first message. If that write is interrupted, it sends
             # them again with the error, which fails, and the client never hears of the end.
@@ -225,6 +243,8 @@ class Methods(grpc.GenericRpcHandler):
                     await self._admit(request, context, facts, change) as visit,
                     _CallPlace(self._calls),
                 ):
+                    if received is _decoded and isinstance(request, HttpBody):
+                        request = await _only(request, change)
                     answers = behaviour(received(request, change), context)
                     async with contextlib.aclosing(answers) as responses:
                         async for response in responses:
@@ -252,7 +272,7 @@ class Methods(grpc.GenericRpcHandler):
         """The record of a call that may change something; None: it only reads."""
         if not facts.changes:
             return None
-        change = Change(facts.action, "grpc", address_of(context.peer()))
+        change = Change(facts.action, _via(request), address_of(context.peer()))
         if isinstance(request, Message):
             change.request = request
         work_for(change)  # this task ends with the call
@@ -266,25 +286,29 @@ class Methods(grpc.GenericRpcHandler):
         arrived, metadata = time.perf_counter(), dict(context.invocation_metadata() or ())
         authorization = metadata.get("authorization")
         text = authorization if isinstance(authorization, str) else None
+        via = _via(request)
         try:
+            # A browser adds a Basic credential by itself, also for the script of another site.
+            if via == "http" and not (text or "").lower().startswith("bearer "):
+                raise Unauthenticated("the API takes only `Authorization: Bearer TOKEN`")
             if facts.name == GET_ACTIVITY and text and text.startswith(SIGN_IN_SCHEME):
                 identity = await self._cookies.ticket_holder(text.removeprefix(SIGN_IN_SCHEME))
             else:
-                identity = await self._logins.by_header(text, lambda: named_repository(request))
+                identity = await self._logins.by_header(text, lambda: self._guests_path(request))
             if change is not None and identity.is_replicated and self._directory.is_cut_off:
                 # A proposal could outwait the cut, and with it a revocation that this node missed.
                 await self._reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
                 identity = self._logins.again(identity)
         except Unauthenticated:
             why = "wrong credential" if text else "no credential"
-            self._refused_logins.tell("grpc", address_of(context.peer()), why=why)
+            self._refused_logins.tell(via, address_of(context.peer()), why=why)
             raise
         if change is not None:
             change.identity = identity
         if facts.needs_open_slots:
             self._push_slots.check_open()
         client = address_of(context.peer())
-        visit = self._auditor.visit(identity, facts.action, "grpc", client, change)
+        visit = self._auditor.visit(identity, facts.action, via, client, change)
         visit.phases.arrived(arrived, metadata.get("traceparent"))
         if facts.name in _WAITING_METHODS:
             visit.phases.enter("idle", time.perf_counter())
@@ -292,6 +316,14 @@ class Methods(grpc.GenericRpcHandler):
         if change is not None:
             visit.deadline = asyncio.get_running_loop().time() + time_left_s(context, math.inf)
         return visit
+
+    async def _guests_path(self, request: Any) -> str:
+        if not isinstance(request, HttpBody):
+            return await named_repository(request)
+        # gRPC bounds the calls that are not judged yet. Over HTTP they share one user's places.
+        with _CallPlace(self._calls):
+            first = await request.first()
+        return await named_repository(getattr(first, "header", first))
 
     def _cancelled(self, name: str, change: Change | None, error: asyncio.CancelledError) -> None:
         self._metrics.cancelled_calls.labels(name).inc()
@@ -365,6 +397,19 @@ def _tell(change: Change) -> None:
     if change.request is not None:
         describe(change, change.request)
     change.end()
+
+
+def _via(request: Any) -> str:
+    return "http" if isinstance(request, HttpBody) else "grpc"
+
+
+async def _only(body: HttpBody, change: Change | None) -> Any:
+    request = await anext(body, None)
+    if request is None or await anext(body, None) is not None:
+        raise InvalidArgument("this call takes exactly one message; an empty one in JSON is `{}`")
+    if change is not None:
+        change.request = request
+    return request
 
 
 def _decoded(request: Any, change: Change | None) -> Any:

@@ -8,24 +8,29 @@ from typing import Any
 from quorepo.rpc.common.methods import PACKAGE, Method
 
 _TEXT = {"type": "string"}
+_DETAIL = {
+    "type": "object",
+    "properties": {"type": _TEXT, "value": _TEXT, "debug": {"type": "object"}},
+}
 _ERROR = {
     "type": "object",
-    "properties": {"code": _TEXT, "message": _TEXT, "details": {"type": "array"}},
+    "properties": {"code": _TEXT, "message": _TEXT, "details": {"type": "array", "items": _DETAIL}},
 }
 
 
 def document(methods: Iterable[Method]) -> dict[str, Any]:
     """OpenAPI 3.1. A stream is described by one of its messages."""
-    schemas: dict[str, Any] = {}
+    schemas: dict[str, Any] = {"Error": _ERROR}
     paths = {}
     for method in methods:
         call = method.descriptor
         kind = "application/x-ndjson" if call.server_streaming else "application/json"
         sent = {"application/json": {"schema": _message(call.input_type, schemas)}}
         answer = {kind: {"schema": _message(call.output_type, schemas)}}
-        error = {"application/json": {"schema": _ERROR}}
+        error = {"application/json": {"schema": {"$ref": "#/components/schemas/Error"}}}
         operation = {
             "operationId": method.name.replace("/", "_"),
+            "tags": [call.containing_service.name],
             "requestBody": {"required": True, "content": sent},
             "responses": {
                 "200": {"description": "The answer.", "content": answer},

@@ -1,84 +1,461 @@
-"""The API on the HTTP port."""
+"""The API on the HTTP port, by the Connect protocol."""
 
 from __future__ import annotations
 
+import asyncio
+import base64
+import contextlib
+import functools
+import gzip
+import hashlib
+import http.client
 import json
+import logging
 import os
+import re
 import subprocess
-import urllib.error
-import urllib.request
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import jsonschema
+import openapi_spec_validator
 import pytest
-from support.edge import TOKEN
+from google.protobuf import json_format
+from support.api.api_methods import good, reads
+from support.api.api_writes import call_any, good_writes
+from support.edge import TOKEN, edge_config, running_edge
 from support.git import WorkTree
-from support.grpc_api import Api, push_history, serving_api
+from support.grpc_api import Api, Refused, push_history, serving_api
+from support.levels import raise_level
+from support.raw_http import AUTHORIZATION, Answer, request
+from support.waiting import PATIENCE_S, eventually
 
-from quorepo.rpc.common.methods import all_methods
+from quorepo.rpc.common import api_json
+from quorepo.rpc.common.methods import Method, all_methods
 from quorepo.rpc.edge.grpc.connect_messages import envelope
+from quorepo.rpc.edge.http.http_server import start_server
+from quorepo.rpc.edge.reads.stale_reads import StaleReads
+from quorepo.v1 import blob_pb2, operation_pb2, ref_pb2
 
+MIB = 1024 * 1024
+PLAIN = {"Content-Type": "application/json", "Authorization": f"Bearer {TOKEN}"}
 TEXT = {"Quorepo-Bytes": "text"}
+PROTO = {"Content-Type": "application/proto"}
+FRAMED = {"Content-Type": "application/connect+json"}
+GZIP = {"Connect-Content-Encoding": "gzip"}
+MAIN = {"repository": "a/b", "name": "cmVmcy9oZWFkcy9tYWlu"}
+LARGE = {"repository": "a/b", "commit": "main", "items": [{"path": "large.bin"}]}
+SERVED = {
+    method.descriptor.name: method
+    for method in all_methods()
+    if not (method.descriptor.client_streaming and method.descriptor.server_streaming)
+}
 
 
 @pytest.fixture(scope="module")
-def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Api]:
-    folder = tmp_path_factory.mktemp("connect")
-    with serving_api(folder / "data", api={"over_http": True}) as api:
-        push_history(api, WorkTree(folder / "work"), "a/b")
+def work(tmp_path_factory: pytest.TempPathFactory) -> WorkTree:
+    return WorkTree(tmp_path_factory.mktemp("connect") / "work")
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory: pytest.TempPathFactory, work: WorkTree) -> Iterator[Api]:
+    imports = {"allow_http": True, "allow_private": True}
+    folder = tmp_path_factory.mktemp("node") / "data"
+    with serving_api(folder, api={"over_http": True}, imports=imports) as api:
+        raise_level(api.under_test)
+        push_history(api, work, "a/b")
+        work.commit("aside", {"aside": "aside\n"})
+        work.git("push", "--quiet", api.under_test.url("a/b"), "main:refs/heads/other")
         yield api
 
 
-def post(api: Api, name: str, body: Any, headers: dict[str, str]) -> tuple[int, bytes]:
-    request = urllib.request.Request(
-        f"http://{api.under_test.address}/quorepo.v1.{name}",
-        body if isinstance(body, bytes) else json.dumps(body).encode(),
-        {"Content-Type": "application/json", "Authorization": f"Bearer {TOKEN}", **headers},
-    )
-    try:
-        with urllib.request.urlopen(request, timeout=10) as answer:
-            return answer.status, answer.read()
-    except urllib.error.HTTPError as error:
-        with error:
-            return error.code, error.read()
+def post(api: Api, name: str, body: Any, headers: dict[str, str] | None = None) -> Answer:
+    data = body if isinstance(body, bytes) else json.dumps(body).encode()
+    return request(api.under_test, "POST", SERVED[name].path, data, PLAIN | (headers or {}))
 
 
-def test_names_are_base64_or_text(api: Api) -> None:
-    asked = {"repository": "a/b", "name": "refs/heads/main"}
-    status, body = post(api, "RefService/GetRef", asked, TEXT)
-    assert (status, b'"refs/heads/main"' in body) == (200, True), body
-    status, body = post(api, "RefService/GetRef", asked | {"name": "cmVmcy9oZWFkcy9tYWlu"}, {})
-    assert (status, b'"cmVmcy9oZWFkcy9tYWlu"' in body) == (200, True), body
-    for name in ("main", "v1.0"):
-        assert b"Quorepo-Bytes" in post(api, "RefService/GetRef", asked | {"name": name}, {})[1]
-    for headers in (TEXT, {}):
-        status, body = post(api, "RefService/GetRef", {"nmae": ""}, headers)
-        assert (status, b"nmae" in body) == (400, True)
+def frames(answer: Answer) -> tuple[list[bytes], dict[str, Any]]:
+    """The messages of a stream, and its end."""
+    assert answer.status == 200
+    found, rest = [], memoryview(answer.body)
+    while rest:
+        end = 5 + int.from_bytes(rest[1:5])
+        assert rest[0] == (2 if end == len(rest) else 0)
+        found.append(bytes(rest[5:end]))
+        rest = rest[end:]
+    return found[:-1], json.loads(found[-1])
 
 
-def test_only_a_bearer_token_and_connects_types_are_taken(api: Api) -> None:
-    assert post(api, "RefService/GetRef", {}, {"Authorization": "Basic YTpi"})[0] == 401
-    assert post(api, "RefService/GetRef", {}, {"Content-Type": "text/plain"})[0] == 415
+def error_of(answer: Answer) -> str:
+    is_framed = "connect+" in answer.headers["Content-Type"]
+    error = frames(answer)[1]["error"] if is_framed else json.loads(answer.body)
+    return f"{error['code']}: {error['message']}"
+
+
+@contextlib.contextmanager
+def begun(
+    address: str, name: str, body: bytes, headers: dict[str, str]
+) -> Iterator[http.client.HTTPConnection]:
+    """A request that was sent; with a larger Content-Length, only its start."""
+    with contextlib.closing(http.client.HTTPConnection(address, timeout=PATIENCE_S)) as connection:
+        connection.request("POST", SERVED[name].path, body, PLAIN | headers)
+        yield connection
+
+
+def running(api: Api) -> list[tuple[str, str, str]]:
+    return [(one.action, one.via, one.client) for one in api.under_test.edge.guard.visits.copy()]
+
+
+@pytest.fixture(scope="module")
+def described(api: Api) -> dict[str, Any]:
+    answer = request(api.under_test, "GET", "/quorepo.v1:openapi.json", authorized=False)
+    return dict(json.loads(answer.body))
+
+
+def test_the_openapi_document_is_valid_and_has_every_call(described: dict[str, Any]) -> None:
+    openapi_spec_validator.validate(described)
+    assert set(described["paths"]) == {method.path for method in SERVED.values()}
+
+
+def checked(api: Api, described: dict[str, Any], method: Method, *sent: Any) -> list[Any]:
+    """The answers or the error. They and the requests have only fields that OpenAPI names."""
+    schemas = described["components"]["schemas"]
+    strict = {name: one | {"additionalProperties": False} for name, one in schemas.items()}
+
+    def check(part: dict[str, Any], documents: list[Any]) -> None:
+        (content,) = part["content"].values()
+        schema = content["schema"] | {"components": {"schemas": strict}}
+        for document in documents:
+            jsonschema.Draft202012Validator(schema).validate(document)
+
+    operation = described["paths"][method.path]["post"]
+    documents = [json_format.MessageToDict(message) for message in sent]
+    check(operation["requestBody"], documents)
+    answer = post(api, method.descriptor.name, "".join(map(json.dumps, documents)).encode())
+    answers = [json.loads(line) for line in answer.body.splitlines()]
+    check(operation["responses"]["200" if answer.status == 200 else "default"], answers)
+    return answers
+
+
+def test_every_read_has_the_answer_of_grpc(api: Api, described: dict[str, Any]) -> None:
+    for descriptor in reads():
+        method, asked = SERVED[descriptor.name], good(descriptor, "a/b")
+        if "commit" in descriptor.input_type.fields_by_name:
+            asked.commit = b"v1"  # without the large file
+        expected = [method.response.FromString(one) for one in call_any(api, descriptor, asked)]
+        answers = checked(api, described, method, asked)
+        assert [json_format.ParseDict(one, method.response()) for one in answers] == expected
+
+
+def test_every_write_to_a_repository_is_applied(
+    api: Api, described: dict[str, Any], work: WorkTree
+) -> None:
+    def done(name: str, *sent: Any) -> Any:
+        (answer,) = checked(api, described, SERVED[name], *sent)
+        assert "code" not in answer, (name, answer)
+        return answer
+
+    oid = work.git("rev-parse", "main~").stdout.strip()
+    work.git("bundle", "create", "--quiet", "v1.bundle", "v1")
+    bundle = (work.path / "v1.bundle").read_bytes()
+    for name in sorted(good_writes("", "").keys() & SERVED.keys()):
+        path, kind = f"writes/{name}", SERVED[name].request
+        done("ForkRepository", SERVED["ForkRepository"].request(path="a/b", new_path=path))
+        asked = good_writes(path, oid)[name]
+        sent = [asked]
+        if name in ("UndeleteRepository", "PurgeRepository"):
+            done("DeleteRepository", SERVED["DeleteRepository"].request(path=path))
+            sent = [kind(path=path)]
+        elif name == "CommitFiles":
+            asked.actions.add(kind="KIND_CREATE", path=b"new")
+            sent = [kind(header=asked)]
+        elif name == "RestoreRefs":
+            asked.before.counter = 1
+        elif name == "ImportRepository":
+            asked.url = f"http://{api.under_test.address}/a/b.git"
+            asked.authorization = AUTHORIZATION
+        elif name == "DeleteLfsLock":
+            target, lfs = f"/{path}.git/info/lfs/locks", "application/vnd.git-lfs+json"
+            request(api.under_test, "POST", target, b'{"path": "README"}', {"Content-Type": lfs})
+        elif name == "UploadLfsFile":
+            asked.oid_sha256, asked.size = hashlib.sha256(b"x").hexdigest(), 1
+            sent = [kind(header=asked), kind(chunk=b"x")]
+        elif name == "CreateRepositoryFromBundle":
+            digest = hashlib.sha256(bundle).digest()
+            sent = [kind(header=asked), kind(chunk=bundle), kind(sha256=digest)]
+        answer = done(name, *sent)
+        if name == "ImportRepository":
+            for later in ("WaitOperation", "GetOperation", "CancelOperation"):
+                done(later, SERVED[later].request(name=answer["operation"]["name"]))
+    api.under_test.settle()
+
+
+def test_the_other_reads_end_as_over_grpc(api: Api, described: dict[str, Any]) -> None:
+    """Users, rules and the like; many need a real core, or more than an empty request."""
+    known = {method.name for method in reads()} | {"Watch", "Profile"}  # the two take long
+    for name in sorted(SERVED.keys() - known):
+        if not (method := SERVED[name]).changes:
+            code = None
+            try:
+                call_any(api, method.descriptor, method.request())
+            except Refused as refused:
+                code = refused.code.lower()
+            assert checked(api, described, method, method.request())[0].get("code") == code, name
 
 
 def test_every_method_passes_the_guard(api: Api) -> None:
-    for method in all_methods():
-        sends, answers = method.descriptor.client_streaming, method.descriptor.server_streaming
-        if not (sends and answers):
-            assert post(api, method.name, {}, {"Authorization": "Bearer no"})[0] == 401, method.name
-        if sends != answers:
-            headers = {"Authorization": "Bearer no", "Content-Type": "application/connect+json"}
-            status, body = post(api, method.name, envelope(0, b"{}"), headers)
-            assert (status, body[0]) == (200, 2)
-            assert json.loads(body[5:])["error"]["code"] == "unauthenticated"
+    for name, method in SERVED.items():
+        assert post(api, name, {}, {"Authorization": "Bearer no"}).status == 401, name
+        if method.descriptor.client_streaming or method.descriptor.server_streaming:
+            answer = post(api, name, envelope(0, b"{}"), FRAMED | {"Authorization": "Bearer no"})
+            assert error_of(answer).startswith("unauthenticated")
 
 
-def test_the_curl_page_makes_a_commit_in_one_request(api: Api) -> None:
+def test_a_stranger_is_refused_before_its_body_is_read(api: Api) -> None:
+    told: list[Any] = []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(api.under_test.edge.refused_logins, "tell", lambda *a, **_: told.append(a))
+        for credential in ("Bearer no", AUTHORIZATION, ""):
+            headers = {"Authorization": credential, "Content-Length": str(MIB)}
+            with begun(api.under_test.address, "CreateBranch", b"{", headers) as connection:
+                answer = Answer(connection.getresponse())
+            assert (answer.status, answer.headers["WWW-Authenticate"]) == (401, "Bearer")
+    assert told == [("http", "127.0.0.1")] * 3
+    assert post(api, "GetRef", MAIN, {"Content-Type": "text/plain"}).status == 415
+
+
+def test_a_malformed_write_has_its_line_in_the_record(api: Api, caplog: Any) -> None:
+    caplog.set_level(logging.INFO)
+    post(api, "CreateBranch", b"{")
+    post(api, "CreateBranch", {}, {"Connect-Timeout-Ms": "soon"})
+    post(api, "CreateBranch", {"repository": "a/b", "branch": "told", "start": "main"}, TEXT)
+
+    def lines() -> list[Any]:
+        return [one.fields for one in caplog.records if one.getMessage() == "change"]
+
+    eventually(lambda: len(lines()) == 3, what="three lines")
+    assert {(one["via"], one["client"], one["user"]) for one in lines()} == {
+        ("http", "127.0.0.1", "admin")
+    }
+    assert (lines()[2]["path"], lines()[2]["outcome"]) == ("a/b", "applied")
+
+
+def test_names_are_base64_or_text_and_binary_works(api: Api) -> None:
+    assert json.loads(post(api, "GetRef", MAIN).body)["ref"]["name"] == MAIN["name"]
+    answer = post(api, "GetRef", MAIN | {"name": "refs/heads/main"}, TEXT)
+    assert json.loads(answer.body)["ref"]["name"] == "refs/heads/main"
+    asked = json_format.ParseDict(MAIN, ref_pb2.GetRefRequest())
+    zipped = gzip.compress(asked.SerializeToString())
+    answer = post(api, "GetRef", zipped, PROTO | {"Content-Encoding": "gzip"})
+    assert answer.headers["Content-Type"] == "application/proto"
+    assert ref_pb2.GetRefResponse.FromString(answer.body) == api.call(api.refs.GetRef, asked)
+    assert post(api, "ListRepositories", b"", PROTO).status == 200
+
+
+BOMB = gzip.compress(b" " * (7 * MIB))
+SMALL = gzip.compress(b"{}")
+INVALID, TOO_LARGE = "invalid_argument: .*", "resource_exhausted: a message may have 4 MiB"
+MISTAKES = [
+    ("GetRef", MAIN | {"name": "main"}, {}, ".*Quorepo-Bytes"),
+    ("GetRef", MAIN | {"name": "v1.0"}, {}, INVALID + "Quorepo-Bytes"),
+    *(
+        ("ListRefs", body, headers, INVALID + told)
+        for headers in ({}, TEXT)
+        for body, told in [
+            ({"nmae": ""}, "nmae"),
+            ({"\ud800": ""}, "decoded"),
+            ({"repository": "\ud800"}, "decoded"),
+            ({"order": "\ud800"}, "decoded"),
+            ({"order": [1]}, "decoded"),
+            ({"consistency": 1}, "decoded"),
+            ({"prefix": 1}, "decoded"),
+            (b'{"pageSize": 1e999}', "decoded"),
+            (b'{"order": 1e999}', "decoded"),
+            (b"null", "JSON object"),
+            (b"[" * 100_000, "nested"),
+            (b"", "exactly one"),
+            (b"{}{}", "exactly one"),
+        ]
+    ),
+    ("GetRef", b"\xff\xff\xff", PROTO, INVALID + "decoded"),
+    ("GetRef", MAIN, {"Quorepo-Bytes": "hex"}, INVALID + "Quorepo-Bytes"),
+    ("GetRef", MAIN, {"Connect-Timeout-Ms": "1" * 11}, INVALID + "10 digits"),
+    ("GetRef", MAIN, {"Connect-Protocol-Version": "2"}, INVALID + "Version"),
+    ("GetRef", MAIN, {"Content-Encoding": "snappy"}, "unimplemented: .*gzip"),
+    ("GetRef", BOMB, {"Content-Encoding": "gzip"}, TOO_LARGE),
+    ("GetRef", {"repository": "x" * (4 * MIB)}, {}, TOO_LARGE),
+    ("Diff", b"", FRAMED | {"Connect-Content-Encoding": "br"}, "unimplemented: .*gzip"),
+    ("Diff", envelope(1, BOMB), FRAMED | GZIP, TOO_LARGE),
+    ("Diff", b"\0\xff\xff\xff\xff", FRAMED, TOO_LARGE),
+    ("Diff", envelope(1, SMALL), FRAMED, INVALID + "flags"),
+    ("Diff", envelope(1, SMALL[:-4]), FRAMED | GZIP, INVALID + "cut short"),
+    ("Diff", envelope(1, b"{}"), FRAMED | GZIP, INVALID + "gzip"),
+    ("Diff", envelope(0, b"{}")[:-1], FRAMED, INVALID + "cut short"),
+    ("CommitFiles", envelope(0, b"{}{}"), FRAMED, INVALID + "exactly one"),
+]
+
+
+def test_a_mistake_is_named(api: Api) -> None:
+    for name, body, headers, expected in MISTAKES:
+        told = error_of(post(api, name, body, headers))
+        assert re.match(expected, told, re.DOTALL), (told, str(body)[:50], headers)
+
+
+def test_large_json_is_converted_off_the_loop(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    threads: list[str] = []
+
+    def noted(convert: Any, *arguments: Any) -> Any:
+        threads.append(threading.current_thread().name)
+        return convert(*arguments)
+
+    for name in ("documents_in", "from_document", "to_document"):
+        monkeypatch.setattr(api_json, name, functools.partial(noted, getattr(api_json, name)))
+    small = {"repository": "a/b", "commit": "v1", "path": "README"}
+    assert post(api, "GetTreeEntry", json.dumps(small).encode().ljust(MIB), TEXT).status == 200
+    assert [name == "edge" for name in threads] == [False, False, True]
+    threads.clear()
+    assert post(api, "BatchGetBlobs", LARGE, TEXT).status == 200
+    assert threads.count("edge") == 5 < len(threads), "the request, header, blob and trailer"
+
+
+def test_streams_in_envelopes_both_ways(api: Api) -> None:
+    content, kind = os.urandom(200_000), operation_pb2.CommitFilesRequest
+    header = good_writes("a/b", "")["CommitFiles"]
+    header.branch = b"streamed"
+    sent = [
+        kind(header=header),
+        kind(action={"kind": "KIND_CREATE", "path": b"random"}),
+        *[kind(chunk=content)] * 40,  # more than a body may have
+        kind(sha256=hashlib.sha256(content * 40).digest()),
+    ]
+    parts = [envelope(0, one.SerializeToString()) for one in sent]
+    parts[2] = envelope(1, gzip.compress(sent[2].SerializeToString()))
+    binary = {"Content-Type": "application/connect+proto"}
+    (answer,), end = frames(post(api, "CommitFiles", b"".join(parts), binary | GZIP))
+    assert end == {"metadata": {}}
+    commit = operation_pb2.CommitFilesResponse.FromString(answer).commit_oid
+    asked = blob_pb2.BatchGetBlobsRequest(
+        repository="a/b", commit=commit.encode(), items=[{"path": b"random"}]
+    )
+    answers, end = frames(
+        post(api, "BatchGetBlobs", envelope(0, asked.SerializeToString()), binary)
+    )
+    chunks = [blob_pb2.BatchGetBlobsResponse.FromString(one).chunk for one in answers]
+    assert (b"".join(chunks) == content * 40, end) == (True, {"metadata": {}})
+
+
+def test_trailers_reach_the_client_in_each_form(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(StaleReads, "behind_ms", 7, raising=False)
+    local, age = {"consistency": {"local": {}}}, "quorepo-state-age-ms"
+    assert post(api, "GetRef", MAIN | local).headers[f"Trailer-{age}"] == "7"
+    asked = json.dumps(LARGE | local | {"items": [{"path": "README"}]}).encode()
+    assert post(api, "BatchGetBlobs", asked, TEXT).headers[f"Trailer-{age}"] == "7"
+    (_, blob, _), end = frames(post(api, "BatchGetBlobs", envelope(0, asked), TEXT | FRAMED))
+    assert base64.b64decode(json.loads(blob)["blob"]["data"]) == b"hello\n"
+    assert end == {"metadata": {age: ["7"]}}
+
+
+def test_a_timeout_ends_a_call_and_a_cut_answer_fails_in_curl(api: Api) -> None:
+    soon, address = {"Connect-Timeout-Ms": "300"}, api.under_test.address
+    with begun(address, "CreateBranch", b"{", soon | {"Content-Length": "2"}) as connection:
+        answer = Answer(connection.getresponse())
+    assert (answer.status, "may still take effect" in error_of(answer)) == (504, True)
+    answer = post(api, "Watch", envelope(0, b"{}"), FRAMED | soon)
+    assert error_of(answer).startswith("deadline_exceeded")
+
+    def curl(*options: str) -> subprocess.CompletedProcess[bytes]:
+        headers = [f"-H{key}: {value}" for key, value in PLAIN.items()]
+        url = f"http://{address}{SERVED['Watch'].path}"
+        command = ["curl", "-s", "--noproxy", "*", *options, *headers, "-d{}", url]
+        return subprocess.run(command, capture_output=True, check=False)
+
+    done = curl("-HConnect-Timeout-Ms: 2000")
+    *before, last = map(json.loads, done.stdout.splitlines())
+    assert (done.returncode, bool(before), last["error"]["code"]) == (18, True, "deadline_exceeded")
+    assert b"use HTTP/1.1" in curl("--http1.0").stdout
+
+
+def test_a_call_holds_its_place_until_its_client_goes(api: Api, caplog: Any) -> None:
+    places = api.under_test.edge._methods._calls
+    header = json_format.MessageToDict(good_writes("a/b", "")["CommitFiles"])
+    start = envelope(0, json.dumps({"header": header}).encode())
+    for name, body, headers in [
+        ("Watch", b"{}", {}),
+        ("GetRef", b"{", {"Content-Length": "2"}),
+        ("CommitFiles", start, FRAMED | {"Content-Length": str(MIB)}),
+    ]:
+        with begun(api.under_test.address, name, body, headers):
+            eventually(lambda: places.taken == 1, what="the call has a place")
+            assert running(api) == [(SERVED[name].action, "http", "127.0.0.1")]
+        eventually(lambda: not running(api) and not places.taken, what="the call has ended")
+    eventually(lambda: not api.under_test.uploads(), what="the upload is gone")
+    assert [one for one in caplog.records if one.levelno >= logging.WARNING] == []
+
+
+def test_a_stopping_node_ends_streams_with_a_reason_and_finishes_answers(
+    api: Api, tmp_path: Path
+) -> None:
+    under_test, edge = api.under_test, api.under_test.edge
+    address = edge_config(tmp_path / "data").listen.http  # a free port
+    server = under_test.do(start_server(edge.git_application(), address))
+    many = json.dumps(LARGE | {"items": LARGE["items"] * 3}).encode()  # more than sockets hold
+    with (
+        begun(address, "Watch", envelope(0, b"{}"), FRAMED) as watch,
+        begun(address, "BatchGetBlobs", many, TEXT) as read,
+    ):
+        watching, reading = watch.getresponse(), read.getresponse()
+        under_test.loop.call_soon_threadsafe(edge.stopping.set)
+        stopped = asyncio.run_coroutine_threadsafe(server.cleanup(), under_test.loop)
+        try:
+            assert error_of(post(api, "GetRef", MAIN)).startswith("unavailable: this node is stop")
+            assert "trailer" in json.loads(reading.read().splitlines()[-1])
+            assert error_of(Answer(watching)).startswith("unavailable: this node is stopping")
+        finally:
+            stopped.result(PATIENCE_S)
+            edge.stopping.clear()
+
+
+def test_a_caller_cannot_pose_as_another_node(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(api.under_test.edge.activity, "of_cluster", None)  # asked: the call fails
+    assert post(api, "GetActivity", {}, {"quorepo-passed-on": "1"}).status == 500
+
+
+def test_the_routes_hide_no_repository(api: Api, work: WorkTree) -> None:
+    for path in ("quorepo.v1.RefService/GetRef", "quorepo.v1:openapi.json"):
+        work.git("push", "--quiet", api.under_test.url(path), "v1^{}:refs/heads/main")
+        assert "refs/heads/main" in work.git("ls-remote", api.under_test.url(path)).stdout
+        assert request(api.under_test, "GET", f"/{path}.git/").status == 200
+    assert request(api.under_test, "GET", "/quorepo.v1.RefService/").status == 200
+    found = request(api.under_test, "GET", "/quorepo.v1.RefService/GetRef?go-get=1")
+    assert b"go-import" in found.body
+
+
+def test_a_node_says_which_calls_it_lacks(api: Api, tmp_path: Path) -> None:
+    for name in ("TransferService/UploadPack", "RefService/Nothing"):
+        answer = request(api.under_test, "POST", f"/quorepo.v1.{name}", b"{}", PLAIN)
+        assert (answer.status, "no such call" in error_of(answer)) == (501, True)
+    with running_edge(edge_config(tmp_path / "data")) as off:
+        for headers in (PLAIN, PLAIN | FRAMED):
+            told = error_of(request(off, "POST", SERVED["Diff"].path, b"{}", headers))
+            assert re.match("unimplemented: .*api.over_http", told)
+        assert request(off, "GET", "/quorepo.v1:openapi.json").status == 404
+
+
+def test_the_client_certificates_of_grpc_are_not_bypassed(tmp_path: Path) -> None:
+    strict = {"tls": {"client_ca_file": tmp_path / "clients.pem"}}
+    with pytest.raises(ValueError, match="without the client certificate"):
+        edge_config(tmp_path / "data", api={"over_http": True}, grpc=strict)
+    edge_config(tmp_path / "data", api={"over_http": True}, grpc=strict, http=strict)
+    edge_config(tmp_path / "data", grpc=strict)
+
+
+def test_the_curl_page_prints_what_it_says(api: Api, tmp_path: Path) -> None:
     page = (Path(__file__).parents[3] / "docs/curl.md").read_text()
-    script = page.split("```sh\n")[1].split("```")[0]
+    script = "".join(re.findall(r"```sh\n(.*?)```", page, re.DOTALL))
     env = {"PATH": os.environ["PATH"], "URL": f"http://{api.under_test.address}", "TOKEN": TOKEN}
-    done = subprocess.run(["sh", "-ec", script], env=env, capture_output=True, check=False)
-    assert done.returncode == 0, done.stdout
-    commit, ref = done.stdout.decode().splitlines()
-    assert json.loads(commit)["commit_oid"] in ref
+    command = ["bash", "-eo", "pipefail", "-c", script]
+    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, check=False)
+    assert done.returncode == 0, done
+    assert done.stdout.decode().splitlines() == re.findall(r"^# (.*)", script, re.MULTILINE)
