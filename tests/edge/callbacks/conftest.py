@@ -20,6 +20,7 @@ def api(tmp_path_factory):
     with serving_api(
         folder / "data",
         ssh={"host_key_file": folder / "host"},
+        api={"over_http": True},
         git={"hidden_refs": ["refs/keep"]},
         callbacks={"allow_http": True, "allow_private": True},
     ) as api:

@@ -61,6 +61,26 @@ def test_a_guest_has_what_the_callback_gives_and_is_no_user_of_ours(
             guest.users.add("mallory")
 
 
+def test_a_guest_calls_over_http_with_a_small_first_message(api, forge, app):
+    def post(name, body):
+        headers = {"Authorization": "Bearer w", "Quorepo-Bytes": "text"}
+        url = f"http://{api.under_test.address}/quorepo.v1.{name}"
+        with urllib3.PoolManager(retries=False) as pool:
+            return pool.request("POST", url, json=body, headers=headers)
+
+    def commit(content):
+        actions = [{"kind": "write", "path": "a", "content": content}]
+        header = {"repository": app, "branch": "main", "message": "m", "actions": actions}
+        author = {"name": "A", "email": "a@example.org"}
+        return post("OperationService/CommitFiles", {"header": header | {"author": author}})
+
+    assert "256 KiB" in commit("YWFh" * 70_000).json()["message"]
+    assert not forge.asked
+    oid = commit("YWFh").json()["commit_oid"]
+    found = post("RefService/GetRef", {"repository": app, "name": "refs/heads/main"})
+    assert found.json()["ref"]["oid"] == oid
+
+
 def test_a_token_goes_only_to_a_callback_that_may_see_it(api, forge, status, team):
     for path in (f"{team[:-1]}2/app", f"{team.upper()}app", team[:-1]):
         assert status("foreign", path) == 401

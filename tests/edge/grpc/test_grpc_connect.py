@@ -13,11 +13,13 @@ import json
 import logging
 import os
 import re
+import shutil
 import subprocess
 import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import jsonschema
 import openapi_spec_validator
@@ -162,16 +164,17 @@ def test_every_write_to_a_repository_is_applied(
     bundle = (work.path / "v1.bundle").read_bytes()
     for name in sorted(good_writes("", "").keys() & SERVED.keys()):
         path, kind = f"writes/{name}", SERVED[name].request
-        done("ForkRepository", SERVED["ForkRepository"].request(path="a/b", new_path=path))
+        fork = done("ForkRepository", SERVED["ForkRepository"].request(path="a/b", new_path=path))
         asked = good_writes(path, oid)[name]
         sent = [asked]
         if name in ("UndeleteRepository", "PurgeRepository"):
             done("DeleteRepository", SERVED["DeleteRepository"].request(path=path))
-            sent = [kind(path=path)]
+            sent = [kind(repository_id=fork["fork"]["id"])]
         elif name == "CommitFiles":
             asked.actions.add(kind="KIND_CREATE", path=b"new")
             sent = [kind(header=asked)]
         elif name == "RestoreRefs":
+            done("DeleteTag", good_writes(path, oid)["DeleteTag"])
             asked.before.counter = 1
         elif name == "ImportRepository":
             asked.url = f"http://{api.under_test.address}/a/b.git"
@@ -418,8 +421,10 @@ def test_a_stopping_node_ends_streams_with_a_reason_and_finishes_answers(
 
 
 def test_a_caller_cannot_pose_as_another_node(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(api.under_test.edge.activity, "of_cluster", None)  # asked: the call fails
-    assert post(api, "GetActivity", {}, {"quorepo-passed-on": "1"}).status == 500
+    of_cluster = AsyncMock(return_value=SERVED["GetActivity"].response())
+    monkeypatch.setattr(api.under_test.edge.activity, "of_cluster", of_cluster)
+    assert post(api, "GetActivity", {}, {"quorepo-passed-on": "1"}).status == 200
+    of_cluster.assert_awaited_once_with(PLAIN["Authorization"])
 
 
 def test_the_routes_hide_no_repository(api: Api, work: WorkTree) -> None:
@@ -451,6 +456,7 @@ def test_the_client_certificates_of_grpc_are_not_bypassed(tmp_path: Path) -> Non
     edge_config(tmp_path / "data", grpc=strict)
 
 
+@pytest.mark.skipif(not shutil.which("jq"), reason="the examples need jq")
 def test_the_curl_page_prints_what_it_says(api: Api, tmp_path: Path) -> None:
     page = (Path(__file__).parents[3] / "docs/curl.md").read_text()
     script = "".join(re.findall(r"```sh\n(.*?)```", page, re.DOTALL))

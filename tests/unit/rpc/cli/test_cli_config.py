@@ -31,6 +31,7 @@ def settings(run: Run, config: Path, **environment: str | None) -> dict[str, tup
 def test_every_value_is_shown_with_where_it_came_from(run: Run, config: Path) -> None:
     shown = settings(run, config, QUOREPO_WORKERS__COUNT="5")
     assert shown["node.name"] == ("n1", "file")
+    assert shown["api.over_http"] == (True, "file")
     assert shown["storage.reserve_bytes"] == (7, "file")
     assert shown["workers.count"] == (5, "environment QUOREPO_WORKERS__COUNT")
     assert shown["workers.queue_max"] == (64, "default")
