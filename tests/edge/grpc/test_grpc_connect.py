@@ -169,7 +169,7 @@ def test_every_write_to_a_repository_is_applied(
         sent = [asked]
         if name in ("UndeleteRepository", "PurgeRepository"):
             done("DeleteRepository", SERVED["DeleteRepository"].request(path=path))
-            sent = [kind(repository_id=fork["fork"]["id"])]
+            sent = [kind(repository_id=fork["repositoryId"])]
         elif name == "CommitFiles":
             asked.actions.add(kind="KIND_CREATE", path=b"new")
             sent = [kind(header=asked)]
@@ -184,7 +184,11 @@ def test_every_write_to_a_repository_is_applied(
             request(api.under_test, "POST", target, b'{"path": "README"}', {"Content-Type": lfs})
         elif name == "UploadLfsFile":
             asked.oid_sha256, asked.size = hashlib.sha256(b"x").hexdigest(), 1
-            sent = [kind(header=asked), kind(chunk=b"x")]
+            sent = [
+                kind(header=asked),
+                kind(chunk=b"x"),
+                kind(sha256=bytes.fromhex(asked.oid_sha256)),
+            ]
         elif name == "CreateRepositoryFromBundle":
             digest = hashlib.sha256(bundle).digest()
             sent = [kind(header=asked), kind(chunk=bundle), kind(sha256=digest)]
