@@ -23,8 +23,12 @@ LOWEST_TESTS := $(addprefix tests/unit/, \
     grpc/test_grpc_every_method.py grpc/test_grpc_merges.py imports/test_imports.py test_edge_process.py \
     writes/test_git_push.py http/test_smart_http.py ssh/test_git_over_ssh.py ssh/test_ssh_logins.py \
     access/test_signed_tokens.py web/test_file_pages.py)
+# A door of each kind.
+EVICTING_TESTS := $(addprefix tests/edge/, \
+    fetch/test_git_fetch.py ssh/test_git_over_ssh.py grpc/test_grpc_objects.py web/test_history_pages.py \
+    lfs/test_lfs_transfers.py mirrors/test_sending.py)
 
-.PHONY: lock demo test test-all test-rest test-lowest clients test-clients promtool seaweedfs browser check generate clean simulate
+.PHONY: lock demo test test-all test-rest test-lowest test-evicting clients test-clients promtool seaweedfs browser check generate clean simulate
 
 # $(call install,ENVIRONMENT,LOCK,ARGUMENTS OF PIP). The build backend comes first and from the lock too:
 # for an isolated build pip would take the newest.
@@ -83,6 +87,10 @@ test-rest: $(VENV)/.dev
 test-lowest: BIN := $(LOWEST)/bin
 test-lowest: $(LOWEST)/.installed
 	$(PYTEST) $(LOWEST_TESTS) -k "not test_the_reference_is_current" $(TEST_ARGS)
+
+# Some tests again, with all packs and LFS files evicted after every request. EVICTING_TESTS=tests/edge runs all.
+test-evicting: $(VENV)/.dev
+	QUOREPO_TEST_EVICTS=1 $(PYTEST) $(EVICTING_TESTS) $(TEST_ARGS)
 
 # The clients that the tests drive beside the machine's git, where `go`, `mvn` and `micromamba` can get them.
 clients:

@@ -114,7 +114,16 @@ def test_no_schedule_outlives_a_cancelled_run_of_the_simulator(start, cancel):
     check_end(run)
 
 
-CI_STEPS = ["clients", ".venv/.dev", "check", "simulate", "test", "test-lowest", "test-rest"]
+CI_STEPS = [
+    "clients",
+    ".venv/.dev",
+    "check",
+    "simulate",
+    "test",
+    "test-lowest",
+    "test-evicting",
+    "test-rest",
+]
 
 
 def ci_with(folder, rules):
