@@ -10,6 +10,8 @@ from support.demo import Demo
 from support.other_clients import ROOT, installed
 
 PINNED = ROOT / "tests/clients/connectgo"
+# Without optimization and debug data, which cost a third of the time.
+BUILD = "GOGC=400 go build -gcflags='example.com/app/...=-N -l -dwarf=false' -ldflags=-w -o app ."
 
 
 def modules_of(folder):
@@ -31,7 +33,7 @@ def test_the_page_prints_what_it_says(tmp_path):
         )
 
     run(
-        blocks["sh"] + "go build -o app .",
+        blocks["sh"] + BUILD,
         PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}", SOURCE=str(ROOT),
         GOMODCACHE=str(modules), GOPROXY=(modules / "cache/download").as_uri(),
         GOSUMDB="off",  # the download has been checked against go.sum
