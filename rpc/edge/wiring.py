@@ -506,7 +506,7 @@ class Edge:
 
     def _wire_upkeep(self, config: NodeConfig) -> None:
         self.pack_switch = PackSwitch(
-            self.core, self.disk, self.reads, self.clock, self.metrics, config.limits
+            self.core, self.disk, self.reads, self.clock, self.metrics, config.limits, config.tier
         )
         self.pruning = Pruning(
             self.core, self.disk, self.pack_switch, self.reads, self.room, self.clock, self.metrics,

@@ -75,6 +75,7 @@ class Loads:
         self._lfs_readers: dict[asyncio.Task[Any], tuple[int, Collection[bytes]]] = {}
         self._renew_at, self._renewal_s = math.inf, 0.0
         self._loading: SharedCalls[None] = SharedCalls()
+        self.on_loaded: Callable[[PackSetDescription], None] = lambda repository: None
 
     def is_leased(self, repository: PackSetDescription) -> bool:
         """Whether these packs may be opened now. Counts as a use of their lease."""
@@ -110,12 +111,15 @@ class Loads:
         request = core_pb2.LoadRequest(group=key[0], repository_id=key[1], digests=repository.packs)
 
         async def load(tell_all: Tell) -> None:
+            was_here = self.is_here(repository)
             until = await self._load(request, _pack_files(repository, repository.packs), tell_all)
             lease = self._leases.setdefault(key, _Lease())
             if lease.until <= time.monotonic():
                 lease.here, lease.checked = set(), ()
             lease.here.update(repository.packs)
             lease.until = max(lease.until, until)
+            if not was_here:
+                self.on_loaded(repository)
 
         with Phase("load"):  # the core goes on when the last waiter leaves
             await self._loading.run((key, repository.packs), load, tell)

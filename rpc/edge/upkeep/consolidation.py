@@ -9,7 +9,8 @@ Owns what is merged when, the order of the steps and the retries:
 
 Three loops start the automatic runs (rpc/DESIGN.md, "How many packs a repository has"): short
 merges of repositories that have just got too many packs, the long merges that those leave over,
-and the regular search. The search also starts prunes, which pruning.py carries out.
+and the regular search. The search also starts prunes, which pruning.py carries out. An evicted
+repository is left alone, unless it has too many packs.
 
 The node that was asked builds; the automatic runs are those of the node that leads the storage
 group, so that normally one node does them. Nothing depends on that: two nodes that consolidate one
@@ -204,7 +205,7 @@ class Upkeep:
         packs_max = self._storage_config.packs_max
 
         async def merge(path: str, origin: Origin) -> None:
-            plan = await self._plan(self._sparing)
+            plan = await self._plan(self._sparing, _SHORT_MERGES_MAX)
 
             def choose(packs: Sequence[PackSize]) -> Sequence[PackSize]:
                 free = [pack for pack in packs if pack.digest not in self._pack_switch.taken]
@@ -251,11 +252,19 @@ class Upkeep:
         async for use in due.search(self._pruning.forget):
             if self._stopping.is_set():
                 return
-            if self._pruning.is_due(use, self._leads_since_s or 0.0) and await self._leads():
+            if not self._pruning.is_due(use, self._leads_since_s or 0.0):
+                continue
+            if not await self._pack_switch.is_here(use.repository_id):
+                self._pruning.leave_out(use)
+            elif await self._leads():
                 prune = functools.partial(self._pruning.look_after, use)
                 await self._look_after(use.repository_id, "prune", prune)
         for repository_id in list(due.to_merge):
-            if (found := due.to_merge.get(repository_id)) and await self._leads():
+            if (found := due.to_merge.get(repository_id)) is None:
+                continue
+            if not due.is_crowded(found) and not await self._pack_switch.is_here(repository_id):
+                due.to_merge.pop(repository_id, None)  # the next round finds it again
+            elif await self._leads():
                 merge = functools.partial(self._merge_due, found)
                 await self._look_after(repository_id, "long", merge)
 
@@ -298,12 +307,17 @@ class Upkeep:
                 extra=fields(repository=repository_id, error=str(error), pause_s=pause_s),
             )
 
-    async def _plan(self, choose: Choose) -> Callable[[Sequence[PackSize], Bound], list[PackSize]]:
-        """The same choice among packs of about one age, if that makes them fewer, and bounded."""
+    async def _plan(
+        self, choose: Choose, runs: int = 1
+    ) -> Callable[[Sequence[PackSize], Bound], list[PackSize]]:
+        """The same choice among packs of about one age, if that makes them fewer, and bounded. So
+        many `runs` share the room in the tier's backlog."""
         settings = self._storage_config
         log_time_ms = await asyncio.to_thread(self._storage.log_time_ms)
+        room = await self._pack_switch.backlog_room() // runs
 
         def plan(packs: Sequence[PackSize], bound: Bound) -> list[PackSize]:
+            bound = Bound(min(bound.pack_bytes, room), bound.object_count)
             for age in of_one_age(packs, log_time_ms, int(settings.prune_grace_s * 1000)):
                 if found := within(age, bound, choose):
                     return found

@@ -5,6 +5,8 @@ missing. That happens on every node, after each large push and each consolidatio
 process of the lowest priority handles one pack at a time. Nothing depends on it: until the files
 are there fetches are answered in another way. Must not know what is in the files.
 
+An evicted pack gets its files after its load.
+
 A busy repository gets a merged pack every few seconds, and the next merge replaces it. So such a
 repository is looked at only once a minute.
 """
@@ -24,7 +26,7 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.disk.layout import CHANGES_KIND, derived_path
-from quorepo.storage.errors import QuorepoError
+from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.git.fetch_jobs import Derive
 from quorepo.storage.git.pack_changes import CHANGES_OBJECTS_MIN
 from quorepo.storage.limits import StorageLimits
@@ -80,15 +82,31 @@ class Derivation:
             if (repository.repository_id, row.digest) in self._seen:
                 continue
             pack, _ = repository.layout.pack_paths(repository.repository_id, row.digest)
-            if not derived_path(pack, row.digest, CHANGES_KIND).exists():
+            if pack.exists() and not derived_path(pack, row.digest, CHANGES_KIND).exists():
                 wanted.append(row.digest)
         if wanted:
             with contextlib.suppress(RuntimeError):  # the loop is closed: this process ends
                 self._loop.call_soon_threadsafe(self._put, repository, wanted, counter)
 
+    def _look_after_load(self, repository: PackSetDescription) -> None:
+        """Eviction removed the derived files too, and the store may have had none."""
+        for digest in repository.packs:
+            self._seen.pop((repository.repository_id, digest), None)
+        reader = self._reads.reader(repository.group)
+
+        def look() -> None:
+            with contextlib.suppress(Unavailable):  # a snapshot came, so the next view is new
+                if (row := reader.repository(repository.repository_id)) is not None:
+                    rows = reader.packs(repository.repository_id)
+                    loaded = [one for one in rows if one.digest in repository.packs]
+                    self._look(repository, loaded, row.counter)
+
+        self._loop.run_in_executor(None, look)
+
     async def run(self) -> None:
         """Makes files; for ever."""
         self._reads.on_new_view = self.look
+        self._reads.loads.on_loaded = self._look_after_load
         worker = KeptWorker(self._limits)
         try:
             while True:

@@ -11,20 +11,24 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
+import sys
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from quorepo.cluster.state.rows import PackRow
+from quorepo.cluster.state.tier_lookups import tier_of
+from quorepo.cluster.tier.tier_config import TierSection
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.core_client.rejections import PacksChanged
 from quorepo.rpc.edge.metrics import EdgeMetrics
-from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.disk.inventory import is_stored
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import PackSetDescription
@@ -91,6 +95,7 @@ class PackSwitch:
         clock: Clock,
         metrics: EdgeMetrics,
         limits: StorageLimits,
+        tier: TierSection,
     ) -> None:
         self._core = core
         self._disk = disk
@@ -98,6 +103,7 @@ class PackSwitch:
         self._clock = clock
         self._metrics = metrics
         self._limits = limits
+        self._tier = tier
         self.lock = asyncio.Lock()  # one long run at a time on a node
         self.taken: set[bytes] = set()  # the packs of that run
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -139,6 +145,29 @@ class PackSwitch:
             self._metrics.upkeep_runs.labels(kind, result).inc()
             self._metrics.upkeep_seconds.labels(kind).inc(time.monotonic() - started)
 
+    async def is_here(self, repository_id: str) -> bool:
+        """Whether no pack of the repository is evicted. Needs no view, and is no use."""
+        if not self._reads.loads.is_on:
+            return True
+        reader, folder = (
+            self._reads.reader(GROUP_STORAGE),
+            self._reads.layout(GROUP_STORAGE).repositories,
+        )
+
+        def look() -> bool:
+            rows = reader.packs(repository_id)
+            return all(is_stored(folder, repository_id, row.digest) for row in rows)
+
+        return await asyncio.to_thread(look)
+
+    async def backlog_room(self) -> int:
+        """The bytes that an automatic run may rewrite. A new pack joins the tier's backlog, and
+        pushes must keep half of the room below tier.backlog_bytes_max."""
+        tier = await asyncio.to_thread(self._reads.reader(GROUP_STORAGE).read, tier_of)
+        if tier is None:
+            return sys.maxsize
+        return max(0, self._tier.backlog_limit(self._disk.total_bytes()) - tier.new_bytes) // 2
+
     async def build(
         self,
         job: Job[_T],
@@ -152,11 +181,16 @@ class PackSwitch:
         answer.
 
         Raises StorageFull, before anything is built, when a pack as large as those it replaces
-        would not leave the reserve of this node's disk.
+        would not leave the reserve of this node's disk. Loads the packs if one is evicted.
         """
         self._disk.check_new(replaced_bytes)
         worker = self._short_worker if is_short else self._long_worker
-        return await worker.run(job, repository, self._limits.worker_timeout_s, progress)
+        # Packs that are here get no lease, because a lease counts as a use.
+        loads = self._reads.loads
+        async with (
+            contextlib.nullcontext() if loads.is_here(repository) else loads.held(repository)
+        ):
+            return await worker.run(job, repository, self._limits.worker_timeout_s, progress)
 
     def command_at(self, origin: Origin, counter: int, removed: Iterable[bytes]) -> log_pb2.Command:
         """A separate request for these packs at this revision. A repeat finds them replaced, and a

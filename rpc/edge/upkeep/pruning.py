@@ -162,9 +162,14 @@ class Pruning:
         """Prunes a repository if enough of it is dead. Raises as `prune`."""
         settings = self._storage_config
         started_s = self._now_s()
-        wish = _Wish(None, settings.dead_fraction_max, settings.consolidation_bytes_max)
+        room = max(1, await self._pack_switch.backlog_room())
+        wish = _Wish(None, settings.dead_fraction_max, min(settings.consolidation_bytes_max, room))
         await self._prune(path, origin, wish, silent)
         self._looked_s[use.repository_id] = started_s  # one that failed is tried again before
+
+    def leave_out(self, use: PackUse) -> None:
+        """Gives up the repository's turn."""
+        self._looked_s[use.repository_id] = self._now_s()
 
     def forget(self, known: Container[str]) -> None:
         """Drops what is remembered of repositories that are not `known` any more."""
