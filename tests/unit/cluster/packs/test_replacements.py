@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -486,3 +488,49 @@ async def test_short_merges_share_a_process_and_wait_for_no_long_check(setup: Se
         assert pools[0] is pools[1] is not None
     finally:
         await checks.close()
+
+
+class Cold:
+    """A tier that has all packs of a repository, and none of them is on this disk."""
+
+    def __init__(self) -> None:
+        self.is_here = False
+        self.problem = ""
+
+    @contextlib.asynccontextmanager
+    async def for_check(self, *_: object, is_whole: bool, may_load: bool) -> AsyncIterator[bool]:
+        if may_load and self.problem:
+            raise Unavailable(self.problem)
+        self.is_here |= may_load
+        yield self.is_here
+
+
+@pytest.mark.parametrize("prune_at", [None, 1])
+async def test_the_gate_waits_for_no_store(setup: Setup, prune_at: int | None) -> None:
+    setup.checks.cold = cold = Cold()
+    cold.problem = "the store is down"
+    arrived = asyncio.Event()
+    gate = gate_of(setup, arrived)
+    data = setup.command(setup.merged(), prune_at=prune_at).SerializeToString()
+    assert gate.missing(GROUP, data)
+    await asyncio.wait_for(arrived.wait(), 30)
+    assert (gate.missing(GROUP, data), setup.observed.outcomes) == ((), ["evicted"])
+    await setup.checks.close()
+
+
+async def test_only_a_check_with_loaded_packs_counts_for_the_majority(setup: Setup) -> None:
+    checks, wrong = setup.checks, setup.command(setup.merged(setup.digests[:2])).replace_packs
+    checks.cold = cold = Cold()
+    await checks.check(GROUP, wrong, at_gate=True)
+    checks.votes = lambda group: False
+    with pytest.raises(Unavailable, match="learner"):
+        await checks.check(GROUP, wrong, ahead=True)
+    assert not cold.is_here
+    checks.votes = lambda group: True
+    with pytest.raises(CorruptPack):
+        await checks.check(GROUP, wrong, ahead=True)
+    right = setup.command(setup.merged()).replace_packs
+    await checks.check(GROUP, right, ahead=True)
+    setup.held.discard(GROUP, setup.digests[0])
+    assert checks.passed(GROUP, right), "an eviction does not void the verdict"
+    await checks.close()

@@ -1,0 +1,136 @@
+"""The core's own work on a cluster whose packs are evicted. The loads are counted on every node."""
+
+import os
+import re
+import shutil
+
+import pytest
+from support.demo import Demo
+from support.git import WorkTree, clone, refs_of
+from support.waiting import eventually
+
+import quorepo
+
+pytestmark = pytest.mark.system
+
+
+@pytest.fixture(scope="module")
+def demo(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("evicted")
+    with Demo(folder / "demo", f"--set=tier.url={(folder / 'tier').as_uri()}") as demo:
+        yield demo
+
+
+@pytest.fixture(scope="module")
+def client(demo):
+    with quorepo.Client(demo.nodes["n1"].grpc, token=demo.token) as client:
+        client.tier.enable()
+        yield client
+
+
+def counted(demo, name, labels=""):
+    pattern = re.compile(rf"^quorepo_{name}\S*{labels}\S* (\S+)$", re.MULTILINE)
+    return {node: sum(map(float, pattern.findall(demo.metrics(node)))) for node in demo.nodes}
+
+
+def packs_of(demo, node, repository_id="*"):
+    folder = demo.nodes[node].data_dir / "groups/1"
+    return list(folder.glob(f"*/{repository_id}.git/objects/pack/*.pack"))
+
+
+def push(demo, work: WorkTree, path):
+    """A pack that is too large for its entry."""
+    work.commit("large", {"large": os.urandom(300_000)})
+    work.git("push", "--quiet", "--force", demo.url("n1", path), "main")
+
+
+def evict(client, path):
+    eventually(lambda: not any(node.kept_bytes for node in client.tier.evict(path)), what="evicted")
+
+
+def faults(demo, client):
+    """Of a whole pass on every node."""
+    before = {node.node: node.passes for node in client.cluster.verify(start=True).nodes}
+
+    def ended():
+        nodes = client.cluster.verify(start=False).nodes
+        return not any(node.running for node in nodes) and nodes
+
+    nodes = eventually(ended, what="verified")
+    assert set(before) == set(demo.nodes)
+    assert not any(counted(demo, "packs_missing").values())
+    return [(node.node, one.kind, one.healed) for node in nodes for one in node.faults]
+
+
+def test_a_damaged_pack_that_all_peers_have_evicted_is_healed_from_the_store(demo, client, work):
+    push(demo, work, "damaged")
+    evict(client, "damaged")
+    clone(demo.url("n2", "damaged"), work.path.with_name("copy"))
+    [pack] = packs_of(demo, "n2")
+    sound = pack.read_bytes()
+    pack.chmod(0o600)
+    pack.write_bytes(sound[:1000] + bytes(100) + sound[1100:])
+    assert faults(demo, client) == [("n2", "damaged", True)]
+    assert pack.read_bytes() == sound
+    evict(client, "damaged")
+
+
+def test_voters_load_to_check_a_consolidation_and_a_prune(demo, client, work, tmp_path):
+    push(demo, work, "upkeep")
+    push(demo, work, "upkeep")
+    evict(client, "upkeep")
+    assert client.repositories.optimize("upkeep").packs_after == 1
+    work.git("reset", "--hard", "main~")
+    work.git("push", "--force", demo.url("n1", "upkeep"), "main")
+    push(demo, work, "upkeep")  # stays, and the check of the prune walks it
+    evict(client, "upkeep")
+    before = counted(demo, "tier_loads_total")
+    assert client.repositories.prune("upkeep", grace_s=0).objects_dropped == 3
+    assert counted(demo, "tier_loads_total") == {node: count + 1 for node, count in before.items()}
+    assert min(counted(demo, "replacement_checks_total", "passed").values()) >= 2
+    evict(client, "upkeep")
+    clone(demo.url("n3", "upkeep"), tmp_path / "copy")
+    evict(client, "upkeep")
+
+
+def test_forks_undeletions_checks_and_new_nodes_load_nothing(demo, client, work, tmp_path):
+    repositories = client.repositories
+    push(demo, work, "cold")
+    work.git("tag", "--annotate", "--message=first", "v1")
+    work.git("push", demo.url("n1", "cold"), "v1")
+    refs = refs_of(demo.url("n2", "cold"))
+    demo.kill("n3")  # lags, and the others evict a pack that it never had
+    push(demo, work, "missed")
+    evict(client, "cold")
+    evict(client, "missed")
+    demo.restart("n3")
+    demo.wait_until_whole()
+    evict(client, "cold")
+    before = counted(demo, "tier_loads_total")
+
+    source_id = repositories.get("cold").repository_id
+    repositories.fork("cold", "fork")
+    repositories.delete("cold")
+    repositories.fork("fork", "second")
+    repositories.delete("fork")
+    repositories.undelete(source_id)
+    for node in demo.nodes:
+        assert refs_of(demo.url(node, "second")) == refs_of(demo.url(node, "cold")) == refs
+    assert faults(demo, client) == []
+    assert counted(demo, "tier_loads_total") == before
+
+    push(demo, work, "unstored")
+    demo.kill("n3")
+    shutil.rmtree(demo.nodes["n3"].data_dir)
+    demo.restart("n3")
+    demo.wait_until_whole()
+    assert faults(demo, client) == []
+    assert counted(demo, "tier_loads_total") == {**before, "n3": 0}
+    assert packs_of(demo, "n3") == packs_of(demo, "n3", repositories.get("unstored").repository_id)
+    assert len(packs_of(demo, "n3")) == 1
+    for path in ("second", "missed"):
+        clone(demo.url("n3", path), tmp_path / path)
+    assert (
+        "that the log names"
+        not in demo.output() + (demo.directory.parent / "n3.restart.log").read_text()
+    )
