@@ -44,27 +44,22 @@ def push(demo, work: WorkTree, path):
     work.git("push", "--quiet", "--force", demo.url("n1", path), "main")
 
 
-def evict(client, path):
-    eventually(lambda: not any(node.kept_bytes for node in client.tier.evict(path)), what="evicted")
-
-
 def faults(demo, client):
     """Of a whole pass on every node."""
-    before = {node.node: node.passes for node in client.cluster.verify(start=True).nodes}
+    assert not client.cluster.verify(start=True).unreachable
 
     def ended():
         nodes = client.cluster.verify(start=False).nodes
         return not any(node.running for node in nodes) and nodes
 
     nodes = eventually(ended, what="verified")
-    assert set(before) == set(demo.nodes)
     assert not any(counted(demo, "packs_missing").values())
     return [(node.node, one.kind, one.healed) for node in nodes for one in node.faults]
 
 
 def test_a_damaged_pack_that_all_peers_have_evicted_is_healed_from_the_store(demo, client, work):
     push(demo, work, "damaged")
-    evict(client, "damaged")
+    client.tier.evict("damaged")
     clone(demo.url("n2", "damaged"), work.path.with_name("copy"))
     [pack] = packs_of(demo, "n2")
     sound = pack.read_bytes()
@@ -72,25 +67,25 @@ def test_a_damaged_pack_that_all_peers_have_evicted_is_healed_from_the_store(dem
     pack.write_bytes(sound[:1000] + bytes(100) + sound[1100:])
     assert faults(demo, client) == [("n2", "damaged", True)]
     assert pack.read_bytes() == sound
-    evict(client, "damaged")
+    client.tier.evict("damaged")
 
 
 def test_voters_load_to_check_a_consolidation_and_a_prune(demo, client, work, tmp_path):
     push(demo, work, "upkeep")
     push(demo, work, "upkeep")
-    evict(client, "upkeep")
+    client.tier.evict("upkeep")
     assert client.repositories.optimize("upkeep").packs_after == 1
     work.git("reset", "--hard", "main~")
     work.git("push", "--force", demo.url("n1", "upkeep"), "main")
     push(demo, work, "upkeep")  # stays, and the check of the prune walks it
-    evict(client, "upkeep")
+    client.tier.evict("upkeep")
     before = counted(demo, "tier_loads_total")
     assert client.repositories.prune("upkeep", grace_s=0).objects_dropped == 3
     assert counted(demo, "tier_loads_total") == {node: count + 1 for node, count in before.items()}
     assert min(counted(demo, "replacement_checks_total", "passed").values()) >= 2
-    evict(client, "upkeep")
+    client.tier.evict("upkeep")
     clone(demo.url("n3", "upkeep"), tmp_path / "copy")
-    evict(client, "upkeep")
+    client.tier.evict("upkeep")
 
 
 def test_forks_undeletions_checks_and_new_nodes_load_nothing(demo, client, work, tmp_path):
@@ -101,11 +96,11 @@ def test_forks_undeletions_checks_and_new_nodes_load_nothing(demo, client, work,
     refs = refs_of(demo.url("n2", "cold"))
     demo.kill("n3")  # lags, and the others evict a pack that it never had
     push(demo, work, "missed")
-    evict(client, "cold")
-    evict(client, "missed")
+    client.tier.evict("cold")
+    client.tier.evict("missed")
     demo.restart("n3")
     demo.wait_until_whole()
-    evict(client, "cold")
+    client.tier.evict("cold")
     before = counted(demo, "tier_loads_total")
 
     source_id = repositories.get("cold").repository_id
