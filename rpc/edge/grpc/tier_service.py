@@ -122,8 +122,12 @@ class TierService(tier_pb2_grpc.TierServiceServicer):
 
     async def _store(self, repository_id: str, context: Context) -> None:
         request = core_pb2.CoreStoreRequest(repository_id=repository_id)
-        while (stored := await self._core.store(request, time_left_s(context, _CALL_S))).names:
+        while True:
+            stored = await self._core.store(request, time_left_s(context, _CALL_S))
+            # Also without names: a log keeps its last entry, which may name a stored pack.
             await self._propose(log_pb2.Command(stored=stored))
+            if not stored.names:
+                return
 
     async def _evict(self, repository_id: str, context: Context) -> pb.NodeEviction:
         """Repeats the eviction on this node until nothing is left."""

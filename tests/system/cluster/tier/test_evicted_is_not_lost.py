@@ -7,7 +7,7 @@ import shutil
 import pytest
 from support.demo import Demo
 from support.git import WorkTree, clone, refs_of
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 import quorepo
 
@@ -23,7 +23,7 @@ def demo(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def client(demo):
-    with quorepo.Client(demo.nodes["n1"].grpc, token=demo.token) as client:
+    with quorepo.Client(demo.nodes["n1"].grpc, token=demo.token, timeout_s=PATIENCE_S) as client:
         client.tier.enable()
         yield client
 

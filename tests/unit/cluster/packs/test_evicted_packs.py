@@ -1,18 +1,24 @@
 """Apply, the sweep and the peers' readers on a disk whose stored packs are evicted."""
 
+import asyncio
 import contextlib
 from types import SimpleNamespace
 
 import pytest
+from prometheus_client import CollectorRegistry
 from support.state.lfs_files import adding, oid_of
 from support.state.state_log import REPOSITORY, pack, replacement, transaction, update
 from support.state.swept_replica import GROUP, RETIRED_S, SweptReplica, stage_pack
 
 from quorepo.cluster.apply import DiskActions
+from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs.pack_files import PackReader
+from quorepo.cluster.packs.sweep import Retention, Sweeper
+from quorepo.cluster.snapshot.sender import KEPT_S, SnapshotSource
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk import layout as layout_module
 from quorepo.storage.disk.cold_folders import evict_packs, last_uses, pack_sizes
+from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.lfs_files import lfs_name
 from quorepo.storage.errors import NotFound
 
@@ -146,3 +152,25 @@ def test_a_peer_gets_a_stored_pack_from_a_fork_or_an_answer_without_a_search(rep
     replica.evict(ONE, repository_id="a")
     with pytest.raises(NotFound):
         PackReader(replica.layout, header).open()
+
+
+async def test_a_snapshot_names_the_unstored_packs_and_its_sender_keeps_them(replica):
+    replica.push(3)
+    now_s = 0.0
+    parts = {
+        "layouts": {GROUP: replica.layout},
+        "stores": {GROUP: replica.store},
+        "locks": {GROUP: asyncio.Lock()},
+        "metrics": ClusterMetrics(CollectorRegistry()),
+    }
+    space, founding = DiskReserve(replica.folder, 0, 0), log_pb2.Configuration()
+    source = SnapshotSource(**parts, founding=founding, space=space, monotonic=lambda: now_s)
+    sweeper = Sweeper(
+        **parts, host=replica, held=replica.held, wanted=lambda _: frozenset(), cut_log=None,
+        retention=Retention(sweep=True, retired_s=0, quarantine_s=0), sent=source.pinned_files,
+    )  # fmt: skip
+    assert (await source.open(peer_pb2.OpenSnapshotRequest(group=GROUP))).pack_count == 1
+    replica.apply(stored(THREE))
+    assert await sweeper.let_go(GROUP, {ONE, THREE}) == {ONE}
+    now_s += KEPT_S
+    assert await sweeper.let_go(GROUP, {THREE}) == {THREE}
