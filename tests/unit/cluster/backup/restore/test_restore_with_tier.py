@@ -2,6 +2,7 @@
 
 import shutil
 
+import click
 import pytest
 from support.backup.lost_cluster import NewNode, contents, id_of
 from support.every_failpoint import at_every_failpoint
@@ -13,6 +14,9 @@ from quorepo.cluster.backup.archive.tier_store import TierStore
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.cli.backup.archive_options import ArchiveOptions
+from quorepo.rpc.cli.common.failures import Failure
+from quorepo.rpc.cli.restore.cluster import RestoreOptions, restore_demo
 
 
 class Tier:
@@ -171,3 +175,21 @@ def test_a_wrong_place_or_key_changes_nothing(tier, heir, tmp_path):
         assert cause in with_tier(heir, root).refusal("--yes")
     assert list(map(contents, stores)) == before
     assert not (heir.data / "restoring").exists()
+
+
+def test_a_rehearsal_takes_only_a_tier_of_its_own(tier, node, tmp_path, monkeypatch):
+    options = RestoreOptions(ArchiveOptions(tier.lost.root.as_uri()), None)
+    before = contents(tier.root)
+    monkeypatch.setenv("QUOREPO_TIER__URL", tier.root.as_uri())
+    with (
+        click.Context(click.Command("demo")),
+        pytest.raises(Failure, match="a rehearsal must not use the tier"),
+    ):
+        restore_demo(options, node.config)
+    (own := tmp_path / "own").mkdir()
+    monkeypatch.setenv("QUOREPO_TIER__URL", own.as_uri())
+    with click.Context(click.Command("demo")):
+        restore_demo(options, node.config)
+    only_warm_came(node, tier)
+    assert tier.has_all(TierStore.open(own.as_uri()))
+    assert contents(tier.root) == before
