@@ -35,8 +35,8 @@ def check_app(demo, folder):
     assert lfs_at(demo, "n1", "app").download(b"app") == b"app"
 
 
-def told(demo, *arguments, node=None):
-    return json.loads(demo.cli(*arguments, "-o", "json", node=node).stdout)
+def told(demo, *arguments):
+    return json.loads(demo.cli(*arguments, "-o", "json").stdout)
 
 
 def pieces(tier):
@@ -121,7 +121,7 @@ def test_rehearsals_leave_the_tier_alone_and_a_restore_supersedes_its_expiry(tmp
             new.restart("n1", **urls)
             new.wait_until_serving("n1")
             check_app(new, tmp_path / "clone")
-            eventually(
-                lambda: "superseded" in old.cli("tier", "expire", "--yes", check=False).stderr,
-                what="the old cluster's refusal",
-            )
+            assert old.cli("tier", "expire", "--yes", check=False).returncode
+            assert "other clusters" in new.cli("tier", "expire", "--yes", check=False).stderr
+            new.cli("tier", "forget", old.status()["cluster_id"], "--yes")
+            assert told(new, "tier", "expire", "--yes")["deleted"] == 0
