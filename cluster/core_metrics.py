@@ -276,7 +276,7 @@ class ClusterMetrics:
         self.pack_bytes.labels("log").inc(size_bytes)
 
     def replacement_checked(self, outcome: str, seconds: float) -> None:
-        """A replacement pack was checked: passed, refused, stale, too-early or failed."""
+        """A replacement pack was checked: passed, refused, stale, too-early, evicted or failed."""
         self.replacement_checks.labels(outcome).inc()
         self.replacement_check_seconds.inc(seconds)
 

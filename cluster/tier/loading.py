@@ -116,15 +116,6 @@ class Loader:
         )
 
     @contextlib.asynccontextmanager
-    async def holding(
-        self, repository_id: str, digests: Sequence[bytes] = ()
-    ) -> AsyncIterator[None]:
-        """Loads a repository for the core's own work, which is no use. Raises Unavailable."""
-        with self._disk.leases.pinned([repository_id]):
-            await self._load(_Load(repository_id, tuple(digests), ()))
-            yield
-
-    @contextlib.asynccontextmanager
     async def for_check(
         self, repository_id: str, digests: Sequence[bytes], *, is_whole: bool, may_load: bool
     ) -> AsyncIterator[bool]:

@@ -16,11 +16,12 @@ from quorepo.cluster.packs.pack_files import PackReader
 from quorepo.cluster.packs.sweep import Retention, Sweeper
 from quorepo.cluster.snapshot.sender import KEPT_S, SnapshotSource
 from quorepo.internal.v1 import log_pb2, peer_pb2
+from quorepo.storage import failpoints
 from quorepo.storage.disk import layout as layout_module
 from quorepo.storage.disk.cold_folders import evict_packs, last_uses, pack_sizes
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.lfs_files import lfs_name
-from quorepo.storage.errors import NotFound
+from quorepo.storage.errors import FatalError, NotFound
 
 TIER = b"t" * 16
 ONE, TWO, THREE = (pack(number).digest for number in (1, 2, 3))
@@ -103,6 +104,18 @@ def test_a_partly_cold_repository_keeps_and_passes_on_the_packs_that_are_here(re
     undelete(replica)
     assert replica.packs(REPOSITORY) == replica.packs("a") == {TWO, THREE}
     assert THREE in replica.packs("b")
+
+
+def test_a_replay_finishes_a_fork_whose_source_was_evicted_after_the_crash(replica):
+    replica.push(3)
+    entries = [replica.log.command(fork("a"))]
+    with failpoints.enabled("layout.repository.before_rename", "error"), pytest.raises(FatalError):
+        replica.store.apply_batch(entries, DiskActions(replica.layout))
+    replica.close()
+    replica.start()
+    replica.evict(ONE, TWO)
+    replica.store.apply_batch(entries, DiskActions(replica.layout))
+    assert replica.packs("a") == {THREE}
 
 
 def test_a_pushed_pack_is_placed_although_it_is_stored(replica):

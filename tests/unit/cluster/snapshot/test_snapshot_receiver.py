@@ -22,7 +22,7 @@ from quorepo.cluster.snapshot.staging import FORMAT_VERSION
 from quorepo.cluster.state.pack_table import PackPlace
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import Unavailable
+from quorepo.storage.errors import StorageFull, Unavailable
 from quorepo.storage.objectformat import ObjectFormat
 
 GROUP = 1
@@ -124,3 +124,24 @@ async def test_packs_that_the_disk_lost_are_noticed_before_the_switch(tmp_path: 
         await receiver._install(GROUP, staged, [place])
     assert not held.has(GROUP, place.digest), "the next offer would not fetch it"
     assert fatal == []
+
+
+async def test_a_full_disk_waits_for_evictions_and_then_asks_for_the_snapshot() -> None:
+    def check_new(size: int) -> None:
+        raise StorageFull("no room")
+
+    source, evicted = Source(peer_pb2.SnapshotManifest()), asyncio.Event()
+    parts: Any = dict.fromkeys(("layouts", "stores", "locks", "apply", "packs", "held", "on_fatal"))
+    parts |= {"clients": source, "space": SimpleNamespace(check_new=check_new)}
+    metrics = ClusterMetrics(CollectorRegistry())
+    receiver = SnapshotReceiver(replica_id="n2@d2", config=RaftConfig(), metrics=metrics, **parts)
+
+    async def await_room(size: int) -> None:
+        assert not source.opened
+        evicted.set()
+
+    receiver.await_room = await_room
+    receiver.offered(GROUP, 8, log_pb2.Configuration(replicas=[LEADER]), LEADER.replica_id)
+    await asyncio.wait_for(evicted.wait(), 10)
+    assert source.opened == 1
+    await receiver.close()
