@@ -55,11 +55,21 @@ class TierStore(Archive):
 
     def check_id(self, tier_id: bytes) -> None:
         """Raises ArchiveUnusable unless this place is the tier that the log names."""
-        if (found := self._id()) != tier_id:
-            raise ArchiveUnusable(
-                "tier.url names " + ("another tier" if found else "a place without a tier's id"),
-                next_step="give all nodes the same tier.url, and check that a folder is mounted",
-            )
+        step = "give all nodes the same tier.url, and check that a folder is mounted"
+        if (found := self._id()) is None:
+            step += "; only if the store has lost its objects for good: quorepo tier refill"
+            raise ArchiveUnusable("tier.url names a place without a tier's id", next_step=step)
+        if found != tier_id:
+            raise ArchiveUnusable("tier.url names another tier", next_step=step)
+
+    def restore_id(self, tier_id: bytes) -> None:
+        """For an operator who knows that this place is the tier, and has lost its id."""
+        if self._id() is None:
+            if any(self.bucket.listing("timelines")):
+                raise ArchiveUnusable(f"{self.bucket.url.location} is a backup, and no tier")
+            self.bucket.check_conditional_writes()
+            self.bucket.replace(ID, self.sealer.seal(ID, tier_id, compress=True))
+        self.check_id(tier_id)
 
     def register(self, cluster_id: str) -> None:
         """From now on no other cluster's expiry deletes anything."""

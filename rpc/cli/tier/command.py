@@ -13,7 +13,7 @@ from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.options import Settings, common_options
 from quorepo.rpc.cli.common.output import emit, emit_done, emit_one, print_table
-from quorepo.rpc.cli.tier.expire import expire, forget
+from quorepo.rpc.cli.tier.expire import expire, forget, refill
 
 _WAIT_S = 600.0
 _yes_option = click.option("--yes", is_flag=True, help="Do not ask.")
@@ -31,6 +31,7 @@ def command() -> None:
 
 command.add_command(expire)
 command.add_command(forget)
+command.add_command(refill)
 
 
 @command.command("status")

@@ -1,4 +1,4 @@
-"""`quorepo tier expire` and `forget`: the only commands that delete in the tier."""
+"""`quorepo tier expire`, `forget` and `refill`: the commands that change the store themselves."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from quorepo.rpc.cli.common.output import emit_done
 from quorepo.storage.errors import Rejected
 
 if TYPE_CHECKING:
+    from quorepo.cluster.backup.archive.tier_store import TierStore
     from quorepo.cluster.tier.expiry import Expiry
     from quorepo.rpc.client.tier_types import TierPlace
 
@@ -130,13 +131,51 @@ def forget(settings: Settings, cluster_id: str, dry_run: bool, yes: bool, **wher
     emit_done({"dry_run": dry_run, "forgotten": cluster_id}, settings.output, text)
 
 
+@click.command("refill")
+@_options
+def refill(settings: Settings, dry_run: bool, yes: bool, **where: Any) -> None:
+    """Gives an emptied store the tier's id again, so that the cluster refills it.
+
+    The leader copies each stored file from the backup or from a node's disk; `quorepo tier status`
+    names the files that are lost. Never run this for a folder that is only not mounted. If the id
+    is still there, the command just starts a check of the tier.
+
+    \b
+    Example:
+      quorepo tier refill --from file:///mnt/tier
+    """
+    with api_client(settings) as client:
+        place = client.tier.files().place
+        with _store(place, dry_run, **where) as store:
+            if bool(place.key_file) != bool(store.sealer.key_id):
+                raise Failure(
+                    f"the cluster's tier is {'' if place.key_file else 'not '}encrypted",
+                    next_step="give the --key-file that the nodes have, or none if they have none",
+                )
+            location = store.bucket.url.location
+            if not dry_run:
+                question = f"Is {location} the store that all nodes use, and is it mounted on all?"
+                confirm(question, yes=yes, again=_AGAIN)
+                store.restore_id(bytes.fromhex(place.tier_id))
+                client.tier.release(place, [])  # a new epoch begins with a check
+    text = f"the cluster {'would refill' if dry_run else 'refills'} {location}"
+    emit_done({"dry_run": dry_run, "url": location}, settings.output, text)
+
+
 @contextlib.contextmanager
-def _opened(
+def _opened(place: TierPlace, dry_run: bool, **where: Any) -> Iterator[Expiry]:
+    from quorepo.cluster.tier.expiry import Expiry
+
+    with _store(place, dry_run, **where) as store:
+        yield Expiry(store, bytes.fromhex(place.tier_id), place.cluster_id)
+
+
+@contextlib.contextmanager
+def _store(
     place: TierPlace, dry_run: bool, url: str, key_file: Path | None, config: str | None
-) -> Iterator[Expiry]:
+) -> Iterator[TierStore]:
     """Errors within the block become a Failure."""
     from quorepo.cluster.backup.archive.tier_store import TierStore
-    from quorepo.cluster.tier.expiry import Expiry
     from quorepo.rpc.config.node_config import load_config
 
     with archive_failures():
@@ -156,6 +195,6 @@ def _opened(
         if not dry_run:
             store.bucket.check_writer()
         try:
-            yield Expiry(store, bytes.fromhex(place.tier_id), place.cluster_id)
+            yield store
         except Rejected as no:
             raise Failure(no.message, next_step=no.next_step, exit_code=EXIT_REFUSED) from no

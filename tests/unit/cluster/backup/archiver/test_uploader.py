@@ -2,17 +2,15 @@
 
 import dataclasses
 import errno
-import hashlib
 import itertools
-import os
 import shutil
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 
 import pytest
 from support.backup.archives import flip_byte
+from support.backup.played_core import Node, back_up
 from support.every_failpoint import at_every_failpoint
-from support.state.state_log import REPOSITORY, Machine, update
+from support.state.state_log import REPOSITORY, Machine
 
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.core_feed import now_ms
@@ -21,82 +19,19 @@ from quorepo.cluster.backup.archive.faults import (
     ArchiveUnavailable,
     ArchiveUnusable,
 )
-from quorepo.cluster.backup.archive.replay import rebuild
 from quorepo.cluster.backup.archive.sealing import Sealer
 from quorepo.cluster.backup.archive.timelines import read_timeline
-from quorepo.cluster.backup.archive.unpacking import fetch_packs, plan_packs
 from quorepo.cluster.backup.archive.upkeep.archive_purge import purge
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.archiver import led_group, needed_objects
-from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
+from quorepo.cluster.backup.archiver.archiver_node import CoreAway
 from quorepo.cluster.backup.archiver.archiver_tasks import Archiver
 from quorepo.cluster.backup.archiver.led_group import LedGroup, PacksLost
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
 from quorepo.cluster.backup.backup_config import BackupSection
-from quorepo.cluster.state.database import connect_writer
-from quorepo.cluster.state.export import export_lines
-from quorepo.cluster.state.generations import create_first, state_path
 from quorepo.internal.v1 import archiver_pb2, log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
-from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.disk.lfs_files import store_lfs_files
 from quorepo.storage.errors import StorageFull
-
-
-class Node(OwnNode):
-    """The journal is the machine's log from `first_index` on."""
-
-    def __init__(self, folder, machine, archive):
-        super().__init__(folder / "no-core", folder, DiskReserve(folder, 0))
-        self.layout = GroupLayout(folder, 1)
-        self.layout.create()
-        machine.connection.close()
-        machine.connection = connect_writer(state_path(self.layout, create_first(self.layout, 1)))
-        self.machine, self.archive, self.first_index = machine, archive, 1
-
-    def read_index(self, group):
-        return len(self.machine.log.entries)
-
-    def entries(self, group, first, last):
-        return None if first < self.first_index else self.machine.log.entries[first - 1 : last]
-
-    def push(self):
-        """Returns the digest of the new pack, which lies in the quarantine."""
-        data = os.urandom(20)
-        digest = hashlib.sha256(data).digest()
-        for path in self.layout.quarantine_paths(digest):
-            path.write_bytes(data)
-        pack = log_pb2.PackAddition(
-            digest=digest, index_digest=digest, pack_bytes=20, index_bytes=20, object_count=1,
-            encoding=log_pb2.PACK_ENCODING_FILE,
-        )  # fmt: skip
-        change = update("refs/heads/main", self.read_index(1) + 1, any_old=True)
-        self.machine.push(change, packs=[pack])
-        return digest
-
-    def upload(self):
-        oid = hashlib.sha256(data := os.urandom(20)).digest()
-        store_lfs_files(self.layout, {oid: data})
-        added = log_pb2.AddLfsFiles(repository_id=REPOSITORY, files=[{"oid": oid, "size": 20}])
-        assert not self.machine.rejection(added)
-
-    def lead(self, cluster_id="own", **config):
-        """As a new process, or the next leader."""
-        timeline = OwnTimeline(self.archive, self, cluster_id, [1])
-        section = BackupSection(**{"segment_interval_s": 1e-9, **config})
-        return LedGroup(timeline, 1, archiver_pb2.CoreBackupGroup(), section, lambda: None)
-
-    def tick(self, led):
-        led.view.applied_index = self.read_index(1)
-        led.upload()
-        led.keep_restorable([])
-
-    def check_restores(self, timeline=1):
-        folder = self.layout.data_dir / os.urandom(4).hex()
-        with closing(rebuild(ArchivedLog(self.archive, timeline, 1), folder)) as rebuilt:
-            assert not rebuilt.missing
-            assert b"".join(export_lines(rebuilt.state)) == self.machine.export()
-            assert not [p for p in fetch_packs(rebuilt.log, plan_packs(rebuilt), folder) if p.fault]
 
 
 @pytest.fixture
@@ -110,15 +45,6 @@ def node(tmp_path, archive):
 @pytest.fixture
 def log(archive):
     return ArchivedLog(archive, 1, 1)
-
-
-def back_up(led, *, base=False):
-    wish = archiver_pb2.BackupWish(id=os.urandom(8), archive=True, base=base)
-    for _ in range(2):  # a step that meets a gap leaves the wish to the next step
-        led.keep_restorable([wish])
-    assert wish.id in led.progress().granted
-    assert not led.progress().broken_ms
-    return led
 
 
 def objects(root):

@@ -1,0 +1,466 @@
+"""The uploader and the check, with a real state, disk, tier and archive."""
+
+import itertools
+import os
+import shutil
+import time
+
+import pytest
+from support.backup.archives import flip_byte
+from support.backup.played_core import Node, back_up
+from support.backup.s3_servers import fake_s3, seaweedfs, use_keys
+from support.every_failpoint import at_every_failpoint
+from support.state.state_log import REPOSITORY, Machine, replacement, result_of
+
+from quorepo.cluster.backup.archive.blob_copies import PIECE_BYTES, Blob, download
+from quorepo.cluster.backup.archive.bucket import Bucket
+from quorepo.cluster.backup.archive.faults import ArchiveUnusable, TierFails
+from quorepo.cluster.backup.archive.tier_store import TierStore
+from quorepo.cluster.backup.archive.timelines import claim
+from quorepo.cluster.backup.archive.upkeep.archive_expiry import expire, plan_expiry
+from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.backup.archiver.led_group import PacksLost
+from quorepo.cluster.backup.backup_config import StoreSection
+from quorepo.cluster.state.tier_lookups import stored_after, stored_among, tier_of
+from quorepo.cluster.tier import stores, tier_tasks, uploader
+from quorepo.cluster.tier.stores import TierAndArchive
+from quorepo.cluster.tier.tier_tasks import TierTasks
+from quorepo.internal.v1 import archive_pb2, core_pb2, log_pb2
+
+
+class TierNode(Node):
+    """Its log's clock is long ago, so every file is old enough."""
+
+    def __init__(self, folder, machine):
+        archive = Archive.open((folder / "archive").as_uri(), create=True)
+        super().__init__(folder / "node", machine, archive)
+        self.folder, self.loaded = folder, []
+        self.told = core_pb2.CoreStatus(
+            cluster_id="own", groups=[{"group": 1, "role": "leader", "term": 1}]
+        )
+
+    def status(self, *, with_peers=False):
+        return self.told
+
+    def propose(self, group, command):
+        return result_of(self.machine.apply(command.stored))
+
+    def load(self, group, repository_id, digest):
+        self.loaded.append(digest)
+
+    def enable(self, url="", key_file=None, *, backup=False):
+        self.section = StoreSection(url=url or (self.folder / "tier").as_uri(), key_file=key_file)
+        self.backup = StoreSection(url=(self.folder / "archive").as_uri() if backup else "")
+        self.tier = TierStore.open(self.section.url, key_file, create=True)
+        self.machine.apply(log_pb2.EnableTier(tier_id=self.tier.claim("own")))
+        if backup:
+            back_up(self.lead())
+        return self.start()
+
+    def start(self, limit=2**40):
+        """As a new process."""
+        self.tasks = TierTasks(self, TierAndArchive(self.section, self.backup), self.layout, limit)
+        return self
+
+    def run(self, *names):
+        """Runs each task until it rests, and returns the causes of the problems."""
+        for name in ("look", *(names or ("reach", "upload", "check"))):
+            while self.tasks.attempt(getattr(self.tasks, name)):
+                pass
+        return "; ".join(problem.what for problem in self.tasks.report().problems)
+
+    def stored(self):
+        return {file.digest for file in stored_after(self.machine.connection, limit=10**6)}
+
+    def blob(self, name):
+        return Blob.of_pack(stored_among(self.machine.connection, [name])[0])
+
+    def piece(self, name, store="tier"):
+        return self.folder / store / f"{self.blob(name).name}.0.0"
+
+    def has(self, store, name):
+        """Whether an unmarked copy is whole. Raises unless a copy is sound."""
+        blob = self.blob(name)
+        download(store, blob, [self.folder / f"got{n}" for n in range(len(blob.files))])
+        return TierStore.has_copy(store, blob)
+
+    def evict(self, *names):
+        for name in names:
+            for path in next(self.places(1, REPOSITORY, name)):
+                path.unlink(missing_ok=True)
+            if len(name) == 32:
+                for path in self.layout.quarantine_paths(name):
+                    path.unlink()
+
+    def merge(self, *parts):
+        """Replaces the packs by one that no segment holds."""
+        with Machine() as other:
+            machine, self.machine = self.machine, other
+            merged = self.push()
+            self.machine = machine
+        command = replacement([], [])
+        command.removed.extend(parts)
+        command.added.add(
+            digest=merged, index_digest=merged, pack_bytes=20, index_bytes=20, object_count=2,
+            encoding=log_pb2.PACK_ENCODING_FILE,
+        )  # fmt: skip
+        assert not self.machine.rejection(command)
+        return merged
+
+    def release(self):
+        tier_id = tier_of(self.machine.connection).tier_id
+        self.machine.apply(log_pb2.Release(tier_id=tier_id))
+
+
+@pytest.fixture
+def node(tmp_path):
+    with Machine() as machine:
+        yield TierNode(tmp_path, machine)
+
+
+@pytest.fixture
+def later(monkeypatch):
+    """Lets seconds pass for the pauses of the tasks."""
+    passed, monotonic = [], time.monotonic
+
+    class Time:
+        time_ns = time.time_ns
+
+        @staticmethod
+        def monotonic():
+            return monotonic() + sum(passed)
+
+    for module in (uploader, tier_tasks):
+        monkeypatch.setattr(module, "time", Time)
+    return passed.append
+
+
+def spoil_uploads(monkeypatch, spoil, folder="tier", times=1):
+    """`spoil(path)` follows the first uploads of pieces to that store."""
+    create, left = Bucket.create, [times]
+
+    def spoiling(bucket, name, data):
+        created = create(bucket, name, data)
+        if name.startswith("packs/") and bucket.url.folder.name == folder and left[0] > 0:
+            left[0] -= 1
+            spoil(bucket.url.folder / name)
+        return created
+
+    monkeypatch.setattr(Bucket, "create", spoiling)
+    return left
+
+
+# ---- storing
+
+
+def test_packs_and_lfs_files_of_any_size_are_stored_encrypted(node, tmp_path):
+    (key := tmp_path / "key").write_text(os.urandom(32).hex())
+    key.chmod(0o600)
+    names = {node.push(), node.push(PIECE_BYTES // 2 + 1), node.upload(), node.upload(0)}
+    assert not node.enable(key_file=key, backup=True).run()
+    assert node.stored() == names
+    assert all(node.has(store, name) for store in (node.tier, node.archive) for name in names)
+    report = node.tasks.report()
+    assert (report.check.files, report.check.healed_files) == (4, 0)
+    assert min(report.stored_ms, report.reached_ms) > 0
+    node.section = StoreSection(url=node.section.url)
+    node.push()
+    assert "tier.key_file" in node.start().run()
+    assert node.stored() == names
+
+
+def test_young_files_wait_unless_the_backlog_is_half_of_any_node_s_limit(node, later):
+    node.enable()
+    node.machine.log.now_ms = time.time_ns() // 1_000_000
+    names = {node.push(), node.push()}
+    node.start(limit=160).run()
+    assert not node.stored()
+    node.told.views.add().tier.report.backlog_bytes_max = 159
+    later(60)
+    node.run()
+    assert node.stored() == names
+
+
+@pytest.mark.parametrize("spoil", [os.unlink, flip_byte], ids=["lost", "damaged"])
+def test_a_file_is_stored_only_after_a_sound_copy_was_read_back(node, monkeypatch, later, spoil):
+    name = node.push()
+    spoil_uploads(monkeypatch, spoil, times=4)
+    assert node.enable().run("upload")
+    assert "lost or damaged 3 copies" in node.tasks.report().problems[0].detail
+    assert node.run("upload")  # the problem stays until the next attempt
+    assert not node.stored()
+    later(60)
+    assert not node.run("upload")
+    assert node.has(node.tier, name)
+
+
+def test_an_upload_that_the_archive_loses_does_not_count(node, monkeypatch, later):
+    node.enable(backup=True)
+    name = node.push()
+    spoil_uploads(monkeypatch, os.unlink, "archive")
+    assert "the backup's store" in node.run("upload")
+    assert not node.stored()
+    later(60)
+    assert not node.run("upload")
+    assert node.has(node.archive, name)
+
+
+def test_an_expiry_between_the_upload_and_the_command_makes_it_look_again(node):
+    name, seen = node.push(), []
+
+    def expiry(failpoint):
+        if failpoint == "tier.store.before_command" and not seen:
+            seen.extend((node.folder / "tier/packs").glob("*/*"))
+            node.tier.mark(str(seen[0].relative_to(node.folder / "tier"))[:-2], "expired")
+            node.release()
+            seen[0].unlink()
+
+    with at_every_failpoint(expiry):
+        assert not node.enable().run("upload")
+    assert seen
+    assert node.has(node.tier, name)
+
+
+class Killed(BaseException):
+    pass
+
+
+def test_the_next_leader_completes_an_upload_that_was_killed_at_any_step(node):
+    node.enable(backup=True)
+    passed = []
+
+    def hit(failpoint):
+        passed.append(failpoint)
+        if len(passed) > allowed:
+            raise Killed
+
+    for allowed in itertools.count():  # noqa: B007 - `hit` reads it
+        passed.clear()
+        name = node.push()
+        try:
+            with at_every_failpoint(hit):
+                node.start().run("upload")
+            break
+        except Killed:
+            assert name not in node.stored()
+        assert not node.start().run("upload")
+        assert node.has(node.tier, name)
+        assert node.has(node.archive, name)
+    assert {"tier.store.before_archive", "tier.store.before_command"} < set(passed)
+
+
+def test_a_file_that_the_disk_has_lost_is_reported_and_holds_nothing_up(node, later):
+    lost, other = node.push(), node.push()
+    flip_byte(pack := node.layout.quarantine_paths(lost)[0])
+    assert not node.enable().run()
+    assert node.stored() == {other}
+    later(60)
+    assert "1 files of the backlog cannot be stored" in node.run()
+    flip_byte(pack)  # the repair
+    later(60)
+    assert not node.run()
+    assert node.stored() == {lost, other}
+
+
+def test_a_follower_registers_its_cluster_and_a_superseded_node_touches_nothing(node):
+    node.push()
+    node.enable()
+    node.told.cluster_id, node.told.condition.superseded_by = "successor", 2
+    assert not node.run()
+    assert (node.tier.clusters(), node.stored()) == ({"own"}, set())
+    node.told.condition.superseded_by, node.told.groups[0].role = 0, "voter"
+    assert not node.run()
+    assert (node.tier.clusters(), node.stored()) == ({"own", "successor"}, set())
+
+
+def test_an_empty_mount_gets_nothing_and_has_lost_nothing(node, later):
+    node.push()
+    node.enable().run()
+    node.push()
+    (tier := node.folder / "tier").rename(node.folder / "away")
+    tier.mkdir()
+    assert "the folder is not mounted" in node.start().run()
+    (problem,) = node.tasks.report().problems
+    assert str(tier) not in problem.what + problem.next_step
+    assert not list(tier.iterdir())
+    (node.folder / "away").replace(tier)
+    later(60)
+    assert not node.run()
+    assert len(node.stored()) == 2
+
+
+def test_a_refusal_shows_the_store_s_words_only_in_the_detail(node, tmp_path, monkeypatch, later):
+    denied, other = node.push(), node.push()
+    with fake_s3(tmp_path / "s3", monkeypatch) as store:
+        node.enable(store.url)
+        store.refusal = lambda _, name: (403, "AccessDenied") if denied.hex() in name else None
+        node.run("upload")
+        assert node.stored() == {other}
+        later(60)
+        assert "the store denies access" in node.run("upload")
+        (problem,) = node.tasks.report().problems
+        assert ("s3://" in problem.detail, "s3://" in problem.what) == (True, False)
+        store.refusal = lambda *_: None
+        later(60)
+        assert not node.run()
+    assert node.stored() == {denied, other}
+
+
+def test_an_upload_may_take_longer_than_a_client_would_wait(node, tmp_path, monkeypatch):
+    name = node.push(100_000)
+    monkeypatch.setattr(stores, "_TIMEOUT_S", 0.3)
+    with fake_s3(tmp_path / "s3", monkeypatch) as store:
+        node.enable(store.url)
+        store.on_request = lambda method, path: method == "PUT" and time.sleep(0.5)
+        assert not node.run("upload")
+    assert node.stored() == {name}
+
+
+@pytest.mark.slow
+def test_a_node_that_may_not_delete_stores_and_heals_on_seaweedfs(node, tmp_path, monkeypatch):
+    names = [node.push(PIECE_BYTES), node.upload(0), *(node.push() for _ in range(50))]
+    with seaweedfs(tmp_path / "weed", monkeypatch) as url:
+        node.enable(url)
+        node.tier.bucket.exists("tier")  # the operator's connection
+        use_keys(monkeypatch, "node")
+        assert not node.run()
+        node.tier.bucket.delete(f"{node.blob(names[0]).name}.0.1")
+        node.tier.bucket.replace(f"{node.blob(names[2]).name}.0.0", os.urandom(100))
+        assert not node.start().run()
+        assert node.tasks.report().check.healed_files == 2
+        assert all(node.has(node.tier, name) for name in names)
+
+
+# ---- the archive
+
+
+@pytest.mark.parametrize("case", ["empty", "foreign", "superseded"])
+def test_nothing_counts_as_stored_in_an_archive_that_is_not_this_cluster_s(node, case):
+    node.enable(backup=True).push()
+    if case != "superseded":
+        shutil.rmtree(node.folder / "archive")
+        (node.folder / "archive").mkdir()
+    if case != "empty":
+        number = 1 if case == "foreign" else 2
+        claim(node.archive, archive_pb2.Timeline(number=number, cluster_id="other"))
+    assert "does not have this cluster's timeline" in node.run("upload")
+    assert not node.stored()
+    assert not (node.folder / "archive/packs").exists()
+
+
+def test_the_files_of_a_repository_that_was_purged_from_the_archive_stay_out_of_it(node):
+    node.enable(backup=True)
+    name = node.push()
+    node.machine.apply(log_pb2.DeleteRepository(repository_id=REPOSITORY, retention_ms=10**12))
+    node.archive.note_purge(REPOSITORY)
+    assert not node.run("upload")
+    assert node.stored() == {name}
+    assert not node.piece(name, "archive").exists()
+
+
+def test_a_base_brings_back_a_merged_pack_that_an_expiry_took_before_it(node, tmp_path):
+    parts = node.push(), node.push()
+    node.enable(backup=True)
+    merged = node.merge(*parts)
+    node.tick(led := node.lead(open_tier=lambda: node.tier))
+    node.run("upload")
+    node.evict(merged)
+    # An older, unneeded copy stands for one that no kept segment names.
+    node.archive.mark(f"{node.blob(merged).name}.0", "expired")
+    node.piece(merged, "archive").unlink()
+    back_up(led, base=True)
+    for _ in range(2):
+        now_ms = time.time_ns() // 1_000_000 + 1000
+        expire(
+            node.archive, plan_expiry(node.archive, tmp_path, now_ms=now_ms, keep_ms=0, wait_ms=0)
+        )
+    assert node.has(node.archive, merged)
+    node.check_restores()
+
+
+def test_a_backup_that_begins_after_the_tier_takes_evicted_files_from_it(node):
+    names = node.push(), node.upload(), node.push(PIECE_BYTES // 2 + 1)
+    node.enable().run()
+    node.evict(*names)
+    node.first_index = node.read_index(1) + 1
+    led, tier = node.lead(open_tier=lambda: node.tier), node.folder / "tier"
+    (tier / "tier").rename(tier / "away")
+    with pytest.raises(TierFails):
+        back_up(led)
+    (tier / "away").rename(tier / "tier")
+    flip_byte(node.piece(names[0]))
+    with pytest.raises(PacksLost, match="1 packs"):
+        back_up(led)
+    flip_byte(node.piece(names[0]))
+    back_up(led, base=True)
+    node.check_restores()
+
+
+# ---- the check
+
+
+def test_the_check_replaces_missing_marked_and_damaged_copies_from_disk_or_archive(node, later):
+    names = [make() for make in (node.push, node.upload) for _ in range(8)]
+    node.enable(backup=True).run()
+    node.evict(*names[::2])
+    faults = (
+        lambda name: node.piece(name).unlink(),
+        lambda name: node.tier.mark(f"{node.blob(name).name}.0", "expired"),
+        lambda name: flip_byte(node.piece(name)),
+        lambda name: os.truncate(node.piece(name), 5),
+    )
+    for number, name in enumerate(names):
+        faults[number // 2 % 4](name)
+    node.run()
+    assert node.tasks.report().check.healed_files == 0  # it is not due
+    later(86_400)
+    assert not node.run()
+    assert (node.tasks.report().check.healed_files, node.loaded) == (16, [])
+    assert all(node.has(node.tier, name) for name in names)
+
+
+def test_a_new_leader_names_a_lost_file_with_its_repositories_until_it_is_back(node, later):
+    name, fork = node.push(), "f" * 32
+    node.machine.apply(log_pb2.ForkRepository(repository_id=fork, source_id=REPOSITORY))
+    node.enable().run()
+    node.evict(name)
+    node.piece(name).rename(node.folder / "kept")
+    node.told.groups[0].term += 1
+    assert "1 stored files are lost" in node.run()
+    (lost,) = node.tasks.report().check.lost
+    assert (lost.name, set(lost.repository_ids), node.loaded) == (name, {REPOSITORY, fork}, [name])
+    (node.folder / "kept").rename(node.piece(name))
+    later(60)
+    assert not node.run()
+
+
+def test_a_file_is_not_called_lost_while_the_archive_fails(node):
+    name = node.push()
+    node.enable(backup=True).run()
+    node.evict(name)
+    node.piece(name).unlink()
+    (node.folder / "archive").rename(node.folder / "away")
+    assert "the backup's store refuses" in node.start().run()
+    (node.folder / "away").rename(node.folder / "archive")
+    assert not node.run()
+    assert node.has(node.tier, name)
+
+
+def test_the_check_does_not_bring_back_a_file_that_no_repository_has(node):
+    parts = node.push(), node.push()
+    node.enable().run()
+    node.merge(*parts)
+    node.piece(parts[0]).unlink()
+    assert not node.start().run()
+    assert not node.piece(parts[0]).exists()
+
+
+def test_an_id_is_restored_only_where_no_other_tier_and_no_backup_is(node, tmp_path):
+    node.enable(backup=True)
+    for store in (node.tier, TierStore.open(node.backup.url)):
+        with pytest.raises(ArchiveUnusable):
+            store.restore_id(b"other")
+    flip_byte(tmp_path / "tier/tier")
+    assert node.run()
+    node.tier.restore_id(tier_of(node.machine.connection).tier_id)
+    assert not node.run()
