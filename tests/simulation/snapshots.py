@@ -81,9 +81,9 @@ class _Source(SnapshotSource):
             raise Unavailable("enough snapshots are being read")
         path = self._node.world.new_file()
         position = state.copy_to(path)
-        manifest = self._describe(path, position)
+        manifest, files = self._describe(path, position)
         now = self._monotonic()
-        self._copies[group].append(source_module._Copy(path, manifest, now, now))
+        self._copies[group].append(source_module._Copy(path, manifest, files, now, now))
         self._node.world.rules.note_digest(self._node, group, manifest.index, state.digest())
         self._node.world.count("snapshots made")
         return manifest
