@@ -8,6 +8,7 @@ from support.backup.lost_cluster import NewNode, contents, id_of
 from support.every_failpoint import at_every_failpoint
 from support.state.state_log import replacement
 
+from quorepo.cluster.backup.archive import unpacking
 from quorepo.cluster.backup.archive.blob_copies import Blob, is_sound, upload
 from quorepo.cluster.backup.archive.needed_files import needed_files
 from quorepo.cluster.backup.archive.tier_store import TierStore
@@ -193,3 +194,23 @@ def test_a_rehearsal_takes_only_a_tier_of_its_own(tier, node, tmp_path, monkeypa
     only_warm_came(node, tier)
     assert tier.has_all(TierStore.open(own.as_uri()))
     assert contents(tier.root) == before
+
+
+def test_a_lost_tier_needs_room_for_one_file_only(lost, tier, node, monkeypatch):
+    for number in range(5):
+        lost.storage.upload(id_of("cold"), bytes([number]) * 2**18)
+    tier.files = tier.store_all()
+    lost.save()
+    shutil.rmtree(tier.root)
+    tier.root.mkdir()
+    monkeypatch.setattr(unpacking, "_BATCH_BYTES", 1)
+    put, on_the_disk = TierStore.put, []
+
+    def counted(*arguments):
+        on_the_disk.append(len(list(node.data.rglob("*.lfs"))))
+        return put(*arguments)
+
+    monkeypatch.setattr(TierStore, "put", counted)
+    assert with_tier(node, tier.root).restore()["needed_bytes"] < 2 * 2**18
+    assert (max(on_the_disk), on_disk(node)) == (1, [])
+    assert tier.has_all(tier.store)
