@@ -87,11 +87,11 @@ def backlog_of(connection: Connection, repository_id: str) -> Iterator[log_pb2.P
             yield from (_file(*row) for row in rows)
 
 
-def stored_names(connection: Connection) -> set[bytes]:
+def stored_names(connection: Connection) -> list[bytes]:
     """All of them at once, for a command that runs while the node is stopped."""
     if not has_outside_tables(connection):
-        return set()
-    return {name for (name,) in connection.execute("SELECT name FROM stored")}
+        return []
+    return [name for (name,) in connection.execute("SELECT name FROM stored ORDER BY name")]
 
 
 def rows_after(connection: Connection, after: bytes, limit: int) -> list[tuple[bytes, int]]:

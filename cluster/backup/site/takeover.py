@@ -220,7 +220,7 @@ class Takeover:
             for group, log in logs.items():
                 scratch = GroupLayout(self._scratch, group)
                 scratch.quarantine.mkdir(mode=0o700, parents=True, exist_ok=True)
-                stored = stored_names(log.state)  # a node loads these when it needs them
+                stored = set(stored_names(log.state))  # a node loads these when it needs them
                 held = _held(GroupLayout(self._data_dir, group)) | stored
                 lost = log.gather_packs(held, scratch.quarantine)
                 merge_smallest_packs(log.state, scratch, self._settings.limits, lost | held)
