@@ -316,7 +316,7 @@ class _Core:
         loader = self._service.loader = Loader(cached, evictor, packs, self._pack_sources)
         self._service.storer = Storer(cached, cluster_id)
         if settings.tier_stores is not None:
-            self._service.tier = TierState(evictor, self._metrics)
+            self._service.tier = TierState(evictor, self._metrics, settings.tier_url)
         stack.push_async_callback(loader.close)
         self._background.spawn(evictor.run(), "evict")
         return loader

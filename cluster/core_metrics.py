@@ -197,6 +197,8 @@ class ClusterMetrics:
             "swept_files_total", "Files removed after their retention, by what they were.", "kind")
         self.tier_loads = new.counter(
             "tier_loads_total", "Loads of a repository or of LFS files, by outcome.", "outcome")
+        for outcome in ("loaded", "failed"):
+            self.tier_loads.labels(outcome)
         self.tier_load_seconds = new.counter("tier_load_seconds_total", "Seconds that loads took.")
         self.tier_loaded_bytes = new.counter(
             "tier_loaded_bytes_total", "Bytes that loads brought, by their source.", "source")

@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 import grpc
 
 from quorepo.cluster.backup.archive.core_feed import ArchiveFeed
+from quorepo.cluster.backup.archive.faults import ArchiveRefused
 from quorepo.cluster.backup.site.fence import Fence
 from quorepo.cluster.core_calls import (
     MESSAGE_BYTES_MAX,
@@ -57,6 +58,7 @@ _OUTCOMES = {
     Outcome.APPLIED: core_pb2.OUTCOME_APPLIED,
     Outcome.UNKNOWN: core_pb2.OUTCOME_UNKNOWN,
 }
+_TIER_FAILS = grpc.StatusCode.ABORTED  # the edge would repeat the call after UNAVAILABLE
 _ENABLE_TIER = log_pb2.Command(enable_tier=log_pb2.EnableTier())
 _ADD_LFS_FILES = log_pb2.Command(add_lfs_files=log_pb2.AddLfsFiles())
 _TRY_AGAIN = "try again"
@@ -354,7 +356,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
             # An eviction that has dropped its packs from `DurablePacks` must come to its end.
             return await asyncio.shield(self.evictor.evict_now(request.repository_id))
         except QuorepoError as error:
-            await _refuse(context, grpc.StatusCode.FAILED_PRECONDITION, error)
+            await _refuse(context, _TIER_FAILS, error)
 
     async def ClaimTier(
         self, request: core_pb2.ClaimTierRequest, context: Context
@@ -366,7 +368,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
                 raise Rejected(too_old.reason)
             return await self.storer.claim()
         except QuorepoError as error:
-            await _refuse(context, grpc.StatusCode.FAILED_PRECONDITION, error)
+            await _refuse(context, _code_of_claim(error), error)
 
     async def Store(self, request: core_pb2.CoreStoreRequest, context: Context) -> log_pb2.Stored:
         if self.storer is None:
@@ -374,7 +376,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         try:
             return await self.storer.store(request.repository_id)
         except QuorepoError as error:
-            await _refuse(context, grpc.StatusCode.FAILED_PRECONDITION, error)
+            await _refuse(context, _TIER_FAILS, error)
 
     async def GetStatus(
         self, request: core_pb2.CoreStatusRequest, context: Context
@@ -518,6 +520,13 @@ def _not_applied(
     return core_pb2.ProposeResponse(
         outcome=core_pb2.OUTCOME_NOT_APPLIED, obstacle=obstacle, reason=message, next_step=next_step
     )
+
+
+def _code_of_claim(error: QuorepoError) -> grpc.StatusCode:
+    """Tells a store that is down from a place or a credential that is wrong."""
+    cause = error.__cause__ or error
+    will_pass = isinstance(cause, Unavailable | OSError) and not isinstance(cause, ArchiveRefused)
+    return _TIER_FAILS if will_pass else grpc.StatusCode.FAILED_PRECONDITION
 
 
 async def _refuse(context: Context, code: grpc.StatusCode, error: QuorepoError) -> NoReturn:

@@ -38,6 +38,7 @@ class CoreSettings:
     raft: RaftConfig
     backup: FeedSettings | None = None
     tier_stores: Stores | None = None  # only with a tier.url
+    tier_url: str = ""  # without options
     free_bytes_min: int | None = None  # tier.free_bytes_min
     reserve_bytes: int
     reserve_inodes: int

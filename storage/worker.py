@@ -82,6 +82,10 @@ def main() -> int:
 
 def _serve(requests: IO[bytes], answers: IO[bytes], limits: StorageLimits) -> int:
     for order, body in _each(requests):
+        if order == encode(None):  # see WorkerPool.close_removed_packs
+            process_cache().let_removed_go()
+            _send(answers, Ready())
+            continue
         answer = _answer(order, body, limits, answers)
         _send(answers, answer)
         if answer.retire:

@@ -14,9 +14,9 @@ from quorepo.internal.v1 import archiver_pb2
 class TierState:
     """Lives in the core's event loop."""
 
-    def __init__(self, evictor: Evictor, metrics: ClusterMetrics) -> None:
+    def __init__(self, evictor: Evictor, metrics: ClusterMetrics, url: str) -> None:
         self._evictor, self._metrics = evictor, metrics
-        self._told = archiver_pb2.CoreTier()
+        self._told = archiver_pb2.CoreTier(url=url)
         self._called_at = time.monotonic()
 
     def report(self, report: archiver_pb2.TierReport) -> None:

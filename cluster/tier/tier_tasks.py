@@ -148,6 +148,7 @@ class TierTasks:
             )
         if checked and checked.lost_files:
             report.problems.add(
+                tells_of_loss=True,
                 what=f"{checked.lost_files} stored files are lost: neither the tier, the backup "
                 "nor a reachable node has them",
                 next_step="start all nodes, or bring the objects back into the store; quorepo tier "

@@ -349,6 +349,50 @@ groups:
           summary: "the backup of {{ $labels.job }} has missed two verifications"
           action: "run quorepo backup verify, and read the log of the directory's leader"
 
+      # ---- tier
+
+      - alert: QuorepoTierFails
+        expr: max by (job) (quorepo_health_problems{kind=~"tier_failing|tier_differs|tier_behind"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "a node of {{ $labels.job }} cannot use the tier or has no or another tier.url, or old files are not stored"
+          action: "quorepo tier status names the node and the cause"
+      - alert: QuorepoTierBacklog
+        expr: max by (job) (quorepo_health_problems{kind="tier_backlog"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the backlog of {{ $labels.job }} nears its limit, at which pushes are refused"
+          action: "quorepo tier status names the cause; mend the store or the backup"
+      - alert: QuorepoTierRefusesPushes
+        expr: max by (job) (quorepo_health_problems{kind="tier_full"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} refuses pushes, because too many new files are not stored"
+          action: "quorepo tier status names the cause; raise tier.backlog_bytes_max only if every disk has that much room"
+      - alert: QuorepoTierNoRoom
+        expr: max by (job) (quorepo_health_problems{kind="tier_no_room"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "a node of {{ $labels.job }} is short of room and can evict nothing"
+          action: "quorepo tier status names the node and the cause; delete nothing in its data directory"
+      - alert: QuorepoTierLoadsFail
+        expr: max by (job) (quorepo_health_problems{kind="tier_loads_fail"}) > 0
+        for: 6m
+        labels: {severity: critical}
+        annotations:
+          summary: "loads keep failing at {{ $labels.job }}: users cannot read cold repositories"
+          action: "quorepo tier status names the node and the cause"
+      - alert: QuorepoTierLostFiles
+        expr: max by (job) (quorepo_health_problems{kind="tier_lost"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "neither the tier, the backup nor a reachable node of {{ $labels.job }} has some stored files"
+          action: "quorepo tier status names the repositories; start all nodes, empty no disk, and bring the objects back into the store"
+
       # ---- clients
 
       - alert: QuorepoOperationsFail

@@ -10,6 +10,7 @@ from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from quorepo.v1 import backup_pb2 as _backup_pb2
+from quorepo.v1 import tier_pb2 as _tier_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -263,6 +264,7 @@ class GetStatusResponse(_message.Message):
     BACKUP_FIELD_NUMBER: _builtins.int
     RESTORED_VOTERS_FIELD_NUMBER: _builtins.int
     JOINS_BY_FIELD_NUMBER: _builtins.int
+    TIER_FIELD_NUMBER: _builtins.int
     TROUBLED_MIRRORS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     answered_by: _builtins.str
@@ -291,6 +293,10 @@ class GetStatusResponse(_message.Message):
     def backup(self) -> _backup_pb2.BackupStatus:
         """not set: no node that answered has a backup.url"""
 
+    @_builtins.property
+    def tier(self) -> _tier_pb2.TierStatus:
+        """not set: the tier is not enabled"""
+
     def __init__(
         self,
         *,
@@ -302,11 +308,12 @@ class GetStatusResponse(_message.Message):
         backup: _backup_pb2.BackupStatus | None = ...,
         restored_voters: _builtins.int = ...,
         joins_by: _builtins.str = ...,
+        tier: _tier_pb2.TierStatus | None = ...,
         troubled_mirrors: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "tier", b"tier"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered_by", b"answered_by", "backup", b"backup", "cluster_id", b"cluster_id", "groups", b"groups", "joins_by", b"joins_by", "level", b"level", "nodes", b"nodes", "restored_voters", b"restored_voters", "troubled_mirrors", b"troubled_mirrors"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered_by", b"answered_by", "backup", b"backup", "cluster_id", b"cluster_id", "groups", b"groups", "joins_by", b"joins_by", "level", b"level", "nodes", b"nodes", "restored_voters", b"restored_voters", "tier", b"tier", "troubled_mirrors", b"troubled_mirrors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -268,20 +268,24 @@ class NodeEviction(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     EVICTED_BYTES_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    REACHABLE_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     evicted_bytes: _builtins.int
     problem: _builtins.str
-    """why the node was not reached; empty: it holds no file of the repository now"""
+    """why it may still hold files of the repository; empty: it holds none"""
+    reachable: _builtins.bool
+    """a successful call has problems only of nodes that were not reachable"""
     def __init__(
         self,
         *,
         node: _builtins.str = ...,
         evicted_bytes: _builtins.int = ...,
         problem: _builtins.str = ...,
+        reachable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted_bytes", b"evicted_bytes", "node", b"node", "problem", b"problem"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted_bytes", b"evicted_bytes", "node", b"node", "problem", b"problem", "reachable", b"reachable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -297,6 +301,13 @@ class TierStatus(_message.Message):
     STORED_FILES_FIELD_NUMBER: _builtins.int
     BACKLOG_BYTES_FIELD_NUMBER: _builtins.int
     BACKLOG_FILES_FIELD_NUMBER: _builtins.int
+    NEW_BACKLOG_BYTES_FIELD_NUMBER: _builtins.int
+    BACKLOG_BYTES_MAX_FIELD_NUMBER: _builtins.int
+    BACKLOG_AGE_S_FIELD_NUMBER: _builtins.int
+    LOST_FILES_FIELD_NUMBER: _builtins.int
+    LOST_REPOSITORIES_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
     enabled: _builtins.bool
     has_backup: _builtins.bool
     """false: a file that all nodes have evicted has one copy"""
@@ -305,6 +316,24 @@ class TierStatus(_message.Message):
     backlog_bytes: _builtins.int
     """of the packs and LFS files that are not stored yet"""
     backlog_files: _builtins.int
+    new_backlog_bytes: _builtins.int
+    """the part that came after the tier was enabled; the limit applies to it"""
+    backlog_bytes_max: _builtins.int
+    """the lowest limit of the nodes that answered; 0: not known"""
+    backlog_age_s: _builtins.float
+    """how long the oldest file has waited"""
+    lost_files: _builtins.int
+    """stored files without a sound copy, by the leader's last check"""
+    @_builtins.property
+    def lost_repositories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """paths, or ids of deleted ones; of the first 100 files, only for admins"""
+
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___TierNode]:
+        """the members that answered, if the tier is enabled"""
+
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___TierProblem]: ...
     def __init__(
         self,
         *,
@@ -314,11 +343,92 @@ class TierStatus(_message.Message):
         stored_files: _builtins.int = ...,
         backlog_bytes: _builtins.int = ...,
         backlog_files: _builtins.int = ...,
+        new_backlog_bytes: _builtins.int = ...,
+        backlog_bytes_max: _builtins.int = ...,
+        backlog_age_s: _builtins.float = ...,
+        lost_files: _builtins.int = ...,
+        lost_repositories: _abc.Iterable[_builtins.str] | None = ...,
+        nodes: _abc.Iterable[Global___TierNode] | None = ...,
+        problems: _abc.Iterable[Global___TierProblem] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_bytes", b"backlog_bytes", "backlog_files", b"backlog_files", "enabled", b"enabled", "has_backup", b"has_backup", "stored_bytes", b"stored_bytes", "stored_files", b"stored_files"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_age_s", b"backlog_age_s", "backlog_bytes", b"backlog_bytes", "backlog_bytes_max", b"backlog_bytes_max", "backlog_files", b"backlog_files", "enabled", b"enabled", "has_backup", b"has_backup", "lost_files", b"lost_files", "lost_repositories", b"lost_repositories", "new_backlog_bytes", b"new_backlog_bytes", "nodes", b"nodes", "problems", b"problems", "stored_bytes", b"stored_bytes", "stored_files", b"stored_files"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TierStatus: _TypeAlias = TierStatus  # noqa: Y015
+
+@_typing.final
+class TierNode(_message.Message):
+    """The counters begin at the node's start."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    LOADS_FIELD_NUMBER: _builtins.int
+    FAILED_LOADS_FIELD_NUMBER: _builtins.int
+    LOADED_BYTES_FIELD_NUMBER: _builtins.int
+    EVICTIONS_FIELD_NUMBER: _builtins.int
+    EVICTED_BYTES_FIELD_NUMBER: _builtins.int
+    BACKLOG_BYTES_MAX_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    loads: _builtins.int
+    failed_loads: _builtins.int
+    loaded_bytes: _builtins.int
+    evictions: _builtins.int
+    evicted_bytes: _builtins.int
+    backlog_bytes_max: _builtins.int
+    """0: not known"""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        loads: _builtins.int = ...,
+        failed_loads: _builtins.int = ...,
+        loaded_bytes: _builtins.int = ...,
+        evictions: _builtins.int = ...,
+        evicted_bytes: _builtins.int = ...,
+        backlog_bytes_max: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_bytes_max", b"backlog_bytes_max", "evicted_bytes", b"evicted_bytes", "evictions", b"evictions", "failed_loads", b"failed_loads", "loaded_bytes", b"loaded_bytes", "loads", b"loads", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TierNode: _TypeAlias = TierNode  # noqa: Y015
+
+@_typing.final
+class TierProblem(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    SEVERITY_FIELD_NUMBER: _builtins.int
+    WHAT_FIELD_NUMBER: _builtins.int
+    NEXT_STEP_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """as in `quorepo cluster health`"""
+    severity: _builtins.str
+    """critical, warning or info"""
+    what: _builtins.str
+    next_step: _builtins.str
+    detail: _builtins.str
+    """the store's own words; only for admins"""
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        severity: _builtins.str = ...,
+        what: _builtins.str = ...,
+        next_step: _builtins.str = ...,
+        detail: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "kind", b"kind", "next_step", b"next_step", "severity", b"severity", "what", b"what"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TierProblem: _TypeAlias = TierProblem  # noqa: Y015

@@ -73,6 +73,7 @@ class TierServiceServicer:
 
     def EnableTier(self, request, context):
         """Makes the empty place at `tier.url` this cluster's tier, for good. Only for admins; a repeat is harmless.
+        FAILED_PRECONDITION: the place is not empty, or a reachable node has no or another `tier.url`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -80,7 +81,7 @@ class TierServiceServicer:
 
     def EvictRepository(self, request, context):
         """Stores a repository now, and returns when all reachable nodes have freed its packs and LFS files. Only for
-        admins. UNAVAILABLE: a node has kept some until the deadline.
+        admins. UNAVAILABLE: the store fails, or a reachable node has kept files for a minute or half of the deadline.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

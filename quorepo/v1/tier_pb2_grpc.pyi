@@ -34,10 +34,12 @@ class TierServiceStub:
     GetTierStatus: _grpc.UnaryUnaryMultiCallable[_tier_pb2.GetTierStatusRequest, _tier_pb2.GetTierStatusResponse]
     """Tells how much is stored and how much waits. It also answers without a leader, and while the store is down."""
     EnableTier: _grpc.UnaryUnaryMultiCallable[_tier_pb2.EnableTierRequest, _tier_pb2.EnableTierResponse]
-    """Makes the empty place at `tier.url` this cluster's tier, for good. Only for admins; a repeat is harmless."""
+    """Makes the empty place at `tier.url` this cluster's tier, for good. Only for admins; a repeat is harmless.
+    FAILED_PRECONDITION: the place is not empty, or a reachable node has no or another `tier.url`.
+    """
     EvictRepository: _grpc.UnaryUnaryMultiCallable[_tier_pb2.EvictRepositoryRequest, _tier_pb2.EvictRepositoryResponse]
     """Stores a repository now, and returns when all reachable nodes have freed its packs and LFS files. Only for
-    admins. UNAVAILABLE: a node has kept some until the deadline.
+    admins. UNAVAILABLE: the store fails, or a reachable node has kept files for a minute or half of the deadline.
     """
     ListTierFiles: _grpc.UnaryUnaryMultiCallable[_tier_pb2.ListTierFilesRequest, _tier_pb2.ListTierFilesResponse]
     """A page of the files that are stored or wait, for `quorepo tier expire`. Only for admins. FAILED_PRECONDITION: the
@@ -54,10 +56,12 @@ class TierServiceAsyncStub(TierServiceStub):
     GetTierStatus: _aio.UnaryUnaryMultiCallable[_tier_pb2.GetTierStatusRequest, _tier_pb2.GetTierStatusResponse]  # type: ignore[assignment]
     """Tells how much is stored and how much waits. It also answers without a leader, and while the store is down."""
     EnableTier: _aio.UnaryUnaryMultiCallable[_tier_pb2.EnableTierRequest, _tier_pb2.EnableTierResponse]  # type: ignore[assignment]
-    """Makes the empty place at `tier.url` this cluster's tier, for good. Only for admins; a repeat is harmless."""
+    """Makes the empty place at `tier.url` this cluster's tier, for good. Only for admins; a repeat is harmless.
+    FAILED_PRECONDITION: the place is not empty, or a reachable node has no or another `tier.url`.
+    """
     EvictRepository: _aio.UnaryUnaryMultiCallable[_tier_pb2.EvictRepositoryRequest, _tier_pb2.EvictRepositoryResponse]  # type: ignore[assignment]
     """Stores a repository now, and returns when all reachable nodes have freed its packs and LFS files. Only for
-    admins. UNAVAILABLE: a node has kept some until the deadline.
+    admins. UNAVAILABLE: the store fails, or a reachable node has kept files for a minute or half of the deadline.
     """
     ListTierFiles: _aio.UnaryUnaryMultiCallable[_tier_pb2.ListTierFilesRequest, _tier_pb2.ListTierFilesResponse]  # type: ignore[assignment]
     """A page of the files that are stored or wait, for `quorepo tier expire`. Only for admins. FAILED_PRECONDITION: the
@@ -83,7 +87,9 @@ class TierServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _tier_pb2.EnableTierRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_tier_pb2.EnableTierResponse, _abc.Awaitable[_tier_pb2.EnableTierResponse]]:
-        """Makes the empty place at `tier.url` this cluster's tier, for good. Only for admins; a repeat is harmless."""
+        """Makes the empty place at `tier.url` this cluster's tier, for good. Only for admins; a repeat is harmless.
+        FAILED_PRECONDITION: the place is not empty, or a reachable node has no or another `tier.url`.
+        """
 
     @_abc_1.abstractmethod
     def EvictRepository(
@@ -92,7 +98,7 @@ class TierServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_tier_pb2.EvictRepositoryResponse, _abc.Awaitable[_tier_pb2.EvictRepositoryResponse]]:
         """Stores a repository now, and returns when all reachable nodes have freed its packs and LFS files. Only for
-        admins. UNAVAILABLE: a node has kept some until the deadline.
+        admins. UNAVAILABLE: the store fails, or a reachable node has kept files for a minute or half of the deadline.
         """
 
     @_abc_1.abstractmethod

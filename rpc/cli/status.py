@@ -24,7 +24,7 @@ from quorepo.rpc.cli.common.output import (
     visible,
 )
 from quorepo.rpc.cli.common.unit_options import Duration
-from quorepo.rpc.common.units import age_text
+from quorepo.rpc.common.units import age_text, size_text
 from quorepo.storage.empty_disk_advice import EXPORT_THEN_EMPTY
 
 _WIDE = "wide"  # the table, with addresses
@@ -88,6 +88,7 @@ def status_document(answer: Any) -> dict[str, Any]:
         "answered_by": answer.answered_by,
         "level": answer.level,
         **({"backup": _backup(answer.backup)} if answer.backup.enabled else {}),
+        **({"tier": _tier(answer.tier)} if answer.tier.enabled else {}),
         "nodes": [
             {
                 "name": node.name,
@@ -150,6 +151,10 @@ def _backup(backup: Any) -> dict[str, Any]:
     return {"behind_s": behind_s, "timeline": backup.timeline}
 
 
+def _tier(tier: Any) -> dict[str, Any]:
+    return {"stored_bytes": tier.stored_bytes, "backlog_bytes": tier.backlog_bytes}
+
+
 def _serving(serving: Any) -> dict[str, Any]:
     numbers = {field.name: getattr(serving, field.name) for field in serving.DESCRIPTOR.fields}
     age_ms = serving.state_age_ms if serving.HasField("state_age_ms") else None
@@ -171,7 +176,7 @@ def _condition(condition: Any) -> dict[str, Any]:
 
 
 def _serving_lines(document: dict[str, Any]) -> str:
-    """A line for each node that reported how it serves (the asked node), and for the backup."""
+    """A line for each node that reported how it serves (the asked node), and for each store."""
     lines = [
         "Serving at {name}: {answers_kept} answers kept ({kept_mib:.1f} of {max_mib:.0f} MiB), "
         "{jobs_running} of {workers} workers busy, {jobs_waiting} of {jobs_waiting_max} jobs wait, "
@@ -191,6 +196,9 @@ def _serving_lines(document: dict[str, Any]) -> str:
     if backup := document.get("backup"):
         lag = "not known" if backup["behind_s"] is None else f"{backup['behind_s']:.1f} s behind"
         lines.append(f"Backup: {lag} (quorepo backup status)")
+    if tier := document.get("tier"):
+        stored, backlog = size_text(tier["stored_bytes"]), size_text(tier["backlog_bytes"])
+        lines.append(f"Tier: {stored} stored, {backlog} in the backlog (quorepo tier status)")
     return "\n".join(textwrap.fill(line, _COLUMNS, subsequent_indent="  ") for line in lines)
 
 

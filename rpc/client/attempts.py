@@ -164,7 +164,7 @@ class Attempts:
         if error.reason == "NODE_TOO_OLD":  # another node may be upgraded
             return self._old_nodes < self._nodes
         if isinstance(error, Unavailable):
-            return True
+            return "tier" not in error.metadata  # an operator wants the cause now
         return error.reason == "TRANSPORT" and error.code in _TRANSPORT_CODES
 
     def _delay_s(self, error: ApiError) -> float:

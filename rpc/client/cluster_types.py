@@ -16,6 +16,7 @@ from quorepo.rpc.client.literals import (
     MembershipState,
     PackFaultKind,
 )
+from quorepo.rpc.client.tier_types import TierStatus
 
 __all__ = [
     "CatchUp",
@@ -194,6 +195,7 @@ class ClusterStatus:
     backup: BackupStatus | None = added(None)  # noqa: RUF009 - it is a field
     restored_voters: int = added(0)  # of the cluster that this lone node was restored from
     joins_by: str = added("")  # how a new node gets in: token, join or peers
+    tier: TierStatus | None = added(None)  # noqa: RUF009 - it is a field
     troubled_mirrors: int = added(0)  # that wait for an admin, fail, or leave refs alone
 
 

@@ -4,7 +4,31 @@ from __future__ import annotations
 
 import dataclasses
 
-__all__ = ["NodeEviction", "TierFiles", "TierPlace", "TierStatus"]
+__all__ = ["NodeEviction", "TierFiles", "TierNode", "TierPlace", "TierProblem", "TierStatus"]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class TierNode:
+    """The counters begin at the node's start."""
+
+    name: str
+    loads: int
+    failed_loads: int
+    loaded_bytes: int
+    evictions: int
+    evicted_bytes: int
+    backlog_bytes_max: int
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class TierProblem:
+    """A finding of `quorepo cluster health`. Only admins get the `detail`."""
+
+    kind: str
+    severity: str
+    what: str
+    next_step: str
+    detail: str
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -17,15 +41,23 @@ class TierStatus:
     stored_files: int
     backlog_bytes: int
     backlog_files: int
+    new_backlog_bytes: int  # came after the tier was enabled; the limit applies to this part
+    backlog_bytes_max: int
+    backlog_age_s: float
+    lost_files: int
+    lost_repositories: tuple[str, ...]  # only for admins
+    nodes: tuple[TierNode, ...]
+    problems: tuple[TierProblem, ...]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeEviction:
-    """The bytes that one node freed. `problem` says why the node was not reached."""
+    """The bytes that one node freed. Only a node that was not reachable has a `problem`."""
 
     node: str
     evicted_bytes: int
     problem: str
+    reachable: bool
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

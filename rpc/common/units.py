@@ -99,6 +99,14 @@ def parse_bytes(text: str) -> int:
     return int(Decimal(number.replace(",", "")) * factor)
 
 
+def size_text(size_bytes: float) -> str:
+    """Such as `812 B` or `1.2 MiB`."""
+    if size_bytes < 1024:
+        return f"{size_bytes:.0f} B"
+    power = min(5, (int(size_bytes).bit_length() - 1) // 10)
+    return f"{size_bytes / 1024**power:.1f} {'KMGTP'[power - 1]}iB"
+
+
 def age_text(age_ms: int) -> str:
     """An age for people, rounded up."""
     for unit, unit_ms in (("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000)):

@@ -129,6 +129,23 @@ class NodeConfig(Section):
                 )
         return self
 
+    @model_validator(mode="after")
+    def _stores_lie_apart(self) -> NodeConfig:
+        """An expiry of one store would delete files of the other."""
+        if self.tier.url and self.backup.url:
+            tier, backup = StoreUrl.parse(self.tier.url), StoreUrl.parse(self.backup.url)
+            outer, inner = sorted(f"{one.location}/" for one in (tier, backup))
+            servers = {
+                (one.options.get("endpoint"), one.options.get("account_name"))
+                for one in (tier, backup)
+            }
+            if len(servers) == 1 and inner.startswith(outer):
+                raise ValueError(
+                    "tier.url and backup.url name the same place, or one lies inside the other: "
+                    "give each a bucket, prefix or folder of its own"
+                )
+        return self
+
 
 def load_config(path: Path | str, environment: Mapping[str, str] | None = None) -> NodeConfig:
     """Reads and checks one node's configuration file, as the environment overrides it.

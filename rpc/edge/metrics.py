@@ -129,6 +129,16 @@ class EdgeMetrics:
             "What is wrong with the cluster as this node sees it, by the kind of the problem.",
             "kind",
         )
+        self.tier = {  # by the field of TierStatus; 0 without a tier
+            field: self._gauge(f"quorepo_tier_{field}", meaning)
+            for field, meaning in (
+                ("stored_bytes", "Packs and LFS files that the tier has, and nodes may evict."),
+                ("backlog_bytes", "Packs and LFS files that the tier does not have yet."),
+                ("new_backlog_bytes", "The part of the backlog that counts for its limit."),
+                ("backlog_bytes_max", "That limit, the lowest of the nodes that answer."),
+                ("lost_files", "Stored files of which the last check found no sound copy."),
+            )
+        }
         self.backup = BackupMetrics()
         self.registry.register(self.backup)
         self.cluster_info = self._gauge(

@@ -687,7 +687,8 @@ class Edge:
                 Profiler(config.node.name, os.environ.get(FOLDER_VARIABLE)), config.node,
             ),
             TierService(
-                self.activity, self.core, self.guard, self.origins, self.peers, self.reads, config
+                self.activity, self.core, self.guard, self.origins, self.peers, self.reads,
+                self.workers, config,
             ),
             BackupService(self.core, self.guard, config.backup, config),
             ClusterService(

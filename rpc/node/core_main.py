@@ -69,6 +69,7 @@ def _run() -> int:
             raft=config.raft,
             backup=FeedSettings(url, config.backup.journal_bytes_max) if url else None,
             tier_stores=_tier_stores(config),
+            tier_url=config.tier.url and StoreUrl.parse(config.tier.url).location,
             free_bytes_min=config.tier.free_bytes_min,
             reserve_bytes=config.storage.reserve_bytes,
             reserve_inodes=config.storage.reserve_inodes,

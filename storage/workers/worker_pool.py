@@ -311,6 +311,23 @@ class WorkerPool:
         async with self.around(repository):
             return await self._run(job, repository, timeout_s, on_progress)
 
+    async def close_removed_packs(self) -> None:
+        """The idle workers do so now. A busy worker does so within `REMOVED_PACKS_S` of its job."""
+
+        async def ask(worker: _Worker) -> None:
+            worker.is_usable = False  # until its pipes are in a known state again
+            try:
+                with contextlib.suppress(_WorkerDied, TimeoutError):
+                    async with asyncio.timeout(_START_TIMEOUT_S):
+                        await worker.send(None, None)
+                        await worker.receive()
+                        worker.is_usable = True
+            finally:
+                self._release(worker)
+
+        idle, self._idle = self._idle, []
+        await asyncio.shield(asyncio.gather(*(self._spawn(ask(worker)) for worker in idle)))
+
     async def _run(
         self,
         job: Job[_T],

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from prometheus.tools import check_alerts
 
 MINUTE = 60
@@ -159,6 +161,22 @@ def test_problems_with_users_are_told_and_an_election_is_not(tmp_path):
         "QuorepoAccessOutdated": (0, None),
     }
     check_alerts(tmp_path, series | problem("n1", "users_files_differ"), fires)
+
+
+@pytest.mark.parametrize(
+    ("kind", "alert", "minutes"),
+    [
+        ("tier_differs", "QuorepoTierFails", 10),
+        ("tier_backlog", "QuorepoTierBacklog", 5),
+        ("tier_full", "QuorepoTierRefusesPushes", 2),
+        ("tier_no_room", "QuorepoTierNoRoom", 5),
+        ("tier_loads_fail", "QuorepoTierLoadsFail", 6),
+        ("tier_lost", "QuorepoTierLostFiles", 0),
+    ],
+)
+def test_a_problem_of_the_tier_is_told(tmp_path, kind, alert, minutes):
+    series = node("n1") | problem("n1", kind) | problem("n1", "tier_one_copy")
+    check_alerts(tmp_path, series, {alert: (minutes * MINUTE, None)})
 
 
 def test_a_stuck_mirror_is_told(tmp_path):

@@ -88,7 +88,7 @@ class FakeCore:
         self._stores = {g: StateStore.open(layout) for g, layout in self._layouts.items()}
         self.tier = FakeTier(data_dir)
         self.load, self.renew_leases = self.tier.load, self.tier.renew_leases
-        self.evict = self.tier.evict
+        self.evict, self.claim_tier, self.store = self.tier.evict, self.tier.claim, self.tier.store
         self.checked = _Outcomes()
         self._checks = ReplacementChecks(
             self._layouts, _OnDisk(self._layouts), StorageLimits(), self.checked

@@ -10,8 +10,10 @@ import threading
 from pathlib import Path
 
 from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.tier_lookups import backlog_of
 from quorepo.cluster.tier.eviction import prepare_listings
-from quorepo.internal.v1 import core_pb2
+from quorepo.cluster.tier.storing import next_batch
+from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.edge.reads.loads import Loads
 from quorepo.rpc.edge.request.visits import Visit
 from quorepo.rpc.edge.wiring import Edge
@@ -83,6 +85,17 @@ class FakeTier:
     ) -> core_pb2.CoreEvictResponse:
         self.take_away(request.repository_id)
         return core_pb2.CoreEvictResponse()
+
+    async def claim(self, timeout_s: float) -> log_pb2.EnableTier:
+        return log_pb2.EnableTier(tier_id=b"fake")
+
+    async def store(self, request: core_pb2.CoreStoreRequest, timeout_s: float) -> log_pb2.Stored:
+        with contextlib.closing(StateReader(self.layout)) as reader:
+            batch = reader.read(
+                lambda rows: next_batch(rows, backlog_of(rows, request.repository_id))
+            )
+        names = [file.digest for _, file in batch.files]
+        return log_pb2.Stored(tier_id=batch.tier.tier_id, epoch=batch.tier.epoch, names=names)
 
     def take_away(self, repository_id: str) -> None:
         """Evicts the repository's packs and all LFS files, whatever leases there are."""

@@ -142,11 +142,14 @@ class ArchiverProblem(_message.Message):
     DETAIL_FIELD_NUMBER: _builtins.int
     NEXT_STEP_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
+    TELLS_OF_LOSS_FIELD_NUMBER: _builtins.int
     what: _builtins.str
     """names no URL and no path"""
     detail: _builtins.str
     """for admins"""
     next_step: _builtins.str
+    tells_of_loss: _builtins.bool
+    """the tier's check has found lost files"""
     @_builtins.property
     def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """ids of the wishes that met it, if waiting does not help"""
@@ -158,10 +161,11 @@ class ArchiverProblem(_message.Message):
         detail: _builtins.str = ...,
         next_step: _builtins.str = ...,
         refused: _abc.Iterable[_builtins.bytes] | None = ...,
+        tells_of_loss: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "next_step", b"next_step", "refused", b"refused", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "next_step", b"next_step", "refused", b"refused", "tells_of_loss", b"tells_of_loss", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -561,6 +565,7 @@ class CoreTier(_message.Message):
     LOADED_BYTES_FIELD_NUMBER: _builtins.int
     EVICTIONS_FIELD_NUMBER: _builtins.int
     EVICTED_BYTES_FIELD_NUMBER: _builtins.int
+    URL_FIELD_NUMBER: _builtins.int
     silent_ms: _builtins.int
     """since the archiver's last call; it calls every few seconds"""
     eviction_problem: _builtins.str
@@ -573,6 +578,8 @@ class CoreTier(_message.Message):
     loaded_bytes: _builtins.int
     evictions: _builtins.int
     evicted_bytes: _builtins.int
+    url: _builtins.str
+    """without options"""
     @_builtins.property
     def report(self) -> Global___TierReport:
         """not set before the archiver's first call"""
@@ -590,10 +597,11 @@ class CoreTier(_message.Message):
         loaded_bytes: _builtins.int = ...,
         evictions: _builtins.int = ...,
         evicted_bytes: _builtins.int = ...,
+        url: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["report", b"report"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted_bytes", b"evicted_bytes", "eviction_problem", b"eviction_problem", "evictions", b"evictions", "failed_loads", b"failed_loads", "load_failed_ms", b"load_failed_ms", "load_problem", b"load_problem", "loaded_bytes", b"loaded_bytes", "loads", b"loads", "report", b"report", "silent_ms", b"silent_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted_bytes", b"evicted_bytes", "eviction_problem", b"eviction_problem", "evictions", b"evictions", "failed_loads", b"failed_loads", "load_failed_ms", b"load_failed_ms", "load_problem", b"load_problem", "loaded_bytes", b"loaded_bytes", "loads", b"loads", "report", b"report", "silent_ms", b"silent_ms", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

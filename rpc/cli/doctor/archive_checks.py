@@ -1,4 +1,4 @@
-"""The doctor's check of the backup's archive. It only reads."""
+"""The doctor's checks of the backup's archive and of the tier. They only read."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.rpc.cli.doctor.findings import Finding, Machine
 from quorepo.storage.errors import ConfigError, Rejected
 
-_NUMBER = 16
+_NUMBER, _OF_TIER = 16, 17
 
 
 def check_archive(machine: Machine) -> Iterator[Finding]:
@@ -56,3 +56,30 @@ def _of_owner(machine: Machine) -> Finding:
         step = "give each cluster a backup.url of its own; stop a cluster that was superseded"
         return Finding(_NUMBER, "warning", f"{what}, and this node to {own_id}", step)
     return Finding(_NUMBER, "ok", what)
+
+
+def check_tier(machine: Machine) -> Iterator[Finding]:
+    """Whether this node can read a tier. `quorepo cluster health` tells if it is the right one."""
+    from quorepo.cluster.backup.archive.bucket import Bucket
+    from quorepo.cluster.backup.archive.sealing import Sealer, read_keys
+    from quorepo.cluster.backup.archive.tier_store import ID, TierStore
+
+    tier = machine.config.tier
+    if not tier.url:
+        yield Finding(_OF_TIER, "ok", "no tier.url is set")
+        return
+    try:
+        sealer = Sealer(read_keys(tier.key_file) if tier.key_file else ())
+        tier_id = TierStore(Bucket(tier.url, timeout_s=machine.timeout_s), sealer).read(ID)
+    except ConfigError as error:
+        yield Finding(_OF_TIER, "error", error.message, error.next_step or "correct tier.key_file")
+    except Rejected as error:
+        step = "check tier.url, tier.key_file and the store; run doctor with the node's credentials"
+        yield Finding(_OF_TIER, "warning", error.message, step)
+    else:
+        where = StoreUrl.parse(tier.url).location
+        if tier_id is None:
+            step = "quorepo tier enable; if it is enabled already, check tier.url and the mount"
+            yield Finding(_OF_TIER, "warning", f"{where} has no tier", step)
+        else:
+            yield Finding(_OF_TIER, "ok", f"{where} is tier {tier_id.hex()}")

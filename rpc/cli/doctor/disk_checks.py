@@ -212,9 +212,11 @@ def check_free_space(machine: Machine) -> Iterator[Finding]:
     free, whole = status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize
     numbers = f"{_gib(free)} of {_gib(whole)} free, reserve {_gib(reserve)}"
     step = f"free space or enlarge the disk of {folder}; then writes begin again by themselves"
+    # A disk that is a cache fills up to the room that the operator chose.
+    is_chosen = machine.config.tier.url and machine.config.tier.free_bytes_min is not None
     if free < reserve:
         yield Finding(4, "error", f"{numbers}: this node takes no pushes and leads nothing", step)
-    elif free < 2 * reserve or free * 10 < whole:
+    elif free < 2 * reserve or (free * 10 < whole and not is_chosen):
         yield Finding(4, "warning", numbers, step)
     else:
         yield Finding(4, "ok", numbers)

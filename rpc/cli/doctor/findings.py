@@ -30,6 +30,7 @@ CHECKS = {
     14: "the cluster, as this node sees it",
     15: "this machine",
     16: "backup archive",
+    17: "tier",
 }
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from quorepo.rpc.cli.doctor import disk_checks, network_checks, secret_checks
-from quorepo.rpc.cli.doctor.archive_checks import check_archive
+from quorepo.rpc.cli.doctor.archive_checks import check_archive, check_tier
 from quorepo.rpc.cli.doctor.findings import CHECKS, Finding, Machine
 from quorepo.rpc.config.node_config import load_config
 from quorepo.rpc.edge.access.users_file import load_tokens
@@ -55,6 +55,7 @@ def examine(config_file: Path, *, token: str = "", timeout_s: float = 3.0) -> It
         14: lambda: network_checks.check_cluster(machine),
         15: lambda: disk_checks.check_machine(machine),
         16: lambda: check_archive(machine),
+        17: lambda: check_tier(machine),
     }
     for number, check in checks.items():
         try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from typing import TYPE_CHECKING
 
 import click
 from click.core import ParameterSource
@@ -12,8 +13,12 @@ from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.options import Settings, common_options
-from quorepo.rpc.cli.common.output import emit, emit_done, emit_one, print_table
+from quorepo.rpc.cli.common.output import emit, emit_done, note, print_table, say
 from quorepo.rpc.cli.tier.expire import expire, forget, refill
+from quorepo.rpc.common.units import size_text
+
+if TYPE_CHECKING:
+    from quorepo.rpc.client.tier_types import TierStatus
 
 _WAIT_S = 600.0
 _yes_option = click.option("--yes", is_flag=True, help="Do not ask.")
@@ -37,14 +42,41 @@ command.add_command(refill)
 @command.command("status")
 @common_options
 def status(settings: Settings) -> None:
-    """Shows how much is stored, and how much waits.
+    """Shows how much is stored, how much waits, and the loads and evictions of each node.
+
+    Problems go to standard error; `quorepo cluster health` reports them in its exit code.
 
     \b
     Example:
       quorepo tier status -o json
     """
     with api_client(settings) as client:
-        emit_one(dataclasses.asdict(client.tier.status()), settings.output)
+        tier = client.tier.status()
+    emit(dataclasses.asdict(tier), settings.output, lambda: _print(tier))
+
+
+def _print(tier: TierStatus) -> None:
+    if not tier.enabled:
+        say("the tier is not enabled; set tier.url on every node, then: quorepo tier enable")
+        return
+    limit = size_text(tier.backlog_bytes_max) if tier.backlog_bytes_max else "not known"
+    say(f"stored   {size_text(tier.stored_bytes)} in {tier.stored_files} files")
+    say(f"backlog  {size_text(tier.backlog_bytes)} in {tier.backlog_files} files")
+    say(f"limit    {limit}, for the {size_text(tier.new_backlog_bytes)} of them that are new")
+    for repository in tier.lost_repositories:
+        say(f"lost     files of {repository}")
+    rows = [
+        (
+            *(node.name, node.loads, node.failed_loads, size_text(node.loaded_bytes)),
+            *(node.evictions, size_text(node.evicted_bytes)),
+        )
+        for node in tier.nodes
+    ]
+    columns = ("node", "loads", "failed", "loaded", "evictions", "evicted")
+    print_table("Since each node's start", columns, rows)
+    for one in tier.problems:
+        detail = f" ({one.detail})" if one.detail else ""
+        note(f"{one.severity}: {one.what}{detail}; {one.next_step}")
 
 
 @command.command("enable")
@@ -86,5 +118,5 @@ def evict(repository: str, yes: bool, settings: Settings) -> None:
     wait_s = _WAIT_S if source is ParameterSource.DEFAULT else settings.timeout_s
     with api_client(settings) as client:
         nodes = [dataclasses.asdict(one) for one in client.tier.evict(repository, timeout_s=wait_s)]
-    rows = [list(node.values()) for node in nodes]
-    emit(nodes, settings.output, lambda: print_table("", ("node", "freed bytes", "problem"), rows))
+    rows = [(node["node"], size_text(node["evicted_bytes"]), node["problem"]) for node in nodes]
+    emit(nodes, settings.output, lambda: print_table("", ("node", "freed", "problem"), rows))

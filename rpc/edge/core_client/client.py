@@ -562,6 +562,13 @@ class BehindFullDisk(Unavailable):
     """The cluster has leaders, but this node cannot store what they send."""
 
 
+class TierUnavailable(Unavailable):
+    """An operator's command met a store or a node that fails. The client does not repeat it."""
+
+    def __init__(self, message: str, *, next_step: str = "") -> None:
+        super().__init__(message, next_step=next_step or "quorepo tier status", tier="fails")
+
+
 _OBSTACLES: dict[int, type[QuorepoError]] = {
     core_pb2.OBSTACLE_MEMBERS_TOO_OLD: MembersTooOld,
     core_pb2.OBSTACLE_NEEDED_AGAIN: NeededAgain,
@@ -572,4 +579,5 @@ _REFUSALS: dict[grpc.StatusCode, type[QuorepoError]] = {
     grpc.StatusCode.OUT_OF_RANGE: BehindFullDisk,
     grpc.StatusCode.PERMISSION_DENIED: PermissionDenied,
     grpc.StatusCode.FAILED_PRECONDITION: Rejected,
+    grpc.StatusCode.ABORTED: TierUnavailable,
 }

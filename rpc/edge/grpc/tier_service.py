@@ -3,30 +3,48 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import functools
 import time
+from sqlite3 import Connection
 
-import grpc
-
-from quorepo.cluster.state.tier_lookups import tier_of
+from quorepo.cluster.state.access_lookups import paths_of
+from quorepo.cluster.state.rows import NodeRow
+from quorepo.cluster.state.tier_lookups import backlog_of, tier_of
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.guard import Guard
-from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
-from quorepo.rpc.edge.core_client.rejections import check_result
+from quorepo.rpc.edge.core_client.client import (
+    CORE_TIMEOUT_S,
+    PROPOSE_TIMEOUT_S,
+    Core,
+    TierUnavailable,
+)
+from quorepo.rpc.edge.core_client.rejections import Reverify
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.grpc.tier_releases import TierReleases
 from quorepo.rpc.edge.health.activity import Activity
+from quorepo.rpc.edge.health.tier_status import (
+    SAME_SECTION,
+    add_reports,
+    members_of,
+    stored_figures,
+    url_differences,
+)
 from quorepo.rpc.edge.members.peer_channels import (
     NoAnswer,
     PeerChannels,
     authorization_of,
     was_passed_on,
 )
-from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
 from quorepo.rpc.edge.request.origin import Origins
-from quorepo.storage.errors import Rejected, Unavailable
+from quorepo.storage.disk.lfs_files import described
+from quorepo.storage.errors import Rejected
+from quorepo.storage.names import normalize_path
+from quorepo.storage.workers.worker_pool import WorkerPool
 from quorepo.v1 import tier_pb2 as pb
 from quorepo.v1 import tier_pb2_grpc
 
@@ -48,11 +66,12 @@ class TierService(tier_pb2_grpc.TierServiceServicer):
         origins: Origins,
         peers: PeerChannels,
         reads: Reads,
+        workers: WorkerPool,
         config: NodeConfig,
     ) -> None:
         self._activity, self._core, self._guard = activity, core, guard
         self._origins, self._peers, self._reads = origins, peers, reads
-        self._config = config
+        self._workers, self._config = workers, config
         self._releases = TierReleases(core, reads, config)
 
     async def GetTierStatus(
@@ -67,6 +86,7 @@ class TierService(tier_pb2_grpc.TierServiceServicer):
         await self._guard.authorize("admin")
         await self._reads.confirm()
         if not await self._reads.has_tier():
+            await self._check_urls()
             claim = await self._core.claim_tier(time_left_s(context, _CALL_S))
             await self._propose(log_pb2.Command(enable_tier=claim))
         return pb.EnableTierResponse(status=await self._status())
@@ -75,22 +95,26 @@ class TierService(tier_pb2_grpc.TierServiceServicer):
         self, request: pb.EvictRepositoryRequest, context: Context
     ) -> pb.EvictRepositoryResponse:
         await self._guard.authorize("admin")
-        repository_id = (await self._reads.open(request.repository)).repository_id
-        if not await self._reads.has_tier():
+        repository_id = (await self._reads.open(normalize_path(request.repository))).repository_id
+        if (tier := await self._reads.in_group(GROUP_STORAGE, tier_of)) is None:
             raise Rejected("the tier is not enabled", next_step="quorepo tier enable")
         if was_passed_on(context):
             return pb.EvictRepositoryResponse(nodes=[await self._evict(repository_id, context)])
+        self._require_url()
         await self._store(repository_id, context)
-        others = await self._activity.other_nodes()
-        async with asyncio.TaskGroup() as tasks:
-            asked = [
-                tasks.create_task(self._evict_at(node.name, node.grpc_address, request, context))
-                for node in others
-            ]
-            asked.append(tasks.create_task(self._evict(repository_id, context)))
-        nodes = sorted((task.result() for task in asked), key=lambda node: node.node)
-        if kept := next((node for node in nodes if node.problem.startswith("keeps")), None):
-            raise Unavailable(f"{kept.node} {kept.problem}", next_step="quorepo tier status")
+        # A log keeps its last entry, which may be a push of a pack that was stored before.
+        await self._note(log_pb2.Stored(tier_id=tier.tier_id, epoch=tier.epoch))
+        everywhere = asyncio.create_task(self._evict_everywhere(repository_id, request, context))
+        try:
+            while not (await asyncio.wait([everywhere], timeout=_RETRY_S))[0]:
+                await self._store(repository_id, context)  # a push may have brought more
+        finally:
+            everywhere.cancel()
+        nodes = sorted(everywhere.result(), key=lambda node: node.node)
+        if failed := [
+            f"{one.node} {one.problem}" for one in nodes if one.reachable and one.problem
+        ]:
+            raise TierUnavailable("; ".join(failed))
         return pb.EvictRepositoryResponse(nodes=nodes)
 
     async def ListTierFiles(
@@ -106,40 +130,91 @@ class TierService(tier_pb2_grpc.TierServiceServicer):
         return await self._releases.release(request, self._origins.new(caller().user).command())
 
     async def _status(self) -> pb.TierStatus:
-        status = pb.TierStatus(has_backup=bool(self._config.backup.url))
-        if tier := await self._reads.in_group(GROUP_STORAGE, tier_of):
-            status.enabled = True
-            status.stored_bytes, status.stored_files = tier.stored_bytes, tier.stored_files
-            status.backlog_bytes, status.backlog_files = tier.backlog_bytes, tier.backlog_files
-        return status
+        figures = functools.partial(stored_figures, time.time_ns() // 1_000_000)
+        tier = await self._reads.in_group(GROUP_STORAGE, figures)
+        tier.has_backup = bool(self._config.backup.url)
+        status, is_admin = (
+            await self._core.status(CORE_TIMEOUT_S),
+            self._guard.may(caller(), "admin"),
+        )
+        add_reports(tier, status, for_admin=is_admin)
+        files = (file for view in status.views for file in view.tier.report.check.lost)
+        if is_admin and (lost := {one for file in files for one in file.repository_ids}):
+            tier.lost_repositories[:] = await self._reads.in_group(
+                GROUP_DIRECTORY,
+                lambda state: sorted(
+                    path for one in lost for path in paths_of(state, one) or [one]
+                ),
+            )
+        return tier
+
+    def _require_url(self) -> None:
+        if not self._config.tier.url:
+            raise Rejected(f"{self._config.node.name} has no tier.url", next_step=SAME_SECTION)
+
+    async def _check_urls(self) -> None:
+        """A node without the right place could never evict, and would soon have a full disk."""
+        self._require_url()
+        status = await self._core.status(CORE_TIMEOUT_S)
+        # The core refuses the claim because of an older member, and says so in better words.
+        views = [view for view in members_of(status) if view.level >= status.level]
+        if differences := "; ".join(url_differences(views)):
+            raise Rejected(differences, next_step=SAME_SECTION)
 
     async def _propose(self, body: log_pb2.Command) -> None:
         command = self._origins.new(caller().user).command()
         command.MergeFrom(body)
-        result = await self._core.propose(GROUP_STORAGE, command, PROPOSE_TIMEOUT_S)
-        if result.rejection.reason != log_pb2.REJECTION_REASON_REVERIFY:  # the caller stores again
-            check_result(result)
+        await self._core.propose(GROUP_STORAGE, command, PROPOSE_TIMEOUT_S)
+
+    async def _note(self, stored: log_pb2.Stored) -> None:
+        with contextlib.suppress(Reverify):  # an expiry has ended the epoch: the files still wait
+            await self._propose(log_pb2.Command(stored=stored))
 
     async def _store(self, repository_id: str, context: Context) -> None:
+        """Returns when the files that wait now have left the backlog."""
+
+        def backlog(state: Connection) -> set[bytes]:
+            return {file.digest for file in backlog_of(state, repository_id)}
+
         request = core_pb2.CoreStoreRequest(repository_id=repository_id)
-        while True:
+        waiting = await self._reads.in_group(GROUP_STORAGE, backlog)
+        while waiting:
             stored = await self._core.store(request, time_left_s(context, _CALL_S))
-            # Also without names: a log keeps its last entry, which may name a stored pack.
-            await self._propose(log_pb2.Command(stored=stored))
-            if not stored.names:
-                return
+            if stored.names:
+                await self._note(stored)
+            waiting &= await self._reads.in_group(GROUP_STORAGE, backlog)
+            if waiting and not stored.names:
+                raise TierUnavailable(
+                    f"{self._config.node.name} cannot store {described(min(waiting))}",
+                    next_step="quorepo cluster verify repairs a file that the disk has lost; the "
+                    "node's log shows other causes",
+                )
+
+    async def _evict_everywhere(
+        self, repository_id: str, request: pb.EvictRepositoryRequest, context: Context
+    ) -> list[pb.NodeEviction]:
+        status = await self._core.status(CORE_TIMEOUT_S)
+        members = {replica.node for group in status.groups for replica in group.replicas}
+        heard = {view.node for view in status.views}
+        others = (
+            self._evict_at(node, request, context, is_heard=node.name in heard)
+            for node in await self._activity.other_nodes()
+            if node.name in members
+        )
+        return await asyncio.gather(self._evict(repository_id, context), *others)
 
     async def _evict(self, repository_id: str, context: Context) -> pb.NodeEviction:
         """Repeats the eviction on this node until nothing is left."""
-        done = pb.NodeEviction(node=self._config.node.name)
+        done = pb.NodeEviction(node=self._config.node.name, reachable=True)
         ends = time.monotonic() + min(_FREEING_S, time_left_s(context, _CALL_S) / 2)
         while True:
             try:
-                answer = await self._reads.evict(GROUP_STORAGE, repository_id, _FREEING_S)
+                timeout_s = time_left_s(context, _CALL_S)
+                answer = await self._reads.evict(GROUP_STORAGE, repository_id, timeout_s)
                 done.evicted_bytes += answer.evicted_bytes
-                if not answer.why_kept:
+                if not (why := answer.why_kept):
+                    await self._workers.close_removed_packs()  # an open file keeps its room
                     return done
-                why = answer.why_kept
             except Rejected as error:
                 why, ends = error.message, 0.0
             if time.monotonic() >= ends:
@@ -148,15 +223,17 @@ class TierService(tier_pb2_grpc.TierServiceServicer):
             await asyncio.sleep(_RETRY_S)
 
     async def _evict_at(
-        self, node: str, address: str, request: pb.EvictRepositoryRequest, context: Context
+        self, node: NodeRow, request: pb.EvictRepositoryRequest, context: Context, *, is_heard: bool
     ) -> pb.NodeEviction:
+        """A node is not reachable only if neither its core nor its edge answers."""
+        address = node.grpc_address
+        if not is_heard and await self._peers.health(address, _HEALTH_TIMEOUT_S) is None:
+            return pb.NodeEviction(node=node.name, problem="is not reachable, and keeps its files")
         try:
-            if await self._peers.health(address, _HEALTH_TIMEOUT_S) is None:
-                raise NoAnswer(grpc.StatusCode.UNAVAILABLE, "")
             answer = await self._peers.ask(
                 address, _EVICT, request, pb.EvictRepositoryResponse, authorization_of(context),
                 time_left_s(context, _CALL_S),
             )  # fmt: skip
         except NoAnswer as why:
-            return pb.NodeEviction(node=node, problem=str(why))
+            return pb.NodeEviction(node=node.name, problem=str(why), reachable=True)
         return answer.nodes[0]

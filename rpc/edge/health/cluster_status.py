@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import time
 
@@ -26,12 +27,13 @@ from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.health.node_reports import NodeReports
 from quorepo.rpc.edge.health.own_status import OwnStatus
 from quorepo.rpc.edge.health.readiness import Readiness
+from quorepo.rpc.edge.health.tier_status import add_reports, stored_figures
 from quorepo.rpc.edge.members.member_views import fill_in, group_message, node_message
 from quorepo.rpc.edge.members.peer_channels import PeerChannels
 from quorepo.rpc.edge.mirrors.runner import MirrorRunner
-from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, Reads
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
 from quorepo.storage.errors import Unavailable
-from quorepo.v1 import cluster_pb2
+from quorepo.v1 import cluster_pb2, tier_pb2
 
 _PEER_TIMEOUT_S = 1.5
 _IDENTIFY_TIMEOUT_S = 1.0
@@ -90,6 +92,7 @@ class ClusterStatus:
             await self._mark_other_site([node for node in nodes if node.member == "removed"])
         self._node_reports.add_reports(nodes, status)
         backup = backup_status(status, self._backup)
+        tier = await self._tier(status)
         cluster = self._cluster
         has_removed = any(group.removed_replica_ids for group in status.groups)
         return cluster_pb2.GetStatusResponse(
@@ -100,9 +103,20 @@ class ClusterStatus:
             level=status.cluster_level,
             troubled_mirrors=self._mirror_runner.troubled,
             backup=backup if backup.enabled else None,
+            tier=tier if tier.enabled else None,
             restored_voters=0 if has_removed else self._restored_voters,
             joins_by="peers" if cluster.peers else "token" if cluster.tls.ca_key_file else "join",
         )
+
+    async def _tier(self, status: core_pb2.CoreStatus) -> tier_pb2.TierStatus:
+        figures = functools.partial(stored_figures, time.time_ns() // 1_000_000)
+        try:
+            tier = await self._reads.in_group(GROUP_STORAGE, figures)
+        except Unavailable:  # no state yet
+            return tier_pb2.TierStatus()
+        tier.has_backup = bool(self._backup.url)
+        add_reports(tier, status)
+        return tier
 
     def _add_ages(self, others: list[cluster_pb2.NodeStatus], status: core_pb2.CoreStatus) -> None:
         """A learner that does not answer grows older from its last report."""

@@ -87,6 +87,8 @@ class HealthWatch:
         kinds = collections.Counter(problem.kind for problem in judgement.problems)
         self._count(judgement.verdict, kinds, status.cluster_id)
         self._metrics.backup.status = status.backup
+        for field, gauge in self._metrics.tier.items():
+            gauge.set(getattr(status.tier, field))
         self._mind_the_clock(status)
         self._tell(judgement)
         self._last = Look(status, judgement, time.time())

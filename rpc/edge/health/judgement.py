@@ -21,6 +21,7 @@ from quorepo.rpc.edge.health.procedures import (
     go_on_alone,
     leave_old_cluster,
 )
+from quorepo.rpc.edge.health.tier_status import refusing_pushes
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.v1 import cluster_pb2
 
@@ -37,6 +38,8 @@ KINDS = (
     *("webhook_stuck", "mirror_stuck"),
     *("backup_behind", "backup_backlog", "backup_gap", "backup_failing", "backup_differs"),
     *("backup_unsound", "backup_unverified"),
+    *("tier_failing", "tier_differs", "tier_backlog", "tier_full", "tier_behind"),
+    *("tier_no_room", "tier_loads_fail", "tier_lost", "tier_one_copy"),
     *("removed_member", "drained", "learner"),
 )
 _MEANINGS = {
@@ -46,13 +49,24 @@ _MEANINGS = {
 }
 _ORDER: tuple[Severity, ...] = ("critical", "warning", "info")
 _NOT_SERVED = frozenset(
-    {"no_group", "no_majority", "no_leader", "out_of_service", "superseded", "no_lease"}
+    {
+        "no_group",
+        "no_majority",
+        "no_leader",
+        "out_of_service",
+        "superseded",
+        "no_lease",
+        "tier_full",
+    }
 )
 
 LAG_ENTRIES_MAX = 1000
 _BEHIND_S_MAX = 60.0
 _DRAINED = ("draining", "drained")
 _MAY_BE_OLD = "no majority is there: they may be old"
+_WHAT_A_CACHE_KEEPS = (
+    ". It cannot evict the backlog or a repository that is in use: quorepo tier status"
+)
 _SUPERSEDED = "its cluster was superseded: they lack the pushes to the new cluster"
 
 # A clock that is off by more is reported. The log refuses what a clock made that is off by hours.
@@ -135,18 +149,26 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
         *(problem for node in status.nodes for problem in _of_node(node, status)),
         *_of_groups(status),
         *_of_backup(status),
+        *_of_tier(status),
         *_of_mirrors(status),
         *_of_users([node for node in status.nodes if node.reachable and _member(node)]),
     ]
     problems = sorted(found, key=lambda problem: _ORDER.index(problem.severity))
     has_leaders = all(group.leader for group in status.groups)
+    services = (
+        service_of(node, offsets_s.get(node.name, 0.0), has_leaders=has_leaders)
+        for node in status.nodes
+        if _member(node)
+    )
+    refusing = refusing_pushes(status.tier)
     return Judgement(
         _verdict(problems),
         tuple(_of_a_cluster_given_up(problems, status)),
         tuple(
-            service_of(node, offsets_s.get(node.name, 0.0), has_leaders=has_leaders)
-            for node in status.nodes
-            if _member(node)
+            dataclasses.replace(one, pushes=False, why="the tier's backlog is above its limit")
+            if one.pushes and one.node in refusing
+            else one
+            for one in services
         ),
         _next_failure(status),
     )
@@ -305,6 +327,13 @@ def _of_backup(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
         yield Problem(one.kind, severity, one.what, one.next_step)
 
 
+def _of_tier(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    """tier_status.py has these rules, because `quorepo tier status` shows them too."""
+    for one in status.tier.problems:
+        severity = next((known for known in _ORDER if known == one.severity), _ORDER[1])
+        yield Problem(one.kind, severity, one.what, one.next_step)
+
+
 def _of_mirrors(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
     if count := status.troubled_mirrors:
         what = f"mirrors that wait for an admin, fail, or leave refs alone: {count}"
@@ -429,7 +458,7 @@ def _of_node(
             "systemctl start quorepo; its log says why it ended",
         )
     elif not node.condition.superseded_by:
-        yield from _of_disk(node)
+        yield from _of_disk(node, is_cache=status.tier.enabled)
         yield from _of_part(node, status)
 
 
@@ -465,7 +494,7 @@ def _second_cluster(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusR
     return Problem("second_cluster", "critical", what, step)
 
 
-def _of_disk(node: cluster_pb2.NodeStatus) -> Iterator[Problem]:
+def _of_disk(node: cluster_pb2.NodeStatus, *, is_cache: bool) -> Iterator[Problem]:
     name, condition = node.name, node.condition
     if condition.write_stalled_ms:
         yield Problem(
@@ -489,7 +518,7 @@ def _of_disk(node: cluster_pb2.NodeStatus) -> Iterator[Problem]:
             f"storage.reserve_{condition.disk_lacks}): {name} takes no pushes"
             + (", and is no part of a majority" if condition.disk_full else ""),
             f"on {name}: {'df -i' if inodes else 'df'}; free space below its data directory, or "
-            "enlarge the disk; it goes on by itself",
+            "enlarge the disk; it goes on by itself" + (_WHAT_A_CACHE_KEEPS if is_cache else ""),
         )
 
 

@@ -8,6 +8,8 @@ import time
 
 from markupsafe import Markup
 
+from quorepo.rpc.common.units import size_text
+
 # Controls, the marks that reorder or hide text (Trojan Source), and bytes that are no UTF-8.
 _UNSEEN = (
     r"\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060\u2066-\u2069\ufeff"
@@ -49,14 +51,6 @@ def _spelled(found: re.Match[str]) -> str:
 def short(oid: bytes | str) -> str:
     """The start of an object id, which is raw or in hex."""
     return (oid if isinstance(oid, str) else oid.hex())[:_SHORT_ID]
-
-
-def size(size_bytes: float) -> str:
-    """Such as `812 B` or `1.2 MiB`."""
-    if size_bytes < 1024:
-        return f"{size_bytes:.0f} B"
-    power = min(5, (int(size_bytes).bit_length() - 1) // 10)
-    return f"{size_bytes / 1024**power:.1f} {'KMGTP'[power - 1]}iB"
 
 
 def count(number: int) -> str:
@@ -105,7 +99,7 @@ FILTERS = {
     "lines": lines,
     "short": short,
     "hex": bytes.hex,
-    "size": size,
+    "size": size_text,
     "count": count,
     "plural": plural,
     "date": date,

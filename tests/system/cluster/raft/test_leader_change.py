@@ -60,6 +60,9 @@ WITHOUT_REQUEST_ID = {
     "ObservationService/CancelRequest": "a request ends once, and nothing is stored",
     "WebhookService/SendDelivery": "nothing is stored, and a repeat has the same delivery id",
     "WebhookService/SkipDelivery": "needs a receiver; it is a SetPolicy like RemoveWebhook",
+    "TierService/EnableTier": "a repeat claims the same id, and apply then changes nothing",
+    "TierService/EvictRepository": "a repeat stores and evicts what is left",
+    "TierService/ReleaseTierFiles": "a repeat only raises the epoch again",
     "LfsService/UploadLfsFile": "the content names the file, so a repeat adds nothing",
 }
 READS = {
@@ -69,6 +72,7 @@ READS = {
     "ObservationService/GetActivity",
     "ObservationService/Profile",
     "BackupService/GetBackupStatus",
+    *("TierService/GetTierStatus", "TierService/ListTierFiles"),
     *("WebhookService/ListWebhooks", "WebhookService/GetDeliveries"),
     "CallbackService/ListCallbacks",
     "MirrorService/ListMirrors",

@@ -392,6 +392,9 @@ def test_every_method_that_changes_something_is_tried_here() -> None:
     tried.add("ObservationService/CancelRequest")  # in tests/edge/health/test_activity.py
     # They need a receiver, which tests/edge/webhooks/test_deliveries.py has.
     tried |= {"WebhookService/SendDelivery", "WebhookService/SkipDelivery"}
+    # They need a tier, which tests/system/cluster/tier/test_tier_commands.py has.
+    tried |= {f"TierService/{name}" for name in ("EnableTier", "EvictRepository")}
+    tried.add("TierService/ReleaseTierFiles")
     assert {method.name for method in all_methods() if method.changes} == tried
 
 

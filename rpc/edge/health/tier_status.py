@@ -1,0 +1,149 @@
+"""The tier's status and its problems, from this node's state and from the cores' reports. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from sqlite3 import Connection
+
+from quorepo.cluster.state.tier_lookups import backlog_after, tier_of
+from quorepo.internal.v1 import core_pb2
+from quorepo.rpc.common.units import size_text
+from quorepo.v1 import tier_pb2 as pb
+
+SAME_SECTION = "give every node the same [tier] section, and restart the nodes one at a time"
+
+_SILENT_MS_MAX = 30_000
+_FAILED_LOAD_SHOWN_MS = 300_000
+_BACKLOG_SHARE_MAX = 0.75  # the uploader hurries from a half on
+_WAIT_S_MAX = 7200.0  # a file is due after an hour
+_STANDSTILL_MS = 900_000
+
+_Views = Sequence[core_pb2.CoreNodeView]
+
+
+def stored_figures(now_ms: int, state: Connection) -> pb.TierStatus:
+    """The part of the status that the storage group's state has. Reads two rows."""
+    if (tier := tier_of(state)) is None:
+        return pb.TierStatus()
+    since_ms = [max(one.arrived_ms, tier.enabled_ms) for one in backlog_after(state, limit=1)]
+    return pb.TierStatus(
+        enabled=True,
+        stored_bytes=tier.stored_bytes,
+        stored_files=tier.stored_files,
+        backlog_bytes=tier.backlog_bytes,
+        backlog_files=tier.backlog_files,
+        new_backlog_bytes=tier.new_bytes,
+        backlog_age_s=(now_ms - min([now_ms, *since_ms])) / 1000,
+    )
+
+
+def members_of(status: core_pb2.CoreStatus) -> _Views:
+    """The members that answered."""
+    views = (view for view in status.views if view.groups and view.phase != "removed")
+    return sorted(views, key=lambda view: view.node)
+
+
+def url_differences(views: _Views) -> Iterator[str]:
+    """A sentence for each way in which the nodes disagree about the tier's place."""
+    variants: dict[str, list[str]] = {}
+    for view in views:
+        variants.setdefault(view.tier.url, []).append(view.node)
+    yield from (f"{node} has no tier.url" for node in variants.pop("", ()))
+    if len(variants) > 1:
+        sides = " against ".join(", ".join(nodes) for nodes in variants.values())
+        yield f"tier.url differs between the nodes: {sides}"
+
+
+def add_reports(
+    tier: pb.TierStatus, status: core_pb2.CoreStatus, *, for_admin: bool = False
+) -> None:
+    """Completes `stored_figures`. Only an admin gets the store's own words."""
+    views = members_of(status)
+    tier.has_backup = tier.has_backup or any(view.backup.url for view in views)
+    if not tier.enabled:
+        return
+    for view in views:
+        told = view.tier
+        tier.nodes.add(
+            name=view.node,
+            loads=told.loads,
+            failed_loads=told.failed_loads,
+            loaded_bytes=told.loaded_bytes,
+            evictions=told.evictions,
+            evicted_bytes=told.evicted_bytes,
+            backlog_bytes_max=told.report.backlog_bytes_max,
+        )
+        tier.lost_files = max(tier.lost_files, told.report.check.lost_files)
+        tier.problems.extend(_of_node(view, for_admin))
+    limits = filter(None, (node.backlog_bytes_max for node in tier.nodes))
+    tier.backlog_bytes_max = min(limits, default=0)
+    tier.problems.extend(
+        _problem("tier_differs", what, SAME_SECTION) for what in url_differences(views)
+    )
+    tier.problems.extend(_of_backlog(tier, views))
+    if not tier.has_backup:
+        what = "there is no backup, so cold data has one copy"
+        step = "set backup.url on every node, to a store apart from the tier"
+        tier.problems.add(kind="tier_one_copy", severity="info", what=what, next_step=step)
+
+
+def refusing_pushes(tier: pb.TierStatus) -> list[str]:
+    """The nodes whose limit the backlog exceeds (rule S5 of cluster/tier/DESIGN.md)."""
+    return [node.name for node in tier.nodes if 0 < node.backlog_bytes_max < tier.new_backlog_bytes]
+
+
+def _problem(kind: str, what: str, next_step: str) -> pb.TierProblem:
+    return pb.TierProblem(kind=kind, severity="warning", what=what, next_step=next_step)
+
+
+def _of_node(view: core_pb2.CoreNodeView, for_admin: bool) -> Iterator[pb.TierProblem]:
+    node, told = view.node, view.tier
+    if told.silent_ms > _SILENT_MS_MAX:
+        what = f"the archiver of {node} has been silent for {told.silent_ms // 1000} s"
+        yield _problem("tier_failing", what, f"look at the log of {node}")
+    for one in told.report.problems:
+        problem = _problem("tier_failing", f"tier on {node}: {one.what}", one.next_step)
+        if one.tells_of_loss:
+            problem.kind, problem.severity, problem.what = "tier_lost", "critical", one.what
+        problem.detail = one.detail if for_admin else ""
+        yield problem
+    if told.eviction_problem:
+        yield _problem(
+            "tier_no_room",
+            f"{node} is short of room and can evict nothing: {told.eviction_problem}",
+            f"mend that cause, or enlarge the disk; delete nothing in the data directory of {node}",
+        )
+    if (
+        told.load_failed_ms
+        and view.condition.clock_ms - told.load_failed_ms < _FAILED_LOAD_SHOWN_MS
+    ):
+        yield _problem(
+            "tier_loads_fail",
+            f"a load failed on {node} within the last five minutes: {told.load_problem}",
+            f"the log of {node} has the details; the next request loads again",
+        )
+
+
+def _of_backlog(tier: pb.TierStatus, views: _Views) -> Iterator[pb.TierProblem]:
+    new, limit = tier.new_backlog_bytes, tier.backlog_bytes_max
+    figures = f"{size_text(new)} of new files are not stored, and the limit is {size_text(limit)}"
+    step = (
+        "mend the store and the backup, or the link to them; raise tier.backlog_bytes_max only if "
+        "every disk has that much room"
+    )
+    if refusing := refusing_pushes(tier):
+        what = f"pushes are refused at {', '.join(refusing)}: {figures}"
+        severity = "critical" if len(refusing) == len(tier.nodes) else "warning"
+        yield pb.TierProblem(kind="tier_full", severity=severity, what=what, next_step=step)
+    elif limit and new > _BACKLOG_SHARE_MAX * limit:
+        yield _problem("tier_backlog", f"pushes will soon be refused: {figures}", step)
+    # The first upload of a large cluster takes days, and is no problem while it moves.
+    moves = any(
+        view.condition.clock_ms - view.tier.report.stored_ms < _STANDSTILL_MS for view in views
+    )
+    if tier.backlog_age_s > _WAIT_S_MAX and not moves:
+        yield _problem(
+            "tier_behind",
+            f"a file has waited for the tier for {tier.backlog_age_s / 3600:.0f} hours",
+            "look at the log of the leader of group 1, which stores the files",
+        )

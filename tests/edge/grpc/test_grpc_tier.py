@@ -1,0 +1,149 @@
+"""TierService on one edge: rights, refusals and races. tests/system/cluster/tier has real nodes."""
+
+import asyncio
+
+import pytest
+from support.access import add_user, unique
+from support.edge import TOKEN
+from support.git import WorkTree
+from support.grpc_api import serving_api
+from support.pages import Browser
+
+import quorepo
+from quorepo import errors
+from quorepo.internal.v1 import core_pb2, log_pb2
+
+
+@pytest.fixture(scope="module")
+def tiered(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("tiered")
+    with serving_api(folder / "data", tier={"url": (folder / "tier").as_uri()}) as api:
+        with client_of(api) as client:
+            assert client.tier.enable().enabled
+        yield api
+
+
+@pytest.fixture
+def admin(tiered):
+    with client_of(tiered) as client:
+        yield client
+
+
+@pytest.fixture
+def app(tiered, tmp_path):
+    """The path of a repository with one pack, and a function that pushes another."""
+    path, work = unique("app"), WorkTree(tmp_path / "work")
+
+    def push():
+        work.commit(unique("change"), {"name": unique("text")})
+        work.git("push", tiered.under_test.url(path), "main")
+
+    push()
+    return path, push
+
+
+def client_of(api, token=TOKEN):
+    return quorepo.Client(str(api.under_test.edge.config.listen.grpc), token=token)
+
+
+def test_a_node_without_a_url_names_the_cause(api, tmp_path):
+    with client_of(api) as client:
+        client.repositories.create("plain")
+        assert not client.tier.status().enabled
+        assert client.cluster.status().tier is None
+        with pytest.raises(errors.ApiError, match=r"n1 has no tier\.url") as refused:
+            client.tier.enable()
+        assert refused.value.code == "FAILED_PRECONDITION"
+        with pytest.raises(errors.ApiError, match="not enabled"):
+            client.tier.evict("plain")
+
+
+def test_only_an_admin_of_all_enables_and_evicts(tiered, app):
+    for user in (add_user(tiered, "write"), add_user(tiered, "admin", app[0])):
+        with client_of(tiered, user.token) as client:
+            for call in (client.tier.enable, lambda: client.tier.evict(app[0])):
+                with pytest.raises(errors.PermissionDenied):
+                    call()
+
+
+def test_a_wrong_path_is_refused(admin, app):
+    with pytest.raises(errors.NotFound):
+        admin.tier.evict("absent")
+    for path in ("", "../up"):
+        with pytest.raises(errors.InvalidArgument):
+            admin.tier.evict(path)
+
+
+def test_a_file_that_cannot_be_stored_is_named(tiered, admin, app, monkeypatch):
+    async def store_nothing(request, timeout_s):
+        return log_pb2.Stored()
+
+    monkeypatch.setattr(tiered.under_test.core, "store", store_nothing)
+    with pytest.raises(errors.Unavailable, match=r"n1 cannot store pack [0-9a-f]{64}"):
+        admin.tier.evict(app[0])
+
+
+def test_a_file_is_stored_again_after_an_expiry_ended_the_epoch(tiered, admin, app, monkeypatch):
+    core, epochs = tiered.under_test.core, [99]
+
+    async def store(request, timeout_s):
+        stored = await core.tier.store(request, timeout_s)
+        stored.epoch = epochs.pop() if epochs else stored.epoch
+        return stored
+
+    monkeypatch.setattr(core, "store", store)
+    before = admin.tier.status().stored_files
+    admin.tier.evict(app[0])
+    assert admin.tier.status().stored_files == before + 1
+
+
+def test_a_push_during_the_eviction_is_stored_too(tiered, admin, app, monkeypatch):
+    core, pushes = tiered.under_test.core, [app[1]]
+
+    async def evict(request, timeout_s):
+        if pushes:
+            await asyncio.to_thread(pushes.pop())
+        waiting = await core.tier.store(request, timeout_s)
+        return core_pb2.CoreEvictResponse(why_kept="not stored yet" if waiting.names else "")
+
+    monkeypatch.setattr(core, "evict", evict)
+    before = admin.tier.status().stored_files
+    admin.tier.evict(app[0], timeout_s=30)
+    assert admin.tier.status().stored_files == before + 2
+
+
+def test_a_node_that_keeps_files_fails_the_call(tiered, admin, app, monkeypatch):
+    async def evict(request, timeout_s):
+        return core_pb2.CoreEvictResponse(why_kept="it is in use")
+
+    monkeypatch.setattr(tiered.under_test.core, "evict", evict)
+    monkeypatch.setattr("quorepo.rpc.edge.grpc.tier_service._FREEING_S", 0.0)
+    with pytest.raises(errors.Unavailable, match="n1 keeps files of the repository: it is in use"):
+        admin.tier.evict(app[0])
+
+
+def test_only_an_admin_learns_the_lost_repositories(tiered, admin, app, monkeypatch):
+    core, ids = tiered.under_test.core, [admin.repositories.get(app[0]).repository_id, "gone"]
+    plain = core.status
+
+    async def status(*arguments, **options):
+        told = await plain(*arguments, **options)
+        check = {"lost_files": 1, "lost": [{"repository_ids": ids}]}
+        report = {"check": check, "problems": [{"what": "fails", "detail": "s3://hidden"}]}
+        told.views.add(node="n1", groups=[{}], tier={"report": report})
+        return told
+
+    monkeypatch.setattr(core, "status", status)
+    assert admin.tier.status().lost_repositories == (app[0], "gone")
+    assert "hidden" in str(admin.tier.status())
+    with client_of(tiered, add_user(tiered, "read").token) as reader:
+        assert reader.tier.status().lost_files == 1
+        told = f"{reader.tier.status()} {reader.cluster.status()}"
+    assert [word for word in (app[0], "hidden") if word in told] == []
+
+
+def test_the_cluster_page_shows_the_tier_and_calls_the_disk_a_cache(tiered, api):
+    for edge, has_tier in ((tiered.under_test, True), (api.under_test, False)):
+        edge.do(edge.edge.health_watch.look())
+        text = Browser(edge.address).sign_in(TOKEN).get("/-/cluster").text
+        assert ("Backlog" in text, "Disk (cache)" in text) == (has_tier, has_tier)

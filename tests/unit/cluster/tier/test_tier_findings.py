@@ -1,0 +1,101 @@
+"""What health, the doctor and the configuration make of the tier's facts."""
+
+import pytest
+from support.edge import edge_config
+
+from quorepo.cluster.backup.archive.tier_store import TierStore
+from quorepo.internal.v1 import core_pb2
+from quorepo.rpc.cli.doctor.archive_checks import check_tier
+from quorepo.rpc.cli.doctor.findings import Machine
+from quorepo.rpc.edge.health.judgement import KINDS, judge
+from quorepo.rpc.edge.health.tier_status import add_reports
+from quorepo.v1 import cluster_pb2
+
+URL, NOW_MS = "file:///hidden", 10**12
+WELL = {"url": URL, "report": {"backlog_bytes_max": 1000}}
+
+
+def judged(second=WELL, **figures):
+    """n1 is well, and n2 reports `second`."""
+    views = [
+        {"node": node, "groups": [{}], "tier": told, "condition": {"clock_ms": NOW_MS}}
+        for node, told in (("n1", WELL), ("n2", second))
+    ]
+    status = cluster_pb2.GetStatusResponse(
+        nodes=[{"name": name, "reachable": True, "ready": True} for name in ("n1", "n2")],
+        groups=[{"leader": "n1"}],
+        tier={"enabled": True, "has_backup": True, **figures},
+    )
+    add_reports(status.tier, core_pb2.CoreStatus(views=views))
+    return judge(status)
+
+
+def reporting(**report):
+    return {**WELL, "report": report}
+
+
+@pytest.mark.parametrize(
+    ("second", "figures", "kind"),
+    [
+        (WELL, {"backlog_bytes": 10**9, "new_backlog_bytes": 750, "backlog_age_s": 7000}, ""),
+        (WELL, {"new_backlog_bytes": 1000}, "tier_backlog"),
+        (WELL, {"new_backlog_bytes": 1001}, "tier_full"),
+        (WELL, {"backlog_age_s": 8000}, "tier_behind"),
+        (reporting(stored_ms=NOW_MS - 60_000), {"backlog_age_s": 10**6}, ""),
+        (None, {}, "tier_differs"),
+        ({**WELL, "url": "file:///hidden2"}, {}, "tier_differs"),
+        ({**WELL, "silent_ms": 31_000}, {}, "tier_failing"),
+        (reporting(problems=[{"what": "down", "next_step": "mend"}]), {}, "tier_failing"),
+        (reporting(problems=[{"tells_of_loss": True, "next_step": "mend"}]), {}, "tier_lost"),
+        ({**WELL, "eviction_problem": "down"}, {}, "tier_no_room"),
+        ({**WELL, "load_failed_ms": NOW_MS - 1000}, {}, "tier_loads_fail"),
+        ({**WELL, "load_failed_ms": NOW_MS - 400_000}, {}, ""),
+        (None, {"enabled": False, "has_backup": False}, ""),
+    ],
+)
+def test_each_trouble_has_one_finding(second, figures, kind):
+    judgement = judged(second, **figures)
+    assert [one.kind for one in judgement.problems] == ([kind] if kind else [])
+    assert (judgement.verdict == "healthy") == (not kind)
+    assert all(one.next_step and one.kind in KINDS for one in judgement.problems)
+    assert "hidden" not in str(judgement)
+
+
+def test_a_cluster_without_a_backup_is_healthy_and_is_told_of_its_one_copy():
+    judgement = judged(has_backup=False)
+    assert (judgement.verdict, judgement.problems[0].kind) == ("healthy", "tier_one_copy")
+
+
+@pytest.mark.parametrize(
+    ("new", "pushes", "verdict"),
+    [(1001, [False, True], "degraded"), (2001, [False, False], "unavailable")],
+)
+def test_a_node_above_its_limit_is_not_said_to_take_pushes(new, pushes, verdict):
+    judgement = judged(reporting(backlog_bytes_max=2000), new_backlog_bytes=new)
+    assert ([one.pushes for one in judgement.services], judgement.verdict) == (pushes, verdict)
+
+
+def test_the_doctor_reads_the_tier(tmp_path):
+    def findings(**tier):
+        machine = Machine(edge_config(tmp_path / "data", tier=tier), tmp_path, None)
+        return str([(one.severity, one.what) for one in check_tier(machine)])
+
+    url, key = (tmp_path / "tier").as_uri(), tmp_path / "key"
+    assert "'ok', 'no tier.url" in findings()
+    assert "'warning'" in findings(url=url)
+    store = TierStore.open(url, None, create=True)
+    assert "has no tier" in findings(url=url)
+    tier_id = store.claim("cluster")
+    assert f"'ok', '{url} is tier {tier_id.hex()}" in findings(url=url)
+    assert "'error', 'cannot read the key" in findings(url=url, key_file=key)
+
+
+def test_the_tier_must_lie_apart_from_the_backup(tmp_path):
+    def configure(tier):
+        edge_config(tmp_path, tier={"url": tier}, backup={"url": "s3://bucket/git"})
+
+    for tier in ("s3://bucket/git/", "s3://bucket", "s3://bucket/git/cold?region=eu"):
+        with pytest.raises(ValueError, match="the same place"):
+            configure(tier)
+    configure("s3://bucket/git-cold")
+    configure("s3://bucket/git?endpoint=https://other.example")
