@@ -42,6 +42,7 @@ lint:
       - protos/quorepo/v1/access.proto
       - protos/quorepo/v1/callback.proto
       - protos/quorepo/v1/cluster.proto
+      - protos/quorepo/v1/mirror.proto
       - protos/quorepo/v1/rule.proto
       - protos/quorepo/v1/user.proto
     RPC_REQUEST_RESPONSE_UNIQUE:
@@ -49,5 +50,6 @@ lint:
       - protos/quorepo/v1/access.proto
       - protos/quorepo/v1/callback.proto
       - protos/quorepo/v1/cluster.proto
+      - protos/quorepo/v1/mirror.proto
       - protos/quorepo/v1/rule.proto
       - protos/quorepo/v1/user.proto

@@ -201,7 +201,8 @@ def _inherited(roles: Mapping[str, str], path: str) -> int:
 
 def _set_policy(context: Context, command: access_pb2.SetPolicy) -> Applied:
     path = _path(context, command.scope)
-    if not path:
+    # A mirror rests while its repository is deleted, and is removed when that is for good.
+    if not path and (command.kind != MIRROR or command.record):
         return _missing("the repository was deleted")
     if command.kind == BINDING and not _has_issuer(context, issuer := command.name.split("/")[0]):
         return _missing(f"issuer {issuer!a} does not exist")

@@ -54,3 +54,22 @@ def counters(connection: Connection, repository_ids: list[str]) -> list[tuple[st
         " CROSS JOIN repositories ON repository_id = value"
     )
     return connection.execute(query, (json.dumps(repository_ids),)).fetchall()
+
+
+def resting(connection: Connection) -> list[tuple[str, str]]:
+    """The repository id and the name of each mirror whose repository has no path."""
+    query = (
+        "SELECT scope, name FROM policies WHERE kind = ?"
+        " AND NOT EXISTS (SELECT 1 FROM paths WHERE repository_id = scope)"
+    )
+    return connection.execute(query, (MIRROR,)).fetchall()
+
+
+def gone_for_good(connection: Connection, repository_ids: list[str]) -> list[str]:
+    """Those of the repositories that nobody can undelete any more."""
+    query = (
+        "SELECT repository_id FROM json_each(?) CROSS JOIN repositories ON repository_id = value"
+        " WHERE deleted_ms IS NOT NULL"
+        " AND coalesce(purge_ms, 0) <= (SELECT log_time_ms FROM position)"
+    )
+    return [row[0] for row in connection.execute(query, (json.dumps(repository_ids),))]

@@ -97,6 +97,7 @@ class MirrorStatus(_message.Message):
     LEFT_ALONE_COUNT_FIELD_NUMBER: _builtins.int
     WAITS_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
     last_error: _builtins.str
     is_failing: _builtins.bool
     """the last run ended with `last_error`"""
@@ -105,6 +106,8 @@ class MirrorStatus(_message.Message):
     """not empty: why the mirror does not run"""
     node: _builtins.str
     """that made the last recorded run"""
+    warning: _builtins.str
+    """of the last run that had one: the source lacks LFS files, and their refs came without them"""
     @_builtins.property
     def success_time(self) -> _timestamp_pb2.Timestamp:
         """A run that changes nothing is recorded only once in an hour, or when somebody asked for it."""
@@ -128,10 +131,11 @@ class MirrorStatus(_message.Message):
         left_alone_count: _builtins.int = ...,
         waits: _builtins.str = ...,
         node: _builtins.str = ...,
+        warning: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error_time", b"error_time", "success_time", b"success_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error_time", b"error_time", "is_failing", b"is_failing", "last_error", b"last_error", "left_alone", b"left_alone", "left_alone_count", b"left_alone_count", "node", b"node", "success_time", b"success_time", "waits", b"waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error_time", b"error_time", "is_failing", b"is_failing", "last_error", b"last_error", "left_alone", b"left_alone", "left_alone_count", b"left_alone_count", "node", b"node", "success_time", b"success_time", "waits", b"waits", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import shlex
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -11,7 +12,7 @@ import click
 from quorepo.rpc.cli.access.reports import emit_change, emit_rows
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
-from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_FOUND, EXIT_USAGE, Failure
+from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_PARTLY, EXIT_USAGE, Failure
 from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
 from quorepo.rpc.cli.common.output import note
 from quorepo.rpc.cli.common.unit_options import Duration
@@ -99,15 +100,15 @@ def list_(path: str, settings: Settings) -> None:
 @click.argument("path", default="/")
 @common_options
 def status(path: str, settings: Settings) -> None:
-    """As list, but exits with 6 if a mirror needs you.
+    """Lists only the mirrors that need you, and exits with 6 if there is one.
 
     \b
     Example:
       quorepo mirror status team/app
     """
     with api_client(settings) as client:
-        states = _show(list(client.mirrors.list(path)), settings)
-    if states - {"ok", "new"}:
+        found = [each for each in client.mirrors.list(path) if _state(each) not in ("ok", "new")]
+    if _show(found, settings):
         raise Failure("a mirror waits, fails or has left refs alone", exit_code=EXIT_FOUND)
 
 
@@ -119,7 +120,7 @@ def status(path: str, settings: Settings) -> None:
 def sync(path: str, url: str, request_id: str | None, settings: Settings) -> None:
     """Runs the mirrors of PATH now, and waits until they are done.
 
-    Exits with 1 if a run failed or left a ref alone; other refs may have changed then.
+    Exits with 7 if a run failed or left a ref alone; other refs may have changed then.
 
     \b
     Example:
@@ -128,7 +129,7 @@ def sync(path: str, url: str, request_id: str | None, settings: Settings) -> Non
     with api_client(settings) as client:
         states = _show(client.mirrors.sync(path, url, request_id=request_id), settings)
     if states != {"ok"}:
-        raise Failure(f"{path} and its mirror are not in step", exit_code=EXIT_FAILED)
+        raise Failure(f"{path} and its mirror are not in step", exit_code=EXIT_PARTLY)
 
 
 @command.command("resume")
@@ -205,7 +206,10 @@ def _show(mirrors: Sequence[Mirror], settings: Settings) -> set[str]:
     for mirror in mirrors:
         found, name = mirror.status, f"{mirror.path} {mirror.url}"
         if found.waits:
-            note(f"{name} waits: {found.waits}\nnext: quorepo mirror resume {name}")
+            quoted = shlex.join((mirror.path, mirror.url))
+            note(f"{name} waits: {found.waits}\nnext: quorepo mirror resume {quoted}")
+        if found.warning:
+            note(f"{name}: warning: {found.warning}")
         if found.last_error:
             note(f"{name}: {'error' if found.is_failing else 'earlier error'}: {found.last_error}")
         for ref in found.left_alone:

@@ -197,6 +197,7 @@ class ClusterStatus:
     joins_by: str = added("")  # how a new node gets in: token, join or peers
     tier: TierStatus | None = added(None)  # noqa: RUF009 - it is a field
     troubled_mirrors: int = added(0)  # that wait for an admin, fail, or leave refs alone
+    troubled_mirror_paths: tuple[str, ...] = added(())  # the first that the caller administers
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

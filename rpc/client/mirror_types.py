@@ -29,6 +29,7 @@ class MirrorStatus:
     left_alone_count: int
     waits: str
     node: str
+    warning: str
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

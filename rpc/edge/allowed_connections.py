@@ -7,6 +7,7 @@ no effect. Redirects connect in the same way. Must not know git.
 
 from __future__ import annotations
 
+import functools
 import ipaddress
 import socket
 from pathlib import Path
@@ -21,6 +22,7 @@ from quorepo.rpc.common.client_tls import client_context
 
 _NAT64 = ipaddress.ip_network("64:ff9b::/96")
 _IPV4_BYTES = 4
+_context = functools.cache(client_context)  # to read the CAs costs more than a mirror's poll
 
 
 class AddressRefused(HTTPError):
@@ -106,7 +108,7 @@ def pool_manager(
         ),
         timeout=urllib3.Timeout(connect=idle_timeout_s, read=idle_timeout_s),
         cert_reqs="CERT_REQUIRED",
-        ssl_context=client_context(ca_file=ca_file),
+        ssl_context=_context(ca_file=ca_file),
     )
 
     class Http(_CheckedHttp):

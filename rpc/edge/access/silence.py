@@ -18,12 +18,12 @@ class Silence:
 
     def __init__(self, core: Core, node: NodeSection) -> None:
         self._core = core
-        self._is_rehearsal = (node.data_dir / REHEARSAL_FILE).exists()
+        self.is_rehearsal = (node.data_dir / REHEARSAL_FILE).exists()
         self._may_send_until = -math.inf
 
     async def reason(self) -> str:
         """Why this node must send nothing now; empty if it may. Ask before each request."""
-        if self._is_rehearsal:
+        if self.is_rehearsal:
             return "this cluster is a rehearsal"
         if (asked := time.monotonic()) < self._may_send_until:
             return ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import time
 
 from quorepo.cluster.state.machine_membership import HISTORY_ROWS_MAX
@@ -34,6 +35,7 @@ from quorepo.v1 import cluster_pb2, cluster_pb2_grpc
 
 _JOIN_TOKEN_TIMEOUT_S = 15.0
 _HISTORY_DEFAULT = 100
+_MIRRORS_NAMED_MAX = 10
 
 _Change = (
     cluster_pb2.AddNodeRequest
@@ -86,6 +88,10 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             for run in list(node.serving.upkeep):  # "prune team/app"
                 if not guard.may(identity, "read", self._directory.place(run.partition(" ")[2])):
                     node.serving.upkeep.remove(run)
+        troubled = map(self._directory.place, self._cluster_status.troubled_mirror_paths())
+        own = (place.path for place in troubled if guard.administers(identity, place))
+        with contextlib.suppress(Unavailable):  # the status must come without a directory too
+            status.troubled_mirror_paths.extend(itertools.islice(own, _MIRRORS_NAMED_MAX))
         return status
 
     async def CreateJoinToken(

@@ -170,7 +170,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
         while not self.stopping.is_set():
             found = self.permits.of_repository(mirror.repository_id)
             now = next((each for each in found if each.key == mirror.key), None)
-            if now is None:
+            if now is None or now.asked < asked:  # a mirror that was added anew was never asked
                 raise Rejected("the mirror or its repository was removed before the run ended")
             if now.state.answered >= asked or self.permits.waits(now):
                 return self._message(now)
@@ -215,6 +215,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
             left_alone_count=state.left_alone_count,
             waits=self.permits.waits(mirror),
             node=state.node,
+            warning=state.warning,
         )
         if state.success_ms:
             status.success_time.FromMilliseconds(state.success_ms)

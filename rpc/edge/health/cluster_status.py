@@ -69,6 +69,10 @@ class ClusterStatus:
         self._fresh_at: dict[str, float] = {}  # of learners by replica id, on the monotonic clock
         self._restored_voters = restored_voters(node.data_dir)
 
+    def troubled_mirror_paths(self) -> list[str]:
+        """`take` leaves them out, because they are only for their admins."""
+        return list(dict.fromkeys(self._mirror_runner.troubled_paths))
+
     async def take(
         self, timeout_s: float = CORE_TIMEOUT_S, *, this_node_only: bool = False
     ) -> cluster_pb2.GetStatusResponse:
@@ -101,7 +105,7 @@ class ClusterStatus:
             nodes=sorted(nodes, key=lambda node: node.name),
             groups=[group_message(group) for group in status.groups],
             level=status.cluster_level,
-            troubled_mirrors=self._mirror_runner.troubled,
+            troubled_mirrors=len(self._mirror_runner.troubled_paths),
             backup=backup if backup.enabled else None,
             tier=tier if tier.enabled else None,
             restored_voters=0 if has_removed else self._restored_voters,

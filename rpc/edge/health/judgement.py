@@ -337,7 +337,10 @@ def _of_tier(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
 def _of_mirrors(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
     if count := status.troubled_mirrors:
         what = f"mirrors that wait for an admin, fail, or leave refs alone: {count}"
-        yield Problem("mirror_stuck", "warning", what, "quorepo mirror status")
+        if paths := status.troubled_mirror_paths:
+            what += f" ({', '.join(paths)}{', …' if count > len(paths) else ''})"
+        advice = "quorepo mirror status [PATH]; it lists them all, with their causes"
+        yield Problem("mirror_stuck", "warning", what, advice)
 
 
 def _of_users(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:

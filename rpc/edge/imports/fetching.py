@@ -11,6 +11,7 @@ import dataclasses
 import logging
 import os
 import sys
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
@@ -34,6 +35,7 @@ _URL_CHARACTERS_MAX = 2048
 _AUTHORIZATION_CHARACTERS_MAX = 4096
 _LINES_KEPT, _LINE_CHARACTERS_MAX = 20, 2000
 _CHARACTERS_TOLD = 500
+_REUSED_S = 60.0  # a process reads the CAs only once
 # What the process may see of this one's environment: nothing secret, nothing that steers it.
 _ENVIRONMENT = (
     *("LANG", "LC_ALL", "LD_LIBRARY_PATH", "PATH", "PYTHONPATH", "TZ", "VIRTUAL_ENV"),
@@ -155,37 +157,80 @@ async def fetch_chosen(
     return _fetched(await ask({"pack": str(pack), "refs_max": refs_max, **request}, on_progress))
 
 
+class _Process:
+    """A running `source.py`, which keeps only the CAs from one request to the next."""
+
+    def __init__(self, process: asyncio.subprocess.Process) -> None:
+        self.process, self.started = process, time.monotonic()
+        self.said: deque[str] = deque(maxlen=_LINES_KEPT)
+        self.listening = asyncio.create_task(_listen(process, self.said), name="import's lines")
+        self.is_idle = True  # it has finished its last request, and no thread of it works on
+
+    @classmethod
+    async def start(cls) -> _Process:
+        process = await asyncio.create_subprocess_exec(
+            sys.executable,
+            "-P",  # the working directory never shadows a module
+            "-m",
+            "quorepo.rpc.edge.imports.source",
+            str(os.getpid()),
+            level_of_workers(),
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.PIPE,
+            cwd="/",
+            env={name: os.environ[name] for name in _ENVIRONMENT if name in os.environ},
+        )
+        return cls(process)
+
+    async def end(self) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            self.process.kill()
+        await self.listening
+        await self.process.wait()
+
+
+class SpareProcesses:
+    """Idle processes for the next run of a mirror: a start costs far more than a poll."""
+
+    def __init__(self) -> None:
+        self._idle: deque[tuple[float, _Process]] = deque()  # since when; the oldest first
+
+    def take(self) -> _Process | None:
+        """The newest, so that those which are not needed grow old."""
+        while self._idle:
+            if (spare := self._idle.pop()[1]).process.returncode is None:
+                return spare
+        return None
+
+    def keep(self, spare: _Process) -> None:
+        """Takes over a process that is idle."""
+        self._idle.append((time.monotonic(), spare))
+
+    async def end_idle(self, idle_s: float) -> None:
+        """Ends those that nobody has used for so long. The owner calls it now and then."""
+        while self._idle and self._idle[0][0] <= time.monotonic() - idle_s:
+            await self._idle.popleft()[1].end()
+
+
 @contextlib.asynccontextmanager
 async def source_process(
-    source: Source, config: ImportsSection, outcome: str = ""
+    source: Source, config: ImportsSection, outcome: str = "", spares: SpareProcesses | None = None
 ) -> AsyncIterator[Ask]:
     """Runs `source.py` for the block, which may take `imports.timeout_s`. Raises as `fetch`.
 
     `outcome` ends the messages about the source's failures.
     """
-    process = await asyncio.create_subprocess_exec(
-        sys.executable,
-        "-P",  # the working directory never shadows a module
-        "-m",
-        "quorepo.rpc.edge.imports.source",
-        str(os.getpid()),
-        level_of_workers(),
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-        cwd="/",
-        env={name: os.environ[name] for name in _ENVIRONMENT if name in os.environ},
-    )
-    said: deque[str] = deque(maxlen=_LINES_KEPT)
-    listening = asyncio.create_task(_listen(process, said), name="import's lines")
+    running = (spares and spares.take()) or await _Process.start()
+    running.said.clear()
     try:
         async with asyncio.timeout(config.timeout_s):
             yield lambda request, on_progress: _converse(
-                process, _terms(source, config) | request, on_progress, outcome
+                running, _terms(source, config) | request, on_progress, outcome
             )
     except _EndedError as error:
-        await listening  # to the last line, which says why
-        last = "\n".join(said)[-_CHARACTERS_TOLD:]
+        await running.listening  # to the last line, which says why
+        last = "\n".join(running.said)[-_CHARACTERS_TOLD:]
         raise QuorepoError(f"the process of the import ended: {last}") from error.__cause__
     except TimeoutError:
         raise LimitExceeded(
@@ -193,10 +238,10 @@ async def source_process(
             limit="imports.timeout_s",
         ) from None
     finally:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-        await listening
-        await process.wait()
+        if spares and running.is_idle and time.monotonic() < running.started + _REUSED_S:
+            spares.keep(running)
+        else:
+            await running.end()
 
 
 async def _listen(process: asyncio.subprocess.Process, said: deque[str]) -> None:
@@ -223,11 +268,12 @@ def _terms(source: Source, config: ImportsSection) -> dict[str, Any]:
 
 
 async def _converse(
-    process: asyncio.subprocess.Process,
+    running: _Process,
     request: dict[str, Any],
     on_progress: Callable[[int, int], None],
     outcome: str,
 ) -> dict[str, Any]:
+    process, running.is_idle = running.process, False
     assert process.stdin is not None
     assert process.stdout is not None
     try:
@@ -237,10 +283,12 @@ async def _converse(
         while True:
             frame = await _frame(process.stdout)
             if "error" in frame:
+                running.is_idle = frame["error"] != "LimitExceeded" and "files" not in request
                 raise _error(frame, outcome)
             if "refs" in frame:
                 found = frame
             elif "done" in frame:
+                running.is_idle = True
                 return found | frame
             else:
                 on_progress(frame["received"], frame["objects"])

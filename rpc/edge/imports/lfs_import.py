@@ -50,6 +50,7 @@ _PATHS_SHOWN = 3
 _LASTING = (SourceFailed, SourceNotAllowed, LimitExceeded, StorageFull, MembersTooOld)
 _BY_HAND = "run `git lfs push --all NEW_URL` in a clone that has the files"
 _WITHOUT = "remove that cause, or import without the missing files (--lfs try)"
+_LOST = ("(404)", "(410)")  # the ends of the reasons of source_lfs.py that no repeat cures
 _ELSEWHERE = "clones will use the LFS server in the file .lfsconfig until a commit removes its url"
 
 
@@ -91,9 +92,10 @@ class LfsImport:
     is_required: bool
     outcome: LfsOutcome
     on_bytes: Callable[[int], None]  # hears how many more have come; may raise
-    way_out: str = _WITHOUT  # if required files do not come
+    may_be_lost: bool = False  # a required file that the source lacks causes only a warning
     _missing: dict[LfsFile, bytes] = dataclasses.field(default_factory=dict)  # each with a path
     _reason: str = ""  # the first
+    _lost: str = ""  # the first reason that `may_be_lost` excuses
 
     async def are_needed(
         self, verified: Verified, tips: Sequence[bytes], accepted: Sequence[bytes] = ()
@@ -116,6 +118,10 @@ class LfsImport:
         self._missing = {LfsFile(one.oid, one.size): one.path for one in found if one.size}
         return bool(self._missing)
 
+    def missing(self) -> frozenset[bytes]:
+        """The ids of the files that have not come."""
+        return frozenset(file.oid for file in self._missing)
+
     async def add_to(self, view: RepositoryView) -> None:
         """Raises what a repeat may cure; if the files are required, also the other causes."""
         if not self._missing:
@@ -123,19 +129,22 @@ class LfsImport:
         try:
             await self._bring(view)
         except _LASTING as error:
-            if self.is_required:
-                error.message += "; nothing was made"
-                error.next_step = error.next_step or self.way_out
+            if self._is_excused(error.message):
+                self._lost = error.message
+            elif self.is_required:
+                self._conclude(error)
                 raise
-            self._reason = error.message
+            else:
+                self._reason = error.message
         if self._missing:
             paths = list(dict.fromkeys(self._missing.values()))
             shown = ", ".join(repr(path.decode(errors="replace")) for path in paths[:_PATHS_SHOWN])
             self.outcome.missing = count = len(self._missing)
             told = f"{count} of {count + self.outcome.files} LFS files did not come"
-            told += f" ({shown}{', …' if len(paths) > _PATHS_SHOWN else ''}): {self._reason}"
-            if self.is_required:
-                raise SourceFailed(f"{told}; nothing was made", next_step=self.way_out)
+            told += f" ({shown}{', …' if len(paths) > _PATHS_SHOWN else ''}): "
+            told += self._reason or self._lost
+            if self.is_required and self._reason:
+                raise self._conclude(SourceFailed(told))
             self.outcome.warning = f"{told}; {_BY_HAND}"
         if await self.parts.reads.in_thread(lambda: _names_a_server(view)):
             self.outcome.warning = "; ".join(filter(None, (self.outcome.warning, _ELSEWHERE)))
@@ -198,7 +207,19 @@ class LfsImport:
         self.outcome.files += 1
 
     def _note(self, reason: str) -> None:
-        self._reason = self._reason or reason
+        if self._is_excused(reason):
+            self._lost = self._lost or reason
+        else:
+            self._reason = self._reason or reason
+
+    def _is_excused(self, reason: str) -> bool:
+        return self.may_be_lost and reason.endswith(_LOST)
+
+    def _conclude(self, error: QuorepoError) -> QuorepoError:
+        if not self.may_be_lost:  # a mirror's repository exists, and the mirror tries again
+            error.message += "; nothing was made"
+            error.next_step = error.next_step or _WITHOUT
+        return error
 
 
 def _names_a_server(view: RepositoryView) -> bool:

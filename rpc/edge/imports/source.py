@@ -139,7 +139,8 @@ def _client(request: dict[str, Any], tally: Tally) -> Any:
 
             return response, counted
 
-    return Client(request["url"], pool_manager=connections(request), thin_packs=False, quiet=True)
+    is_thin = bool(request.get("haves"))
+    return Client(request["url"], pool_manager=connections(request), thin_packs=is_thin, quiet=True)
 
 
 def _starts(request: dict[str, Any]) -> tuple[bytes, ...]:
@@ -165,6 +166,7 @@ def _choose(refs: Mapping[Any, Any], request: dict[str, Any]) -> dict[Any, Any]:
 def _fetch_with(
     request: dict[str, Any], tally: Tally, send: Callable[[dict[str, Any]], None]
 ) -> int:
+    import dulwich.client
     from dulwich.object_store import ObjectStoreGraphWalker
 
     def wanted(refs: Mapping[Any, Any], depth: int | None = None) -> list[Any]:
@@ -173,6 +175,8 @@ def _fetch_with(
         return list(dict.fromkeys(chosen[name] for name in names if name in chosen))
 
     haves = [oid.encode("ascii") for oid in request.get("haves", ())]
+    # Over HTTP dulwich would name only 256 of them, chosen by chance, and get old objects again.
+    vars(dulwich.client)["MAX_IN_VAIN"] = sys.maxsize
     pack = _PackFile(request["pack"], tally)
     try:
         result = _client(request, tally).fetch_pack(

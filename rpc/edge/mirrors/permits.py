@@ -11,7 +11,7 @@ from quorepo.rpc.edge.mirrors.records import Mirror
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.storage.errors import PermissionDenied, Unavailable
+from quorepo.storage.errors import PermissionDenied, Rejected, Unavailable
 
 _RESTORED = "the cluster was restored or recovered since an admin added or resumed it"
 
@@ -40,7 +40,9 @@ class Permits:
         return ""
 
     async def require_voice(self) -> None:
-        """Raises Unavailable if this node must not talk to other servers."""
+        """Raises Unavailable or Rejected if this node must not talk to other servers."""
+        if self.silence.is_rehearsal:  # as Unavailable, a client would repeat it for an hour
+            raise Rejected("no mirror runs in a rehearsal")
         if reason := await self.silence.reason():
             raise Unavailable(f"no mirror runs here, because {reason}")
 

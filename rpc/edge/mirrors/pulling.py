@@ -7,7 +7,8 @@ was taken. So no run can overwrite a push that came after the mirror's removal.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+import logging
+from collections.abc import Iterator, Mapping, Sequence
 
 from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
@@ -21,6 +22,7 @@ from quorepo.rpc.edge.imports.fetching import (
     Fetched,
     Source,
     SourceFailed,
+    SpareProcesses,
     fetch_chosen,
     source_process,
 )
@@ -42,12 +44,18 @@ from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecker
 from quorepo.rpc.edge.writes.transactions import Series, Transactions, refusal_reasons
 from quorepo.rpc.edge.writes.verification import Target, Verification, Verified, Verifier
 from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.history.history_source import History
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
 
 _DIVERGED = "has diverged from the source"
 _HAVES_MAX = 5000  # tips that the source is told of
 _KEPT_MAX = 1000  # names in the replicated state
-_LOST_FILES = "if the source has lost files, use `quorepo repo import` first, then add the mirror"
+# After a forced push the source may have forgotten our tip, so it is told of ancestors too.
+_DEPTHS_TOLD, _BRANCHES_WALKED_MAX = (1, 2, 4, 8, 16, 32, 64, 128, 256), 20
+_COMMIT = 1  # the type of an object in a pack
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -82,10 +90,12 @@ class PullRuns:
         content = Content(found.object_format, [], found.head)
         await self.new_repositories.make_empty(path, content, origin)
 
-    async def run(self, mirror: Mirror, view: RepositoryView, identity: Identity) -> Outcome:
+    async def run(
+        self, mirror: Mirror, view: RepositoryView, identity: Identity, spares: SpareProcesses
+    ) -> Outcome:
         """Raises a QuorepoError that names the cause; refs that were set before stay set."""
         mirror.source.check(self.config)
-        return await _Pull(self, mirror, view, identity).run()
+        return await _Pull(self, mirror, view, identity).run(spares)
 
 
 class _Pull:
@@ -97,15 +107,17 @@ class _Pull:
         self._visible: dict[bytes, bytes] = {}
         self._left: dict[bytes, str] = {}
         self._diverged: set[RefChange] = set()
+        self._unsettled: set[bytes] = set()  # deleted at the source during this run
+        self._files = LfsOutcome()
         self._changed = 0
 
-    async def run(self) -> Outcome:
+    async def run(self, spares: SpareProcesses) -> Outcome:
         parts, mirror, view = self._parts, self._mirror, self._view
         self._visible = await parts.reads.in_thread(
             lambda: dict(parts.new_repositories.visible(list(view.refs.items())))
         )
         async with Upload(parts.reads.layout(view.group), parts.disk) as upload:
-            async with source_process(mirror.source, parts.config) as ask:
+            async with source_process(mirror.source, parts.config, spares=spares) as ask:
                 source, theirs = await self._fetch(ask, upload)
             changes, kept = await parts.reads.in_thread(lambda: self._compare(theirs))
             # The default branch can be deleted only when HEAD has left it.
@@ -118,8 +130,10 @@ class _Pull:
             await self._apply(last, None)
         parts.diverged[view.repository_id] = self._diverged
         kept |= {change.name for change in self._diverged}
+        kept |= self._maybe_own({*self._left, *self._unsettled}.intersection(self._visible))
         known = tuple(sorted(kept)) if len(kept) <= _KEPT_MAX else None
-        return Outcome(self._changed, self._left, known)
+        warning = self._files.warning if self._files.missing else ""
+        return Outcome(self._changed, self._left, known, warning)
 
     async def _fetch(self, ask: Ask, upload: Upload) -> tuple[Fetched, dict[bytes, bytes]]:
         """The source's answer, and its refs that the mirror chooses."""
@@ -145,13 +159,15 @@ class _Pull:
         if not wanted:
             return source, theirs
         nearest = [ours[name] for name in (view.head, *wanted) if name in ours]
-        haves = list(dict.fromkeys([*nearest, *tips]))[:_HAVES_MAX]
+        older = await parts.reads.in_thread(lambda: list(_ancestors(view, nearest)))
+        haves = list(dict.fromkeys([*older, *nearest, *tips]))[:_HAVES_MAX]
         await parts.permits.identity(self._mirror)
         source = await fetch_chosen(
             ask, starts, refs_max, list(wanted), haves, upload.path, self._check_disk
         )
         # The source may have moved since the listing, and the pack has its later values.
         later = dict(source.refs)
+        self._unsettled = wanted.keys() - later.keys()
         for name in wanted:
             if (oid := later.get(name) or ours.get(name)) is None:
                 del theirs[name]
@@ -170,8 +186,7 @@ class _Pull:
         """The changes, deletions first, and the refs that stay though the source lacks them."""
         mirror, ours, known = self._mirror, self._visible, self._known_diverged()
         gone = {name for name in ours if name not in theirs and mirror.matches(name)}
-        kept = gone if mirror.state.kept is None else gone.intersection(mirror.state.kept)
-        kept = set() if mirror.overwrite else kept
+        kept = self._maybe_own(gone)
         changes = [RefChange(name, None, ours[name]) for name in sorted(gone - kept)]
         for name, oid in theirs.items():
             if (change := RefChange(name, oid, ours.get(name))) in known:
@@ -179,6 +194,13 @@ class _Pull:
             elif oid != change.expected:
                 changes.append(change)
         return changes, kept
+
+    def _maybe_own(self, names: set[bytes]) -> set[bytes]:
+        """Those that no run has yet found equal to the source's, and that must not be deleted."""
+        if self._mirror.overwrite:
+            return set()
+        kept = self._mirror.state.kept
+        return names if kept is None else names.intersection(kept)
 
     def _leave_diverged(self, change: RefChange) -> None:
         self._left[change.name] = _DIVERGED
@@ -205,18 +227,24 @@ class _Pull:
                     if change.name in forced:
                         self._leave_diverged(change)
         if changes := [change for change in changes if change.name not in self._left]:
-            await self._bring_files(verified, [change.new for change in changes if change.new])
+            lost = await self._bring_files(verified, [one.new for one in changes if one.new])
+            verified = dataclasses.replace(verified, lost_lfs_files=lost)
             await self._commit(verified, verification, changes)
 
-    async def _bring_files(self, verified: Verified, tips: Sequence[bytes]) -> None:
+    async def _bring_files(self, verified: Verified, tips: Sequence[bytes]) -> frozenset[bytes]:
+        """Returns the ids of the LFS files that the source lacks."""
         parts, view = self._parts, self._view
         files = LfsImport(
             parts.lfs_imports, view.path, self._identity.user, self._mirror.source, True,
-            LfsOutcome(), self._check_disk, way_out=_LOST_FILES,
+            self._files, self._check_disk, may_be_lost=True,
         )  # fmt: skip
         if tips and await files.are_needed(verified, tips, list(set(self._visible.values()))):
             await parts.permits.identity(self._mirror)
             await files.add_to(view)
+            if self._files.missing:
+                told = fields(path=view.path, warning=self._files.warning)
+                log.warning("a mirror's source lacks LFS files", extra=told)
+        return files.missing()
 
     async def _commit(
         self, verified: Verified, verification: Verification, changes: Sequence[RefChange]
@@ -279,3 +307,17 @@ class _Pull:
         record = Change("mirror pull", "mirror", "")
         record.identity, record.path = self._identity, self._view.path
         return record
+
+
+def _ancestors(view: RepositoryView, tips: Sequence[bytes]) -> Iterator[bytes]:
+    """Some first parents of the first tips, at growing distances."""
+    for oid in list(dict.fromkeys(tips))[:_BRANCHES_WALKED_MAX]:
+        if view.packs.object_type(oid) != _COMMIT:
+            continue
+        history, commit = History(view.packs), oid
+        for depth in range(1, _DEPTHS_TOLD[-1] + 1):
+            if not (parents := history.parents_of(commit)):
+                break
+            commit = parents[0]
+            if depth in _DEPTHS_TOLD:
+                yield commit

@@ -31,6 +31,7 @@ class State(msgspec.Struct, frozen=True):
     kept: tuple[bytes, ...] | None = None  # as in `Outcome`
     answered: int = 0  # the log index of the last request for a run that was served
     node: str = ""
+    warning: str = ""  # of the last run that had one
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -41,6 +42,7 @@ class Outcome:
     left_alone: dict[bytes, str] = dataclasses.field(default_factory=dict)  # reasons by ref
     # Of a pull: the refs that hold commits of this side's own. None: any ref may.
     kept: tuple[bytes, ...] | None = None
+    warning: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

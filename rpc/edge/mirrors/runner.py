@@ -8,21 +8,24 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import contextlib
 import dataclasses
 import logging
+import math
 import random
 import time
 from urllib.parse import urlsplit
 
 import msgspec
 
-from quorepo.cluster.state.access_schema import MIRROR_STATE
-from quorepo.cluster.state.mirror_lookups import counters, mirrors_below
+from quorepo.cluster.state.access_schema import MIRROR, MIRROR_STATE
+from quorepo.cluster.state.mirror_lookups import counters, gone_for_good, mirrors_below, resting
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.core_client.client import Core
+from quorepo.rpc.edge.imports.fetching import SpareProcesses
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.pulling import PullRuns
@@ -32,7 +35,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.origin import Clock, Origin
-from quorepo.storage.errors import QuorepoError, Unavailable
+from quorepo.storage.errors import NotFound, QuorepoError, Unavailable
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -43,6 +46,8 @@ _TICK_S, _IDLE_TICK_S = 0.2, 1.0
 _RUNS_MAX, _RUNS_OF_A_SERVER_MAX, _RETRIES_MAX = 8, 3, 2
 _FIRST_RETRY_S, _RETRY_S_MAX = 2.0, 300.0
 _SPREAD_S_MAX = 300.0
+_SPARE_S = 30.0  # so that starts of processes take at most a hundredth of a core
+_REVIEW_S, _REVIEWED_AT_ONCE, _SWEPT_MAX = 10.0, 50, 50
 _NOTE_IDLE_MS, _NOTE_CHANGE_MS = 3_600_000, 5000  # between two records of the same result
 _REFS_NAMED_MAX, _TEXT_CHARACTERS_MAX = 20, 500
 
@@ -90,65 +95,96 @@ class MirrorRunner:
 
     def __post_init__(self) -> None:
         self._mirrors: list[Mirror] = []
+        self._resting: list[tuple[str, str]] = []  # keys of the mirrors of deleted repositories
         self._waiting: set[bytes] = set()
         self._counters: dict[str, int] = {}
         self._applied: dict[int, int] = {}
-        self._reviewed = 0.0
+        self._reviewed = self._swept = -math.inf
+        self._followed: list[Mirror] = []
         self._turns: dict[bytes, _Turn] = {}  # by the mirror's digest
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  # also those that are ending
-        self.troubled = 0  # mirrors that wait, fail or leave refs alone; every node knows it
+        self._spares = SpareProcesses()
+        # The path of each mirror that waits, fails or leaves refs alone; every node knows them.
+        self.troubled_paths: list[str] = []
 
     async def run(self) -> None:
         """Runs for ever."""
+        problem = ""
         try:
             while True:
                 await asyncio.sleep(_TICK_S if self._mirrors else _IDLE_TICK_S)
                 try:
                     await self._look()
-                    self._follow(self._mirrors if await self._is_in_charge() else [])
+                    is_in_charge = await self._is_in_charge()
+                    self._follow(self._mirrors if is_in_charge else [])
+                    if is_in_charge:
+                        await self._sweep()
+                    problem = ""
                 except QuorepoError as error:  # another node may be in charge by now
-                    log.debug("mirrors are put off", extra=fields(error=str(error)))
+                    if problem != str(error):
+                        log.warning("mirrors are put off", extra=fields(error=str(error)))
+                    problem = str(error)
                     self._follow([])
                 self._start_due()
+                await self._spares.end_idle(_SPARE_S)
         finally:
             self._follow([])
             if self._tasks:
                 await asyncio.wait(self._tasks.values())
+            await self._spares.end_idle(0)
 
     async def _look(self) -> None:
         applied = await self.reads.applied()
-        if applied[GROUP_DIRECTORY] != self._applied.get(GROUP_DIRECTORY):
+        has_changed = applied[GROUP_DIRECTORY] != self._applied.get(GROUP_DIRECTORY)
+        if has_changed:
             self._mirrors = await self.directory.many_rows(
                 lambda state: [Mirror.of(row) for row in mirrors_below(state)]
             )
+            self._resting = await self.directory.many_rows(resting)
         pushed = [m.repository_id for m in self._mirrors if m.direction == PUSH]
         if pushed and applied != self._applied:
             self._counters = dict(
                 await self.reads.in_group(GROUP_STORAGE, lambda state: counters(state, pushed))
             )
         # A right can also end with the time, or with an edit of the file of users.
-        if applied[GROUP_DIRECTORY] != self._applied.get(GROUP_DIRECTORY) or self._is_review_due():
-            self._waiting = {m.digest for m in self._mirrors if self.permits.waits(m)}
-            self.troubled = sum(
-                m.digest in self._waiting or m.state.is_failing or m.state.left_alone_count > 0
-                for m in self._mirrors
-            )
-            self._reviewed = time.monotonic()
+        if has_changed or time.monotonic() > self._reviewed + _REVIEW_S:
+            await self._review()
         self._applied = applied
 
-    def _is_review_due(self) -> bool:
-        return time.monotonic() > self._reviewed + _FIRST_RETRY_S
+    async def _review(self) -> None:
+        waiting, troubled = set(), []
+        for number, mirror in enumerate(self._mirrors, 1):
+            if waits := self.permits.waits(mirror):
+                waiting.add(mirror.digest)
+            if waits or mirror.state.is_failing or mirror.state.left_alone_count:
+                troubled.append(mirror.path)
+            if number % _REVIEWED_AT_ONCE == 0:
+                await asyncio.sleep(0)
+        self._waiting, self._reviewed = waiting, time.monotonic()
+        # Nobody can mend a rehearsal's mirrors, and scripts judge a rehearsal by its health.
+        self.troubled_paths = [] if self.permits.silence.is_rehearsal else troubled
 
     async def _is_in_charge(self) -> bool:
-        if not self._mirrors or await self.permits.silence.reason():
+        if not (self._mirrors or self._resting) or await self.permits.silence.reason():
             return False
         status = await self.core.status(this_node_only=True)
         return any(g.group == GROUP_STORAGE and g.role == "leader" for g in status.groups)
 
+    async def _sweep(self) -> None:
+        """Removes the mirrors, and so the credentials, of repositories that are gone for good."""
+        if not self._resting or time.monotonic() < self._swept + _REVIEW_S:
+            return
+        self._swept, ids = time.monotonic(), [key[0] for key in self._resting]
+        gone = set(await self.reads.in_group(GROUP_STORAGE, lambda s: gone_for_good(s, ids)))
+        for scope, name in [key for key in self._resting if key[0] in gone][:_SWEPT_MAX]:
+            with contextlib.suppress(NotFound):  # a former leader was first
+                await self._propose(SetPolicy(kind=MIRROR, scope=scope, name=name))
+
     def _follow(self, mirrors: list[Mirror]) -> None:
         """Schedules these mirrors, and ends the runs of all others."""
         former, self._turns = self._turns, {}
-        changed = {turn.mirror.key for turn in former.values()}
+        # A mirror that is known and has no turn was resumed just now.
+        known, self._followed = {mirror.key for mirror in self._followed}, mirrors
         for mirror in mirrors:
             if mirror.digest in self._waiting:
                 continue
@@ -156,7 +192,7 @@ class MirrorRunner:
             if turn is None:
                 state, pause_s = mirror.state, 0.0
                 is_settled = state.success_ms and not state.is_failing
-                if mirror.direction == PULL and is_settled and mirror.key not in changed:
+                if mirror.direction == PULL and is_settled and mirror.key not in known:
                     pause_s = _RANDOM.uniform(0, min(mirror.record.interval_s, _SPREAD_S_MAX))
                 turn = _Turn(mirror, time.monotonic() + pause_s, state.answered)
             turn.mirror = mirror
@@ -224,10 +260,9 @@ class MirrorRunner:
             if view.repository_id != mirror.repository_id:
                 raise Unavailable("the repository was renamed meanwhile")
             if mirror.direction == PULL:
-                return await self.pulls.run(mirror, view, identity)
-            return Outcome(
-                *await self.sender.send(view, mirror.source, mirror.matches, mirror.overwrite)
-            )
+                return await self.pulls.run(mirror, view, identity, self._spares)
+            how = mirror.source, mirror.matches, mirror.overwrite
+            return Outcome(*await self.sender.send(view, *how, self._spares))
 
     async def _note(self, mirror: Mirror, result: Outcome | str) -> None:
         """Most runs find nothing new, and cost no entry of the log."""
@@ -246,8 +281,11 @@ class MirrorRunner:
             record=msgspec.json.encode(msgspec.structs.replace(new, node=self.node.name, **when)),
             mirror_digest=mirror.digest,
         )
+        await self._propose(note)
+
+    async def _propose(self, policy: SetPolicy) -> None:
         origin = Origin.new(f"node:{self.node.name}", clock_ms=self.clock.now_ms)
-        await self.access_changes.propose(ChangeAccess(set_policy=note), origin)
+        await self.access_changes.propose(ChangeAccess(set_policy=policy), origin)
 
 
 def _after(state: State, result: Outcome | str) -> State:
@@ -258,7 +296,11 @@ def _after(state: State, result: Outcome | str) -> State:
         (name.decode(errors="backslashreplace")[:_TEXT_CHARACTERS_MAX], why[:_TEXT_CHARACTERS_MAX])
         for name, why in sorted(result.left_alone.items())[:_REFS_NAMED_MAX]
     )
-    count = len(result.left_alone)
     return msgspec.structs.replace(
-        state, is_failing=False, left_alone=named, left_alone_count=count, kept=result.kept
+        state,
+        is_failing=False,
+        left_alone=named,
+        left_alone_count=len(result.left_alone),
+        kept=result.kept,
+        warning=result.warning[:_TEXT_CHARACTERS_MAX] or state.warning,
     )

@@ -15,7 +15,13 @@ from typing import Any
 from quorepo.cluster.state.history_lookups import former_values
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.config.sections import ImportsSection
-from quorepo.rpc.edge.imports.fetching import Ask, Source, SourceFailed, source_process
+from quorepo.rpc.edge.imports.fetching import (
+    Ask,
+    Source,
+    SourceFailed,
+    SpareProcesses,
+    source_process,
+)
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -50,7 +56,12 @@ class MirrorSender:
     hidden: tuple[bytes, ...]
 
     async def send(
-        self, view: RepositoryView, to: Source, matches: Callable[[bytes], bool], overwrite: bool
+        self,
+        view: RepositoryView,
+        to: Source,
+        matches: Callable[[bytes], bool],
+        overwrite: bool,
+        spares: SpareProcesses | None = None,
     ) -> tuple[int, dict[bytes, str]]:
         """The number of changed refs, and the reason for each ref that was left alone.
 
@@ -58,7 +69,7 @@ class MirrorSender:
         may have changed then.
         """
         to.check(self.config)
-        async with source_process(to, self.config) as ask:
+        async with source_process(to, self.config, spares=spares) as ask:
             listing = await ask({"push": []}, _ignore)
             # Our refs are read after the remote's. An older view would undo newer pushes if the
             # remote is this very repository, and each undoing would cause another run.

@@ -75,8 +75,12 @@ class LfsChecker:
         caller: Identity,
         changes: Sequence[RefChange],
         packs: Sequence[log_pb2.PackAddition],
+        lost: frozenset[bytes],
     ) -> dict[bytes, str]:
-        """Reasons by ref name. Raises Unavailable and LimitExceeded, as workers do."""
+        """Reasons by ref name. The files `lost` may be missing.
+
+        Raises Unavailable and LimitExceeded, as workers do.
+        """
         new = [NewPack(pack.digest, pack.pack, pack.index) for pack in packs]
         locks, totals = await self.reads.in_group(
             view.group,
@@ -91,7 +95,7 @@ class LfsChecker:
         if owners and not self.guard.administers(caller, Place(view.path, view.repository_id)):
             checks.append(("lfs_lock", functools.partial(self._discarded, view, new, owners)))
         if totals.counter:  # also after a prune took the last file: a client may count on that one
-            missing = functools.partial(self._missing, view, new)
+            missing = functools.partial(self._missing, view, new, lost)
             checks.append(("lfs_missing", functools.partial(self._reasons, view, missing)))
         refused: dict[bytes, str] = {}
         for name, check in checks:
@@ -153,7 +157,12 @@ class LfsChecker:
         return [_with_owners(_DISCARDED, found.get(c.name, Paths(0, [])), owners) for c in changes]
 
     async def _missing(
-        self, view: RepositoryView, packs: list[NewPack], tips: list[bytes], accepted: list[bytes]
+        self,
+        view: RepositoryView,
+        packs: list[NewPack],
+        lost: frozenset[bytes],
+        tips: list[bytes],
+        accepted: list[bytes],
     ) -> list[str]:
         found = await self._run(view, FindPointers(packs, tips, accepted))
         pointers = [Pointer(one.oid, one.size) for one in found if one.size]  # 0 needs no file
@@ -163,7 +172,7 @@ class LfsChecker:
         files = await self.reads.in_group(
             view.group, lambda db: lfs_files_among(db, view.repository_id, oids)
         )
-        absent = [pointer for pointer in pointers if pointer.oid not in files]
+        absent = [p for p in pointers if p.oid not in files and p.oid not in lost]
         wrong = [p for p in pointers if p.oid in files and files[p.oid].size != p.size]
         reasons = [""] * len(tips)
         for some, words in ((wrong, _WRONG_SIZE), (absent, _ABSENT)):

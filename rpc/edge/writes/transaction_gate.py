@@ -233,7 +233,9 @@ class Gate:
                 refused = await checks.with_objects(view, target.object_format, new)
                 if view and terms.uses_lfs and (visit := proposal.origin.visit):
                     left = [change for change in walked if change.name not in refused]
-                    refused |= await self._lfs_checker.refusals(view, visit.identity, left, new)
+                    refused |= await self._lfs_checker.refusals(
+                        view, visit.identity, left, new, proposal.verified.lost_lfs_files
+                    )
                 return refused
 
     async def _over_quota(

@@ -71,6 +71,7 @@ class Verified:
     target: Target
     packs: Sequence[log_pb2.PackAddition] = ()
     lacks_lfs_pointers: bool = False  # it is known that the packs have none
+    lost_lfs_files: frozenset[bytes] = frozenset()  # that a mirror's source lacks too
 
 
 @dataclasses.dataclass(eq=False, repr=False)

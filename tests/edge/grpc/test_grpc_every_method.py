@@ -38,7 +38,7 @@ PEOPLE = ("author", "committer", "tagger")
 # Their calls concern no revision of a repository, and have tests of their own.
 OF_NONE = {f"{name}Service" for name in ("Cluster", "User", "Access", "Rule", "Callback", "Audit")}
 OF_NONE |= {"BackupService", "ObservationService"}
-OF_NONE |= {"WebhookService", "TierService"}
+OF_NONE |= {"MirrorService", "WebhookService", "TierService"}
 NOTHING_IS_CHANGED = ("MergeCheck", "UploadPack")
 
 

@@ -8,10 +8,8 @@ from support.edge import TOKEN
 from support.git import WorkTree, git, refs_in, refs_of
 from support.git_lfs import LfsTree
 from support.gitea import Gitea
-from support.grpc_api import serving_api
 from support.http_backend import backend
 from support.importing import answer, imported
-from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.lfs_pointers import pointer
 
@@ -20,14 +18,6 @@ from quorepo.rpc.edge.imports.fetching import Source, SourceFailed
 pytestmark = pytest.mark.thorough  # each transfer starts a process
 
 SECRET = "Basic c2VjcmV0"
-
-
-@pytest.fixture(scope="module")
-def api(tmp_path_factory):
-    imports = {"allow_http": True, "allow_private": True}
-    with serving_api(tmp_path_factory.mktemp("node") / "data", imports=imports) as api:
-        raise_level(api.under_test)
-        yield api
 
 
 class Pair:

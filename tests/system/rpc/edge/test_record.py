@@ -312,7 +312,7 @@ def test_a_call_that_changes_something_has_one_line(cluster: Cluster, name: str)
         line = cluster.record(lambda line: line["request"] == wanted)  # noqa: B023
         told = by("admin", "admin", "grpc", outcome="applied")
         told["action"] = "push" if method == "ReceivePack" else method
-        has_path = any(hasattr(first, field) for field in ("path", "rule", "callback"))
+        has_path = any(hasattr(first, field) for field in ("path", "rule", "callback", "mirror"))
         if name.startswith("ClusterService") or (name in ACCESS and not has_path):
             told["path"] = ""
         assert fields_of(line, told) == told

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import importlib
 import typing
 from typing import Any
 
@@ -115,6 +116,7 @@ OF_ANOTHER_MESSAGE = {
 
 
 def messages(name: str) -> list[Any]:
+    importlib.import_module("quorepo.rpc.client.synchronous.client")  # fills the pool
     find = descriptor_pool.Default().FindMessageTypeByName
     return [find(f"quorepo.v1.{one}") for one in MESSAGES.get(name, name).split()]
 

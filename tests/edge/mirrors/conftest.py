@@ -1,0 +1,87 @@
+"""An edge that runs mirrors, and a repository of git's own server that it may follow."""
+
+import asyncio
+import contextlib
+from pathlib import Path
+
+import pytest
+from support.git import WorkTree, git
+from support.grpc_api import serving_api
+from support.http_backend import backend, bare_clone
+from support.levels import raise_level
+
+from quorepo.rpc.edge.mirrors import runner
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    sections = {
+        "imports": {"allow_http": True, "allow_private": True},
+        "callbacks": {"allow_http": True, "allow_private": True},
+        "push": {"land_prefix": "refs/land"},
+        "git": {"hidden_refs": ["refs/heads/internal"]},
+    }
+    with serving_api(tmp_path_factory.mktemp("node") / "data", **sections) as api:
+        raise_level(api.under_test)
+        yield api
+
+
+@pytest.fixture(scope="module")
+def _running(api):
+    async def start():
+        return asyncio.create_task(api.under_test.edge.mirror_runner.run())
+
+    async def stop():
+        task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await task
+
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in {"_TICK_S": 0.03, "_IDLE_TICK_S": 0.03, "_REVIEW_S": 0.1}.items():
+            patch.setattr(runner, name, value)
+        task = api.under_test.do(start())
+        yield
+        api.under_test.do(stop())
+
+
+class Old:
+    """The other server's repository with a work tree, and the path of its mirror."""
+
+    def __init__(self, api, client, path, served, object_format="sha1"):
+        self.client, self.path, self.served = client, path, served
+        self.work = work = WorkTree(served.root / object_format, object_format=object_format)
+        self.first = work.commit("first", {"a": "a"})
+        work.git("tag", "--annotate", "--message=one", "v1")
+        work.git("branch", "topic")
+        self.bare = Path(f"{work.path}.git")
+        bare_clone(work.path, self.bare)
+        self.url, self.here = served.url(self.bare.name), api.under_test.url(path)
+
+    def push(self, *refs):
+        self.work.git("push", "--quiet", "--force", str(self.bare), *refs)
+
+    def git(self, *arguments, **more):
+        return git("--git-dir", str(self.bare), *arguments, **more)
+
+    def follow(self, **options):
+        """Adds the pull mirror, and gives what `synced` gives."""
+        self.client.mirrors.add(self.path, self.url, "pull", **options)
+        return self.synced()
+
+    def status(self):
+        """After a run."""
+        return self.client.mirrors.sync(self.path)[0].status
+
+    def synced(self):
+        """The reasons of the refs that a good run has left alone."""
+        status = self.status()
+        assert (status.is_failing, status.waits) == (False, ""), status
+        return {ref.name: ref.reason for ref in status.left_alone}
+
+
+@pytest.fixture
+def old(request, api, _running, client, team, tmp_path):
+    with backend(tmp_path) as served:
+        yield Old(api, client, f"{team}/app", served, getattr(request, "param", "sha1"))
+        for mirror in list(client.mirrors.list()):
+            client.mirrors.remove(mirror.path, mirror.url)

@@ -1,0 +1,238 @@
+"""What a pull mirror fetches and changes, and what it shuts to others."""
+
+import json
+import random
+
+import pytest
+from support.callbacks import NO, SECRET, YES, serving_hook
+from support.git import clone, git, refs_in, refs_of
+from support.importing import answer, hanging
+from support.lfs_http import named
+from support.lfs_pointers import pointer
+from support.load.operators import ADA
+
+from quorepo import errors
+from quorepo.rpc.edge.mirrors import pulling
+from quorepo.types import FileAction, RefUpdate
+
+pytestmark = pytest.mark.thorough
+
+MAIN, TOPIC = "refs/heads/main", "refs/heads/topic"
+
+
+def is_in_step(old):
+    return refs_of(old.here) == refs_of(str(old.bare))
+
+
+@pytest.mark.parametrize("old", ["sha1", "sha256"], indirect=True)
+def test_it_follows_commits_deletions_and_the_default_branch(old, tmp_path):
+    assert old.follow() == {}
+    assert is_in_step(old)
+    old.work.commit("second", {"b": "b"})
+    old.push("main:trunk", ":topic", "v1^{}:refs/heads/topic/one")
+    old.git("symbolic-ref", "HEAD", "refs/heads/trunk")
+    old.push(":main")
+    assert old.synced() == {}
+    assert is_in_step(old)
+    assert old.client.refs.default_branch(old.path).name == b"refs/heads/trunk"
+    git("fsck", "--strict", cwd=clone(old.here, tmp_path / "clone"))
+
+
+def test_it_keeps_work_that_the_source_lacks(old):
+    old.follow()
+    old.client.mirrors.remove(old.path)
+    own = old.work.commit("own")
+    old.work.git("push", old.here, "main:topic", "main:own")
+    assert old.follow() == {TOPIC: "has diverged from the source"}
+    old.push(":topic")
+    assert old.synced() == {}
+    before = refs_of(old.here)
+    assert before[TOPIC] == before["refs/heads/own"] == own
+    for name in (MAIN, "refs/tags/v1"):
+        old.git("update-ref", "-d", name)
+    assert "nothing was deleted" in old.status().last_error
+    assert refs_of(old.here) == before
+
+
+def test_it_keeps_own_work_in_a_ref_that_vanishes_during_a_run(old):
+    old.follow()
+    old.client.mirrors.remove(old.path)
+    old.work.commit("theirs")
+    old.push("main:topic")
+    old.work.git("reset", "--hard", old.first)
+    own = old.work.commit("own", {"own": "1"})
+    old.work.git("push", old.here, "main:topic")
+    old.served.seen.clear()
+
+    def delete_at_the_second_listing(_handler):
+        if sum("info/refs" in path for path, _ in old.served.seen) == 2:
+            old.git("update-ref", "-d", TOPIC)
+
+    old.served.instead = delete_at_the_second_listing
+    old.follow()
+    old.synced()
+    assert (TOPIC in refs_in(old.bare), refs_of(old.here).get(TOPIC)) == (False, own)
+
+
+@pytest.mark.parametrize("refs", [600, pytest.param(5000, marks=pytest.mark.slow)])
+def test_it_fetches_only_what_is_new(old, monkeypatch, refs):
+    sizes, fetch_chosen = [], pulling.fetch_chosen
+
+    async def counting(*arguments):
+        found = await fetch_chosen(*arguments)
+        if len(arguments) > 3:  # else it is a listing
+            sizes.append(arguments[5].stat().st_size)
+        return found
+
+    def pack_bytes():
+        sizes.clear()
+        assert old.synced() == {}
+        assert is_in_step(old)
+        return sum(sizes)
+
+    monkeypatch.setattr(pulling, "fetch_chosen", counting)
+    large = random.Random(0).randbytes(200_000)
+    old.work.commit("large", {"large": large})
+    old.push("main")
+    branch = "commit refs/heads/b/{0}\ncommitter A <a@b> {0} +0000\ndata 0\nfrom {1}\n\n"
+    stream = "".join(branch.format(number, old.first) for number in range(1, refs + 1))
+    old.git("fast-import", "--quiet", stdin=stream.encode())
+    old.follow(overwrite=True)
+    assert sum(sizes) > 200_000
+    assert pack_bytes() == 0
+
+    old.work.commit("a small change of a large file", {"large": large + b"more"})
+    old.push("main")
+    assert 0 < pack_bytes() < 2000
+    old.push("main~1:refs/heads/older")
+    assert pack_bytes() < 100
+    old.push(":older")
+    assert pack_bytes() == 0
+
+    old.work.commit("a mistake", {"b": "b"})
+    old.push("main")
+    assert 0 < pack_bytes() < 2000
+    old.work.git("commit", "--amend", "--message=rewritten")
+    old.push("main")
+    old.git("gc", "--quiet", "--prune=now")  # the source forgets the tip that the mirror has
+    assert 0 < pack_bytes() < 2000
+
+
+def test_a_run_under_way_changes_nothing_after_the_removal(old, client):
+    asked, go_on = hanging(old.served)
+    client.repositories.create(old.path)
+    client.mirrors.add(old.path, old.url, "pull", overwrite=True)
+    assert asked.wait(60)
+    client.mirrors.remove(old.path)
+    old.work.commit("after the removal")
+    old.work.git("push", old.here, "main")
+    pushed = refs_of(old.here)
+    go_on.set()
+    # The next mirror starts only when that run is over.
+    assert list(old.follow(refs=["main"])) == [MAIN]
+    assert refs_of(old.here) == pushed
+
+
+def test_lfs_files_come_before_their_refs_unless_the_source_has_lost_them(old):
+    kept, lost, codes = b"kept", b"lost", {"download": 500}
+
+    def serve(handler):
+        if handler.path.endswith("/objects/batch"):
+            link = {"actions": {"download": {"href": old.served.url("file")}}}
+            objects = [named(kept) | link, named(lost) | {"error": {"code": 404, "message": "?"}}]
+            answer(handler, 200, json.dumps({"objects": objects}).encode())
+        elif handler.path == "/file":
+            answer(handler, codes["download"], kept)
+        return handler.path.endswith(("/objects/batch", "/file"))
+
+    old.served.instead = serve
+    old.work.commit("large", {"a.bin": pointer(kept), "b.bin": pointer(lost)})
+    old.push("main")
+    old.client.mirrors.add(old.path, old.url, "pull")
+    assert "a download failed (500)" in old.status().last_error
+    assert not refs_of(old.here)
+    codes["download"] = 200
+    assert old.synced() == {}
+    assert is_in_step(old)
+    assert [file.size for file in old.client.lfs.files(old.path)] == [len(kept)]
+    assert "1 of 2 LFS files did not come ('b.bin')" in old.status().warning
+
+
+def test_a_source_without_lfs_causes_a_warning(old):
+    old.work.commit("large", {"a.bin": pointer(b"elsewhere")})
+    old.push("main")
+    assert old.follow() == {}
+    assert is_in_step(old)
+    assert "serves no LFS there" in old.status().warning
+
+
+def test_its_changes_pass_the_gate(old, client, team):
+    old.push("main:internal/secret")
+    assert old.follow(overwrite=True) == {}
+    assert not client.refs.exists(old.path, "refs/heads/internal/secret")
+    client.rules.set(old.path, "main", no_force=True)
+    client.rules.set(old.path, "topic", no_delete=True)
+    old.work.git("commit", "--amend", "--message=rewritten")
+    old.push("main", ":topic", "main:free")
+    left = old.synced()
+    assert [name for name in left if "prohibited by rule" in left[name]] == [MAIN, TOPIC]
+    assert refs_of(old.here)["refs/heads/free"] == old.work.head()
+    for name in ("main", "topic"):
+        client.rules.remove(old.path, name)
+
+    with serving_hook() as hook:
+        hook.answer = lambda _: NO
+        client.callbacks.set(old.path, hook.url, secret=SECRET)
+        assert sorted(old.synced()) == [MAIN, TOPIC]
+        assert refs_of(old.here)[MAIN] == old.first
+        hook.answer = lambda _: YES
+        assert old.synced() == {}
+        client.callbacks.remove(old.path)
+
+    before = refs_of(old.here)
+    client.rules.set(f"{team}/", "*", max_total_bytes=5000)
+    old.work.commit("large", {"large": random.Random(0).randbytes(20_000)})
+    old.push("main")
+    assert "of 5000 are used" in old.synced()[MAIN]
+    assert refs_of(old.here) == before
+
+
+def test_every_door_is_shut_for_its_refs_and_open_for_others(old, client):
+    path, do = old.path, client.operations
+    second = old.work.commit("second", {"b": "b"})
+    old.push("main")
+    client.repositories.create(path)
+    old.work.git("push", old.here, f"{old.first}:{MAIN}", f"{old.first}:refs/heads/free")
+    before = do.create_branch(path, "marker", "main").revision
+    old.follow(refs=["main"])
+    client.repositories.fork(path, fork := f"{path}-fork")
+    files = [FileAction("write", "c", b"c")]
+    do.commit_files(fork, "main", files, message="m", author=ADA)
+    old.work.commit("third", {"d": "d"})
+
+    def pushed(target):
+        if (done := old.work.git("push", old.here, target, check=False)).returncode:
+            raise PermissionError(done.stderr)
+
+    doors = [
+        lambda name: pushed(f"HEAD:refs/land/{name}"),
+        lambda name: do.fetch_ref(path, name, "main", source_repository=fork, force=True),
+        lambda name: do.commit_files(
+            path, name, [FileAction("delete", "a")], message="m", author=ADA
+        ),
+        lambda name: client.refs.restore(path, [f"refs/heads/{name}"], before=before),
+        lambda name: pushed(f"HEAD:refs/heads/{name}"),
+    ]
+    for door in doors:
+        with pytest.raises((errors.ApiError, PermissionError), match="pull mirror of"):
+            door("main")
+        value = refs_of(old.here)["refs/heads/free"]
+        door("free")
+        assert refs_of(old.here)["refs/heads/free"] != value
+    with pytest.raises(errors.ApiError, match="pull mirror of"):
+        client.refs.update(path, [RefUpdate(MAIN, old.first, second)])
+    with pytest.raises(errors.ApiError, match="pull mirror of"):
+        client.refs.set_default_branch(path, "free")
+    with pytest.raises(errors.ApiError, match="pull mirror of"):
+        client.refs.set_head(path, oid=old.first, expected_branch=MAIN)
+    assert refs_of(old.here)["HEAD"] == refs_of(old.here)[MAIN] == second

@@ -1,0 +1,223 @@
+"""When a mirror runs, as whom, and what its admins are told."""
+
+import sqlite3
+
+import pytest
+from support.access import add_user, revoke
+from support.cli import runner as cli_runner
+from support.edge import TOKEN
+from support.fake_tier import EVICTS
+from support.git import git, refs_in, refs_of
+from support.importing import configure
+from support.waiting import eventually
+
+import quorepo
+from quorepo import errors
+from quorepo.internal.v1.core_pb2 import CoreCondition
+from quorepo.rpc.edge.health.judgement import judge
+from quorepo.rpc.edge.imports import fetching
+from quorepo.rpc.edge.mirrors import runner
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY
+from quorepo.v1.cluster_pb2 import GetStatusRequest
+from quorepo.v1.cluster_pb2_grpc import ClusterServiceStub
+from quorepo.v1.mirror_pb2 import AddMirrorRequest, SyncMirrorsRequest
+from quorepo.v1.mirror_pb2_grpc import MirrorServiceStub
+
+pytestmark = pytest.mark.thorough
+
+MAIN = "refs/heads/main"
+
+
+@pytest.fixture
+def cli(endpoint, tmp_path):
+    run = cli_runner(tmp_path, endpoint)
+    return lambda *arguments: run("mirror", *arguments, QUOREPO_TOKEN=TOKEN)
+
+
+def finding(api, token=TOKEN):
+    status = api.call(ClusterServiceStub(api.channel).GetStatus, GetStatusRequest(), token)
+    return "".join(one.what for one in judge(status).problems if one.kind == "mirror_stuck")
+
+
+def stored(api, text):
+    """The number of policies whose record or scope holds the text."""
+
+    def count(state: sqlite3.Connection):
+        query = "SELECT count(*) FROM policies WHERE instr(scope || record, ?)"
+        return state.execute(query, (text,)).fetchone()[0]
+
+    return api.under_test.do(api.under_test.edge.reads.in_group(GROUP_DIRECTORY, count))
+
+
+def arrives(old):
+    """A new commit of the source comes without a request for a run."""
+    commit = old.work.commit("more")
+    old.push("main")
+    return lambda: eventually(lambda: refs_of(old.here)[MAIN] == commit, what="the commit")
+
+
+def test_the_commands_and_a_new_credential(api, old, cli, tmp_path):
+    header, old.served.authorization = tmp_path / "header", "Bearer hush-1"
+    header.write_text("Bearer hush-1\n")
+    add = ("add", old.path, old.url, "--pull", "--authorization-file", str(header))
+    assert [cli(*add).exit_code, cli(*add).exit_code] == [0, 1]
+    assert [cli("sync", old.path).exit_code, cli("status").exit_code] == [0, 0]
+    assert old.path not in cli("status").stdout
+
+    old.served.authorization = "Bearer hush-2"
+    told = [cli("sync", old.path), cli("status"), cli("list", "-o", "json")]
+    assert [one.exit_code for one in told] == [7, 6, 0]
+    assert all("(401)" in one.stderr and "hush" not in one.stdout + one.stderr for one in told)
+    header.write_text("Bearer hush-2\n")
+    assert cli("resume", old.path, "--authorization-file", str(header)).exit_code == 0
+    assert stored(api, "hush-1") == 0
+    assert cli("resume", old.path).exit_code == 0  # keeps the credential
+    assert old.synced() == {}
+    assert cli("remove", old.path).exit_code == 0
+    assert stored(api, "hush-2") == 0
+    old.work.commit("open again")
+    old.work.git("push", old.here, "main")
+
+
+def test_it_runs_by_its_schedule_in_one_process(old, monkeypatch):
+    monkeypatch.setattr(fetching, "_REUSED_S", 3600)
+    old.follow(interval_s=1)
+    monkeypatch.setattr(fetching._Process, "start", None)
+    arrives(old)()
+
+
+def test_a_process_that_nobody_needs_ends(api, old, monkeypatch):
+    monkeypatch.setattr(fetching, "_REUSED_S", 3600)
+    old.follow()
+    process = api.under_test.edge.mirror_runner._spares._idle[-1][1].process
+    with monkeypatch.context() as patch:
+        patch.setattr(runner, "_SPARE_S", 0)
+        eventually(lambda: process.returncode is not None, what="its end")
+    assert old.synced() == {}
+
+
+def test_it_waits_when_its_owner_loses_the_right(api, old, endpoint, team):
+    owner, reader = add_user(api, "admin", f"{team}/"), add_user(api, "read", "/")
+    with quorepo.Client(endpoint, token=owner.token) as client:
+        client.mirrors.add(old.path, old.url, "pull")
+    assert old.synced() == {}
+    assert next(iter(old.client.refs.log(old.path))).actor == owner.user
+    revoke(api, owner.user, f"{team}/")
+    for grant in old.client.access.list(old.path):  # a creator is the repository's admin
+        if grant.subject == owner.user:
+            revoke(api, owner.user, grant.path)
+    old.served.seen.clear()
+    wait = arrives(old)
+    assert "is no admin of" in old.status().waits
+    eventually(lambda: old.path in finding(api), what="the finding")
+    assert finding(api, reader.token).endswith(": 1")
+    assert old.served.seen == []
+    old.client.mirrors.resume(old.path)
+    wait()
+    assert [mirror.owner for mirror in old.client.mirrors.list(old.path)] == ["admin"]
+    eventually(lambda: not finding(api), what="health")
+
+
+def test_it_waits_in_a_new_timeline(api, old, monkeypatch):
+    edge = api.under_test.edge
+    old.follow()
+    restored = edge.owners.timeline() + 1
+    monkeypatch.setattr(edge.owners, "timeline", lambda: restored)
+    old.served.seen.clear()
+    wait = arrives(old)
+    assert "was restored or recovered" in old.status().waits
+    eventually(lambda: old.path in finding(api), what="the finding")
+    with monkeypatch.context() as patch:
+        patch.setattr(edge.silence, "is_rehearsal", True)
+        eventually(lambda: not finding(api), what="a rehearsal's health")
+    assert old.served.seen == []
+    old.client.mirrors.resume(old.path)
+    wait()
+
+
+def test_a_superseded_site_mirrors_nothing(api, old, monkeypatch):
+    old.follow()
+    with monkeypatch.context() as patch:
+        patch.setattr(api.under_test.core, "condition", CoreCondition(superseded_by=2))
+        eventually(lambda: not api.under_test.edge.mirror_runner._turns, what="no schedule")
+        old.served.seen.clear()
+        stub, new = MirrorServiceStub(api.channel), {"path": f"{old.path}2", "url": old.url}
+        for method, request in {
+            stub.SyncMirrors: SyncMirrorsRequest(path=old.path),
+            stub.AddMirror: AddMirrorRequest(mirror=new | {"direction": "DIRECTION_PULL"}),
+        }.items():
+            assert "superseded" in api.refused(method, request).text
+        assert old.served.seen == []
+    assert old.synced() == {}
+
+
+def test_it_goes_with_its_repository(api, old, client, team):
+    old.follow()
+    client.repositories.fork(old.path, f"{team}/fork")
+    client.repositories.rename(old.path, f"{team}/renamed")
+    old.path, old.here = f"{team}/renamed", api.under_test.url(f"{team}/renamed")
+    arrives(old)
+    assert old.synced() == {}
+    assert refs_of(old.here) == refs_of(old.url)
+    assert [mirror.path for mirror in client.mirrors.list(f"{team}/")] == [old.path]
+
+    # The sweep that takes the mirror of a purged repository spares one that can come back.
+    client.mirrors.add(f"{team}/fork", old.url, "pull", authorization="Bearer gone")
+    key, other = (client.repositories.get(f"{team}/{n}").repository_id for n in ("renamed", "fork"))
+    client.repositories.delete(old.path)
+    client.repositories.delete(f"{team}/fork")
+    assert list(client.mirrors.list()) == []
+    assert stored(api, "Bearer gone") == 1
+    client.repositories.purge(other)
+    eventually(lambda: stored(api, "Bearer gone") + stored(api, other) == 0, what="the sweep")
+    client.repositories.undelete(key)
+    arrives(old)
+    assert old.synced() == {}
+    assert refs_of(old.here) == refs_of(old.url)
+
+
+def test_the_list_has_pages_and_only_the_folder(old, client, team):
+    paths = [f"{team}/a", f"{team}/b", f"{team}/b", f"{team}x/c"]
+    for path in set(paths):
+        client.repositories.create(path)
+    for number, path in enumerate(paths):
+        client.mirrors.add(path, old.served.url(f"{number}.git"), "push")
+    for folder, wanted in {"/": paths, f"{team}/": paths[:3], paths[1]: paths[1:3]}.items():
+        assert [one.path for one in client.mirrors.list(folder, page_size=1)] == wanted
+
+
+def test_the_default_settings_refuse_http_and_private_addresses(api, old, client):
+    secure = old.url.replace("http:", "https:")
+    configure(api, allow_http=False, allow_private=False)
+    try:
+        with pytest.raises(errors.ApiError, match="https only"):
+            client.mirrors.add(old.path, old.url, "pull")
+        with pytest.raises(errors.ApiError, match="not public"):
+            client.mirrors.add(old.path, secure, "pull")
+        assert not client.repositories.exists(old.path)
+        client.repositories.create(old.path)
+        client.mirrors.add(old.path, secure, "pull")
+        client.mirrors.add(old.path, f"{secure}/copy", "push")
+        told = [mirror.status.last_error for mirror in client.mirrors.sync(old.path)]
+        assert ["not public" in error for error in told] == [True, True]
+    finally:
+        configure(api, allow_http=True, allow_private=True)
+
+
+def test_idle_mirrors_load_no_evicted_repository(api, old, client, monkeypatch):
+    node, copy = api.under_test, old.served.root / "copy.git"
+    git("init", "--quiet", "--bare", str(copy))
+    git("-C", str(copy), "config", "http.receivepack", "true")
+    old.follow()
+    client.mirrors.add(old.path, old.served.url("copy.git"), "push")
+    old.synced()
+    if not EVICTS:
+        monkeypatch.setattr(node.edge.loads, "is_on", True)
+    node.do(node.edge.reads.evict(1, client.repositories.get(old.path).repository_id, 10))
+    node.core.tier.requests.clear()
+    assert [one.status.is_failing for one in client.mirrors.sync(old.path)] == [False, False]
+    assert node.core.tier.requests == []
+    arrives(old)
+    client.mirrors.sync(old.path)
+    assert node.core.tier.requests
+    assert refs_in(copy) == refs_in(old.bare)
