@@ -73,6 +73,7 @@ MESSAGES = {
     "SharingFork": "PurgeRepositoryResponse.Fork",
     "SignedBytes": "GetSignedBytesResponse",
     "TagResult": "CreateTagResponse",
+    "TierFiles": "ListTierFilesResponse",
     "UserGroup": "ListGroupsResponse.Group",
     "Verification": "VerifyResponse",
 }
