@@ -40,7 +40,8 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                gate                  callbacks, directory, lfs_checker, previews, quotas, reads,
                                      rule_checker
                entry_sharing         core, directory, room
-               transactions          core, entry_sharing, gate, reads, reservations, room
+               backlog               disk, reads
+               transactions          backlog, core, entry_sharing, gate, reads, reservations, room
                landings              core, entry_sharing, fsck, gate, reads, transactions, workers
                pushes                access_changes, directory, disk, guard, landings, push_slots,
                                      reads, repeats, room, rule_checker, transactions, verifier
@@ -248,6 +249,7 @@ from quorepo.rpc.edge.webhooks.courier import Courier
 from quorepo.rpc.edge.webhooks.dispatch import Dispatch
 from quorepo.rpc.edge.webhooks.github_events import GithubEvents
 from quorepo.rpc.edge.webhooks.pages import AllPaths, Pages
+from quorepo.rpc.edge.writes.backlog_limit import BacklogLimit
 from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
 from quorepo.rpc.edge.writes.fork_room import ForkRoom
 from quorepo.rpc.edge.writes.landing import Landings
@@ -421,9 +423,10 @@ class Edge:
             self.reads, self.rule_checker,
         )
         self.entry_sharing = EntrySharing(self.core, self.directory, self.room)
+        self.backlog = BacklogLimit(self.disk, self.reads, config.tier)
         self.transactions = Transactions(
-            self.core, self.entry_sharing, self.gate, self.reads, self.reservations, self.room,
-            config.push,
+            self.backlog, self.core, self.entry_sharing, self.gate, self.reads, self.reservations,
+            self.room, config.push,
         )
         self.landings = Landings(
             self.core, self.entry_sharing, self.fsck, self.gate, self.reads, self.transactions,

@@ -91,6 +91,7 @@ class SeparateForks:
         )
         content = Content(source.object_format, list(refs.items()), choice.head, source.revision)
         await new.check_refs(content)
+        new.check_room()
         self.disk.check_new(sum(pack.pack_bytes for pack in source.pack_rows))
         async with Upload(self.reads.layout(source.group), self.disk) as upload:
             async with self.push_slots.take():

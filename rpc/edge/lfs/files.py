@@ -120,6 +120,8 @@ class LfsFiles:
         """
         view = await self.writable(path)
         verdicts = await self.verdicts(path, view, files)
+        if True in verdicts:
+            self.pushes.transactions.backlog.check()
         if view is None and True in verdicts:
             view = await self._create(path)
         return view, verdicts
@@ -138,6 +140,7 @@ class LfsFiles:
             # Apply decides, so only a repository that this node lacks is worth the read index.
             view = await self.reads.find(path, consistency="local") or await self.reads.open(path)
             self._check_open(path, view)
+            self.pushes.transactions.backlog.check()
             if self._size_rule(path, view) is not None or self.quotas.on(path):
                 [verdict] = await self.verdicts(path, view, [file])
                 if isinstance(verdict, QuorepoError):

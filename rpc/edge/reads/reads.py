@@ -440,8 +440,12 @@ class Reads:
 
     async def quickly(self, group: int, question: Callable[[Connection], bool]) -> bool:
         """`in_group` for a question that reads a row by its key: mostly without a thread."""
-        answer = self._nonblocking.ask(group, question)
+        answer = self.right_now(group, question)
         return await self.in_group(group, question) if answer is None else answer
+
+    def right_now(self, group: int, question: Callable[[Connection], bool]) -> bool | None:
+        """`quickly`, but None if the answer would have to wait."""
+        return self._nonblocking.ask(group, question)
 
     async def in_every_group(self, lookup: Callable[[Connection], list[_T]]) -> list[_T]:
         """The rows that a lookup finds in the states of all groups."""

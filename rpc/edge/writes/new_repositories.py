@@ -156,6 +156,7 @@ class NewRepositories:
         """
         self._push_slots.check_open()
         self._disk.check_new()
+        self._transactions.backlog.check()
 
     async def made(self, origin: Origin) -> Made | None:
         """What this request made, as far as the log still keeps it.

@@ -504,6 +504,7 @@ class _Push:
         say = self._progress(alive)
         verification = self._pushes.verifier.begin(changes, say)
         if self._expects_pack and any(change.new for change in changes):
+            self._transactions.backlog.check()
             async with Upload(self._pushes.reads.layout(target.group), self._pushes.disk) as upload:
                 with self._phase("receive"):
                     limits = self._pushes.limits

@@ -304,6 +304,7 @@ class Operations:
     ) -> Made | Conflicts:
         """Makes objects, in a worker unless they are small. Only a worker's job needs a slot."""
         self._push_slots.check_open()
+        self._transactions.backlog.check()
         with Phase("build", self._metrics.operation_phase("build")):
             if isinstance(operation, CommitFiles | MakeTag):
                 with contextlib.suppress(TooMuchWork):

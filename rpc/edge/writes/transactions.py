@@ -24,6 +24,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import REFS_MAX, RefChange, current_change
+from quorepo.rpc.edge.writes.backlog_limit import BacklogLimit
 from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
 from quorepo.rpc.edge.writes.push_checks import (
     ATOMIC_FAILURE,
@@ -70,6 +71,7 @@ class Transactions:
 
     def __init__(
         self,
+        backlog: BacklogLimit,
         core: Core,
         entry_sharing: EntrySharing,
         gate: Gate,
@@ -78,6 +80,7 @@ class Transactions:
         room: Room,
         push_config: PushSection,
     ) -> None:
+        self.backlog = backlog  # asked by each writer before it takes new bytes
         self._core = core
         self._entry_sharing = entry_sharing
         self._gate = gate

@@ -1,0 +1,38 @@
+"""Refuses new bytes while too many wait for the tier: rule S5 of cluster/tier/DESIGN.md."""
+
+from __future__ import annotations
+
+from sqlite3 import Connection
+
+from quorepo.cluster.state.tier_lookups import tier_of
+from quorepo.cluster.tier.tier_config import TierSection
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.errors import Unavailable
+
+
+class BacklogLimit:
+    """Only the bytes that wait already count, so one push may be larger than the limit."""
+
+    def __init__(self, disk: DiskReserve, reads: Reads, config: TierSection) -> None:
+        self._disk, self._reads, self._config = disk, reads, config
+        self._is_exceeded = False
+
+    def check(self) -> None:
+        """Raises Unavailable. It reads one row, and nothing without a tier."""
+        if not self._reads.loads.is_on:
+            return
+        limit = self._config.backlog_limit(self._disk.total_bytes())
+
+        def is_exceeded(state: Connection) -> bool:
+            tier = tier_of(state)
+            return tier is not None and tier.new_bytes > limit
+
+        if (answer := self._reads.right_now(GROUP_STORAGE, is_exceeded)) is not None:
+            self._is_exceeded = answer
+        if self._is_exceeded:
+            raise Unavailable(
+                f"more than {limit} new bytes wait for cold storage (tier.backlog_bytes_max), so "
+                "the cluster takes no new data until they are stored; nothing was changed",
+                next_step="try again later; if it persists, tell the operator: quorepo tier status",
+            )
