@@ -28,10 +28,12 @@ class Uploader:
         self.stuck: list[bytes] = []  # files that two attempts have left in the backlog
         self._postponed: dict[bytes, float] = {}  # when each failed file is tried again
         self._failure: StoreFails | None = None  # of the last attempt
+        self._untold: log_pb2.Stored | None = None  # a full or lost leader could not commit it
 
     def step(self, cluster_id: str, backlog_bytes_max: int) -> bool:
         """Stores one batch, and returns whether there was one. Raises StoreFails, CoreAway."""
         node, group = self._node, self._layout.group
+        self._tell()
         batch = node.read(group, lambda state: self._batch(state, backlog_bytes_max))
         if batch is None:
             if self._failure and self._postponed:
@@ -48,11 +50,18 @@ class Uploader:
         self.stuck = sorted(again.union(self.stuck).difference(stored.names))
         self._postpone(left)
         if stored.names or stored.unneeded:
-            failpoint("tier.store.before_command")
-            # After an expiry's Release it is refused, and the next step looks at the files again.
-            if node.propose(group, log_pb2.Command(stored=stored)).tier.files:
-                self.stored_ms = time.time_ns() // 1_000_000
+            self._untold = stored
+            self._tell()
         return True
+
+    def _tell(self) -> None:
+        """After an expiry's Release the command is refused, and the files stay in the backlog."""
+        if self._untold is not None:
+            failpoint("tier.store.before_command")
+            result = self._node.propose(self._layout.group, log_pb2.Command(stored=self._untold))
+            self._untold = None
+            if result.tier.files:
+                self.stored_ms = time.time_ns() // 1_000_000
 
     def _postpone(self, names: set[bytes]) -> None:
         self._postponed.update(dict.fromkeys(names, time.monotonic() + _POSTPONED_S))

@@ -4,6 +4,7 @@ import itertools
 import os
 import shutil
 import time
+from unittest import mock
 
 import pytest
 from support.backup.archives import flip_byte
@@ -19,6 +20,7 @@ from quorepo.cluster.backup.archive.tier_store import TierStore
 from quorepo.cluster.backup.archive.timelines import claim
 from quorepo.cluster.backup.archive.upkeep.archive_expiry import expire, plan_expiry
 from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.backup.archiver.archiver_node import CoreAway
 from quorepo.cluster.backup.archiver.led_group import PacksLost
 from quorepo.cluster.backup.backup_config import StoreSection
 from quorepo.cluster.state.tier_lookups import stored_after, stored_among, tier_of
@@ -219,6 +221,16 @@ def test_an_expiry_between_the_upload_and_the_command_makes_it_look_again(node):
         assert not node.enable().run("upload")
     assert seen
     assert node.has(node.tier, name)
+
+
+def test_a_leader_that_cannot_commit_does_not_read_its_copies_again_and_again(node, monkeypatch):
+    name = node.push()
+    with monkeypatch.context() as patch:
+        patch.setattr(node, "propose", mock.Mock(side_effect=CoreAway("the disk is full")))
+        node.enable().run("upload")
+    monkeypatch.setattr(Bucket, "get", mock.Mock(side_effect=AssertionError))
+    assert not node.run("upload")
+    assert node.stored() == {name}
 
 
 class Killed(BaseException):
