@@ -181,7 +181,7 @@ def test_a_problem_of_the_tier_is_told(tmp_path, kind, alert, minutes):
 
 def test_a_stuck_mirror_is_told(tmp_path):
     series = node("n1") | problem("n1", "mirror_stuck")
-    check_alerts(tmp_path, series, {"QuorepoMirrorStuck": (15, None)})
+    check_alerts(tmp_path, series, {"QuorepoMirrorStuck": (15 * MINUTE, None)})
 
 
 def test_old_keys_of_an_issuer_are_told(tmp_path):

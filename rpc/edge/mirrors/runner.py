@@ -96,7 +96,7 @@ class MirrorRunner:
     def __post_init__(self) -> None:
         self._mirrors: list[Mirror] = []
         self._resting: list[tuple[str, str]] = []  # keys of the mirrors of deleted repositories
-        self._waiting: set[bytes] = set()
+        self._waits: dict[bytes, bool] = {}  # by the mirror's digest
         self._counters: dict[str, int] = {}
         self._applied: dict[int, int] = {}
         self._reviewed = self._swept = -math.inf
@@ -146,21 +146,24 @@ class MirrorRunner:
             self._counters = dict(
                 await self.reads.in_group(GROUP_STORAGE, lambda state: counters(state, pushed))
             )
-        # A right can also end with the time, or with an edit of the file of users.
-        if has_changed or time.monotonic() > self._reviewed + _REVIEW_S:
-            await self._review()
+        # Rights are dear to judge, so all are judged only now and then. Each run checks its own.
+        if time.monotonic() > self._reviewed + _REVIEW_S:
+            await self._review({})
+            self._reviewed = time.monotonic()
+        elif has_changed:
+            await self._review(self._waits)
         self._applied = applied
 
-    async def _review(self) -> None:
-        waiting, troubled = set(), []
+    async def _review(self, known: dict[bytes, bool]) -> None:
+        waits, troubled = {}, []
         for number, mirror in enumerate(self._mirrors, 1):
-            if waits := self.permits.waits(mirror):
-                waiting.add(mirror.digest)
-            if waits or mirror.state.is_failing or mirror.state.left_alone_count:
+            key = mirror.digest
+            waits[key] = known[key] if key in known else bool(self.permits.waits(mirror))
+            if waits[key] or mirror.state.is_failing or mirror.state.left_alone_count:
                 troubled.append(mirror.path)
             if number % _REVIEWED_AT_ONCE == 0:
                 await asyncio.sleep(0)
-        self._waiting, self._reviewed = waiting, time.monotonic()
+        self._waits = waits
         # Nobody can mend a rehearsal's mirrors, and scripts judge a rehearsal by its health.
         self.troubled_paths = [] if self.permits.silence.is_rehearsal else troubled
 
@@ -186,7 +189,7 @@ class MirrorRunner:
         # A mirror that is known and has no turn was resumed just now.
         known, self._followed = {mirror.key for mirror in self._followed}, mirrors
         for mirror in mirrors:
-            if mirror.digest in self._waiting:
+            if self._waits[mirror.digest]:
                 continue
             turn = former.pop(mirror.digest, None)
             if turn is None:
