@@ -11,7 +11,7 @@ import dataclasses
 import functools
 from collections.abc import Sequence
 from concurrent.futures import Future
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from support.state.state_log import REPOSITORY, command, oid, pack_table, transaction, update
 
@@ -20,7 +20,7 @@ from quorepo.cluster.raft.interface import Outcome, Proposal
 from quorepo.cluster.state.shared_entries import share_entry
 from quorepo.internal.v1 import log_pb2
 from simulation.events import Violation
-from simulation.packs import ahead, make_pack
+from simulation.packs import ahead, make_pack, pack_of
 
 if TYPE_CHECKING:
     from simulation.cluster import Cluster
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 _ATTEMPTS_MAX = 4
-_REPOSITORIES = [REPOSITORY, "s" * 32]
+REPOSITORIES = [REPOSITORY, "s" * 32]
 
 
 @dataclasses.dataclass(eq=False)
@@ -95,11 +95,28 @@ class Clients:
             path = f"p{rng.randint(0, 20)}"
             body = log_pb2.ReservePath(path=path, repository_id=f"{number:032}", group=1)
         else:
-            body = self._transaction(number, repository_id or rng.choice(_REPOSITORIES))
+            body = self._transaction(number, repository_id or rng.choice(REPOSITORIES))
             if setting.packs and rng.random() < 0.3:
                 body.packs_added.append(self._pack(number))
-            elif setting.packs and not repository_id and rng.random() < 0.05:
+            elif setting.packs and not repository_id and rng.random() < setting.replace_odds:
                 body = self._replacement(node, number) or body
+        return self._request(node, group, body)
+
+    def ask(self, node: Node, body: Any) -> Request:
+        """A command of the storage group that somebody else has made."""
+        request = self._request(node, 1, body)
+        self.attempt(request, node)
+        return request
+
+    def push_again(self, digest: bytes) -> None:
+        """A push of a pack that was pushed long ago."""
+        if node := self._cluster.some_node():
+            body = self._transaction(len(self.requests) + 1, self._rng.choice(REPOSITORIES))
+            body.packs_added.append(ahead(pack_of(*self._cluster.packs[digest])))
+            self.ask(node, body)
+
+    def _request(self, node: Node, group: int, body: Any) -> Request:
+        number = len(self.requests) + 1
         encoded = command(body, number, first_seen_ms=node.clock_ms())
         packs = tuple(need.digest for need in pack_needs(encoded))
         request = Request(encoded.request_id, group, encoded, packs)
@@ -135,7 +152,7 @@ class Clients:
 
     def _replacement(self, node: Node, number: int) -> log_pb2.ReplacePacks | None:
         """Consolidation of what a node knows to be in a repository."""
-        repository_id = self._rng.choice(_REPOSITORIES)
+        repository_id = self._rng.choice(REPOSITORIES)
         known = pack_table(node.packs.stores[1])
         packs = [digest for digest, holders in known.items() if repository_id in holders]
         if not packs:

@@ -27,6 +27,7 @@ from simulation.node import Node
 from simulation.rules import Rules
 from simulation.setting import Setting
 from simulation.state import scratch_folder
+from simulation.tier import Tier
 from simulation.virtual_os import install
 
 
@@ -52,6 +53,7 @@ class Cluster:
         self._needs: dict[bytes, list[PackNeed]] = {}
         self.packs: dict[bytes, tuple[bytes, bytes]] = {}  # the bytes of each, and of its index
         self.healed = False
+        self.tier = Tier(self) if setting.tier else None
         founders = [voter(f"n{number}@1") for number in range(setting.voters)]
         self.founding = log_pb2.Configuration(replicas=founders)
         self.nodes: dict[str, Node] = {}
@@ -60,6 +62,8 @@ class Cluster:
 
     def close(self) -> None:
         for node in self.nodes.values():
+            for cache in node.caches:
+                cache.loop.close()
             for state in node.states.values():
                 state.close()
         if self._scratch is not None:
@@ -155,6 +159,8 @@ class Cluster:
                 self.restart(node)
                 node.go_on()
                 node.wake()
+        if self.tier:
+            self.tier.heal()
 
     def settle(self) -> None:
         """Safety has held; now things have to go on."""
@@ -183,6 +189,8 @@ class Cluster:
         self._come_to_rest()
         self.rules.raise_broken()
         self._check_at_rest()
+        if self.tier:
+            self.tier.check_at_rest()
 
     def _come_to_rest(self) -> None:
         """Repeats a write, even a refused write, until it is applied. A replica gets as long to

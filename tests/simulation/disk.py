@@ -24,9 +24,12 @@ import contextlib
 import dataclasses
 import errno
 import fnmatch
+import io
 import os
 import random
+import types
 from collections.abc import Iterator
+from typing import Any
 
 from simulation.events import SimulatedCrash
 
@@ -51,6 +54,13 @@ class _Change:
     inode: Inode | None  # None: removed
     old: str = ""  # the name that the file had, if it was renamed
     done: bool = False
+
+
+class OpenFile(io.BytesIO):
+    """A file that is open for reading. It is its own descriptor."""
+
+    def fileno(self) -> Any:
+        return self
 
 
 class VirtualPath:
@@ -81,6 +91,25 @@ class VirtualPath:
 
     def with_name(self, name: str) -> VirtualPath:
         return self.parent / name
+
+    @property
+    def stem(self) -> str:
+        return os.path.splitext(self.name)[0]
+
+    def with_suffix(self, suffix: str) -> VirtualPath:
+        return self.with_name(self.stem + suffix)
+
+    def mkdir(self, **_: object) -> None:
+        pass
+
+    def stat(self) -> types.SimpleNamespace:
+        return types.SimpleNamespace(st_size=len(self.disk.inode(self._name).data))
+
+    def open(self, mode: str) -> OpenFile:
+        assert mode == "rb"
+        file = OpenFile(self.read_bytes())
+        file.name = self._name
+        return file
 
     def is_dir(self) -> bool:
         return True

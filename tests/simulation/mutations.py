@@ -19,7 +19,8 @@ from types import ModuleType
 from typing import Any
 
 from quorepo.cluster import apply
-from quorepo.cluster.packs import inline_packs
+from quorepo.cluster.backup.archive import blob_copies, tier_store
+from quorepo.cluster.packs import inline_packs, sweep
 from quorepo.cluster.raft import (
     appending,
     durable,
@@ -37,8 +38,11 @@ from quorepo.cluster.raft import (
     votes,
 )
 from quorepo.cluster.snapshot import staging
-from quorepo.cluster.state import machine, store
+from quorepo.cluster.state import machine, machine_tier, store
+from quorepo.cluster.tier import cached_disk, eviction, expiry, loading, stores, storing
+from quorepo.rpc.edge.writes import backlog_limit
 from quorepo.storage.disk import layout
+from simulation.setting import TIER_EVERY
 
 Change = Callable[[], None]
 
@@ -369,6 +373,93 @@ MUTATIONS: dict[str, Change] = {
     ),
 }
 
+_Evictor, _Loader, _Expiry = eviction.Evictor, loading.Loader, expiry.Expiry
+_TIER = "tier "  # these are hunted in the schedules that have a tier
+
+# The rules of cluster/tier/DESIGN.md.
+MUTATIONS |= {
+    "tier S1: Stored of any epoch": source(
+        machine_tier, "note_stored", "if tier.epoch != command.epoch:", "if False:"
+    ),
+    "tier S2: no copy is read back": source(
+        tier_store.TierStore, "_put", "if is_sound(self, blob, copy):", "if True:"
+    ),
+    "tier S3: stored without the archive": source(
+        stores.TierAndArchive, "_store", "if archive is None:", "if True:"
+    ),
+    "tier S4: uploads to any place": source(
+        storing, "store", "stores.check(tier.tier_id, cluster_id)", "pass"
+    ),
+    "tier S4: evicts by any place": source(
+        _Evictor, "_seen_in_the_tier", "await disk.store_threads.read(stores.check,", "(0,"
+    ),
+    "tier S5: a backlog without a limit": source(
+        backlog_limit.BacklogLimit, "check", "if self._is_exceeded:", "if False:"
+    ),
+    "tier E1: evicts before the row is durable": source(
+        _Evictor, "_evict", "await asyncio.to_thread(disk.sync_state)", "pass"
+    ),
+    "tier E2: evicts a pack of the journal": source(
+        sweep.Sweeper, "let_go", "digests - named.keys()", "digests"
+    ),
+    "tier E2: evicts a pack of a snapshot": source(
+        sweep.Sweeper, "let_go", " - self._sent(group)", ""
+    ),
+    "tier E3: evicts despite a lease": source(
+        _Evictor, "_evict", " if not disk.leases.is_used(unit)", ""
+    ),
+    "tier E4: evicts without a look at the copy": source(
+        _Evictor, "_seen_in_the_tier", "return stores.has_copy(file) or", "return True or"
+    ),
+    "tier L1: a loaded pack is not synced": source(
+        _Loader, "_download", "fsync_paths(targets)", "pass"
+    ),
+    "tier L1: a loaded pack is not checked": source(
+        blob_copies, "write_checked", "if digest.digest() != expected:", "if False:"
+    ),
+    "tier L2: a load grants no lease": source(
+        _Loader, "_lease", "disk.leases.grant(load.units,", "disk.leases.grant((),"
+    ),
+    "tier L2: a lease outlives its state": source(
+        cached_disk.Leases, "is_valid", " and granted_in == generation", ""
+    ),
+    "tier L3: a failed load tells of damage": source(
+        stores, "for_everybody", 'BadCopy(f"{store} has no sound copy of it") from error', "error"
+    ),
+    "tier D1: deletes without marks": source(_Expiry, "run", 'store.mark(copy, "expired")', "None"),
+    "tier D2: Release keeps the epoch": source(
+        machine_tier, "release", "SET epoch = epoch + 1", "SET epoch = epoch"
+    ),
+    "tier D3: no last look for other clusters": source(
+        _Expiry, "run", "self._refuse_company()  # D3", "pass"
+    ),
+    "tier D4: deletes a file that has a row": source(
+        _Expiry, "run", "set(release(batch)).intersection(batch)", "(release(batch), batch)[1]"
+    ),
+    "tier Release: removes the row of a needed file": source(
+        machine_tier, "release", "if may_release(", "if True or may_release("
+    ),
+}
+
+_UNITS = "tests/unit/cluster/tier/"
+# Mutants that schedules cannot reach, or reach only through an imitation, each with a test of the
+# real code that fails with it.
+FAILING_TESTS = {
+    "tier S4: evicts by any place": f"{_UNITS}test_eviction.py::test_a_wrong_place_frees_nothing",
+    "tier S5: a backlog without a limit": "S5TEST",
+    "tier E2: evicts a pack of a snapshot": (
+        f"{_UNITS}test_eviction.py::test_a_pack_stays_for_the_log_and_for_snapshots"
+    ),
+    "tier L2: a load grants no lease": f"{_UNITS}test_loading.py::test_a_lease_holds_until_it_ends",
+    "tier L2: a lease outlives its state": f"{_UNITS}test_loading.py::test_a_snapshot_ends_leases",
+    "tier L3: a failed load tells of damage": (
+        f"{_UNITS}test_loading.py::test_a_failed_load_names_its_cause_and_leaves_nothing"
+    ),
+    "tier D3: no last look for other clusters": (
+        f"{_UNITS}test_expiry.py::test_a_restore_that_registers_before_the_marks_stops_the_deletion"
+    ),
+}
+
 # Not found in 400 schedules each, and not expected of them. A stream keeps its order, so an answer
 # of an older term overtakes nothing: the same replica has to lead twice within one delay, or a vote
 # split among five to meet a second campaign. An older round counts too much among five only. And a
@@ -386,6 +477,7 @@ NARROW = (
     "packs not synced before a switch",
     "an answer behind its result counts as refused",
     "what is applied again counts as synced",
+    *(name for name in FAILING_TESTS if " D3" not in name),
 )
 
 
@@ -413,7 +505,9 @@ def hunt(name: str, *, first: int, seeds: int, processes: int) -> Catch:
     """
     from simulation.run import run_in_processes
 
-    total = run_in_processes(range(first, first + seeds), processes=processes, mutation=name)
+    step = TIER_EVERY if name.startswith(_TIER) else 1
+    chosen = range(first * step, (first + seeds) * step, step)
+    total = run_in_processes(chosen, processes=processes, mutation=name)
     if -1 in total.failed:  # no schedule's: the mutation has nothing to change, or Python ended
         raise RuntimeError(f"{name}: {total.failed[-1]}")
     if total.broke_rule:

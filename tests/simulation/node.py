@@ -20,6 +20,7 @@ from quorepo.cluster.snapshot.staging import finish_interrupted
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.errors import FatalError
+from simulation.cache import GROUP, Cache
 from simulation.disk import VirtualDisk
 from simulation.events import SimulatedCrash, Violation
 from simulation.ledger import Ledger
@@ -53,6 +54,7 @@ class Node(Ledger):
         self.life = 0
         self.lives = 0
         self.snapshots: Snapshots | None = None
+        self.caches: list[Cache] = []  # with a tier, one for each life
         self.commit_seen = dict.fromkeys(world.groups, 0)  # in this life
         self.known: list[str] = []
         self.wiped = False  # its disk is gone for ever
@@ -77,6 +79,10 @@ class Node(Ledger):
             folder = self.world.scratch() / f"{self.replica_id}-{group}"
             return FileState(group, self.rng, folder)
         return MemoryState(group, self.rng, self.world.new_file)
+
+    @property
+    def cache(self) -> Cache | None:
+        return self.caches[-1] if self.caches and self.host else None
 
     def raft(self, group: int) -> RaftGroup:
         assert self.host is not None
@@ -137,11 +143,13 @@ class Node(Ledger):
         self.packs = PackFiles(self)
         self.packs.restore()
         self._finish_interrupted()
+        self.snapshots = Snapshots(self)
         self.packs.begin()
+        if world.tier:
+            self.caches.append(Cache(self, world.tier))
         self._queues = {group: collections.deque() for group in world.groups}
         self._applying.clear()
         self.apply_stalled = False
-        self.snapshots = Snapshots(self)
         self.host = host = WatchedHost(
             replica_id=self.replica_id,
             groups={group: self._group_start(group) for group in world.groups},
@@ -320,6 +328,8 @@ class Node(Ledger):
             raise Violation(f"clocks: log time of {self} goes back at {state.position}")
         rules = self.world.rules
         rules.note_results(group, batch[0].index, results)
+        if self.world.tier and group == GROUP:
+            self.world.tier.note_applied(self)
         last = batch[-1].index
         if last != state.position.applied_index:
             raise Violation(f"state: {self} applied {last} and is at {state.position}")

@@ -25,6 +25,13 @@ _EXPIRED = log_pb2.REJECTION_REASON_REQUEST_EXPIRED
 _CLOCKS_AGREE_MS = 1001  # raft/log_time.py, and what rounding adds
 
 
+def _lasting(answer: log_pb2.Result) -> log_pb2.Result:
+    """The state keeps no REVERIFY, so a repeat may get other words."""
+    if answer.rejection.reason == log_pb2.REJECTION_REASON_REVERIFY:
+        return log_pb2.Result(rejection=log_pb2.Rejection(reason=answer.rejection.reason))
+    return answer
+
+
 class Rules:
     """The promises, over one schedule."""
 
@@ -154,7 +161,9 @@ class Rules:
                 continue
             self.results[group, index] = data
             ids = self.requests_of[group, index]
-            self.answers[group, index] = dict(zip(ids, results_in(result), strict=True))
+            self.answers[group, index] = dict(
+                zip(ids, map(_lasting, results_in(result)), strict=True)
+            )
             for request_id, answer in self.answers[group, index].items():
                 self._check_answer(group, index, request_id, answer)
         self._check_revisions(group)

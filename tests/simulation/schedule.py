@@ -46,7 +46,7 @@ def run_schedule(seed: int, *, keep_trace: bool = False) -> Story:
     """Runs one seed; a broken promise is in the story. Anything else that is raised is a bug of
     the product or the simulator, and counts as broken too."""
     events = Events(seed, keep_trace=keep_trace)
-    setting = Setting.draw(events.rng)
+    setting = Setting.of_seed(seed, events.rng)
     story = Story(seed)
     cluster = None
     try:
@@ -69,7 +69,7 @@ def _run(cluster: Cluster, story: Story) -> None:
     events, rng = cluster.events, cluster.rng
     faults = Faults(cluster)
     _plan(cluster, faults, Operator(cluster))
-    events.run(SAFETY_S)
+    (cluster.tier or events).run(SAFETY_S)
     while cluster.clients.proposals < PROPOSALS_MIN or faults.done < FAULTS_MIN:
         faults.strike(rng.choice(("kill", "lose_power", "drop_stream")))
         _burst(cluster)
@@ -146,4 +146,4 @@ def _tell(cluster: Cluster, story: Story) -> None:
 
 def draw_setting(seed: int) -> Setting:
     """The setting of a seed, to look at."""
-    return Setting.draw(random.Random(seed))
+    return Setting.of_seed(seed, random.Random(seed))

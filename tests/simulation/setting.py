@@ -11,6 +11,8 @@ import random
 
 from quorepo.cluster.raft.interface import RaftConfig
 
+TIER_EVERY = 10  # a seed that is a multiple of this has a tier
+
 # Method names of `faults.Faults`, and how often each is drawn.
 FAULTS = {
     "kill": 3.0,
@@ -67,6 +69,16 @@ class Setting:
     payload_bytes_max: int
     burst_max: int
     share_odds: float  # that an attempt at a transaction shares its entry with others
+    replace_odds: float = 0.05  # that a request without a pack is a consolidation
+    tier: bool = False
+
+    @classmethod
+    def of_seed(cls, seed: int, rng: random.Random) -> Setting:
+        """The tier takes no draw, so that the other seeds keep their schedules."""
+        drawn = cls.draw(rng)
+        if seed % TIER_EVERY:
+            return drawn
+        return dataclasses.replace(drawn, tier=True, packs=True, compaction=True, replace_odds=0.15)
 
     @classmethod
     def draw(cls, rng: random.Random) -> Setting:

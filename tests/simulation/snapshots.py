@@ -27,6 +27,7 @@ from quorepo.cluster.snapshot.staging import StagedSnapshot
 from quorepo.cluster.state.pack_table import PackPlace
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.errors import FatalError, NotFound, QuorepoError, Unavailable
+from simulation.cache import GROUP
 from simulation.events import SimulatedCrash, Violation
 
 if TYPE_CHECKING:
@@ -113,6 +114,7 @@ class _Pull:
         default_factory=peer_pb2.SnapshotManifest
     )
     staged: _Staged | None = None
+    wanted: frozenset[bytes] = frozenset()
 
 
 class Snapshots:
@@ -134,6 +136,12 @@ class Snapshots:
 
     def pinned_index(self, group: int) -> int | None:
         return self._source.pinned_index(group)
+
+    def sent(self, group: int) -> frozenset[bytes]:
+        return self._source.pinned_files(group)
+
+    def wanted(self, group: int) -> frozenset[bytes]:
+        return self._running[group].wanted if group in self._running else frozenset()
 
     def close(self) -> None:
         self._source.close()
@@ -260,9 +268,11 @@ class Snapshots:
         node, staged = self._node, pull.staged
         assert staged is not None
         held = node.packs.held
-        missing = [p.digest for p in staged.packs() if not held.has(pull.group, p.digest)]
+        digests = [pack.digest for pack in staged.packs()]
+        pull.wanted = frozenset(digests)
+        missing = [digest for digest in digests if not held.has(pull.group, digest)]
         if not missing:
-            self._install(pull)
+            self._lock(pull)
             return
         source = self._reach(pull)
         fails = not node.world.healed and self._rng.random() < node.world.setting.fetch_fails
@@ -288,6 +298,14 @@ class Snapshots:
 
         node.host.run_on(pull.group, action).add_done_callback(done)
         node.wake()
+
+    def _lock(self, pull: _Pull) -> None:
+        """The group's lock keeps evictions away until the snapshot is discarded."""
+        if (cache := self._node.cache) and pull.group == GROUP:
+            locked = cache.loop.spawn(cache.lock.acquire())
+            locked.add_done_callback(lambda _: self._later(self._install, pull))
+        else:
+            self._install(pull)
 
     def _install(self, pull: _Pull) -> None:
         index, term = pull.manifest.index, pull.manifest.term
@@ -345,4 +363,6 @@ class Snapshots:
     def _discard(self, pull: _Pull) -> None:
         assert pull.staged is not None
         pull.staged.discard()
+        if (cache := self._node.cache) and pull.group == GROUP:
+            cache.lock.release()
         self._ended(pull.group)

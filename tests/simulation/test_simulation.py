@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from simulation.mutations import MUTATIONS, NARROW, hunt
+from simulation.mutations import FAILING_TESTS, MUTATIONS, NARROW, hunt
 from simulation.regressions import REGRESSIONS
 from simulation.run import environment, run_in_processes
 from simulation.seeds import ROOT, base_of_tree
@@ -51,6 +51,8 @@ def _run(count: int) -> None:
     assert total.sums["proposals"] >= 200 * total.schedules
     assert total.sums["faults"] >= 3 * total.schedules
     assert total.sums["reads"] >= 5 * total.schedules
+    if count >= 100:  # then ten have a tier
+        assert all(total.sums[f"tier: {what}"] for what in ("evictions", "loads", "files expired"))
 
 
 def test_fresh_schedules_break_no_promise() -> None:
@@ -152,6 +154,22 @@ for name in MUTATIONS:
     command = [sys.executable, "-c", code]
     done = subprocess.run(command, env=environment(), capture_output=True, text=True, check=True)
     assert done.stdout == "", done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", FAILING_TESTS)
+def test_a_mutant_beyond_the_schedules_fails_its_test(name: str) -> None:
+    code = (
+        "import sys, pytest\n"
+        "from simulation.mutations import apply_mutation\n"
+        "apply_mutation(sys.argv[1])\n"
+        "sys.exit(pytest.main(['-qx', sys.argv[2]]))"
+    )
+    command = [sys.executable, "-c", code, name, FAILING_TESTS[name]]
+    done = subprocess.run(
+        command, cwd=ROOT, env=environment(), capture_output=True, text=True, check=False
+    )
+    assert "1 failed" in done.stdout, done.stdout + done.stderr
 
 
 def test_a_worker_that_ends_is_no_rule_that_was_missed() -> None:

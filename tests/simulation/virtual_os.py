@@ -16,9 +16,13 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
+from quorepo.cluster.backup.archive import blob_copies
 from quorepo.cluster.raft import durable, journal, recovery
-from quorepo.storage.disk import inventory, layout, links, syncing, unsynced_packs
-from simulation.disk import Inode, VirtualDisk, VirtualPath
+from quorepo.cluster.tier import loading
+from quorepo.storage.disk import cold_folders, inventory, layout, links, syncing, unsynced_packs
+from simulation.disk import Inode, OpenFile, VirtualDisk, VirtualPath
+
+_MOUNTS = "/simulated/"
 
 
 class VirtualOs:
@@ -27,9 +31,30 @@ class VirtualOs:
     def __init__(self) -> None:
         self._open: dict[int, tuple[VirtualDisk, str, Inode | None]] = {}
         self._descriptors = itertools.count(1 << 20)
+        self.mounts: dict[str, VirtualDisk] = {}
+        self.path = types.SimpleNamespace(exists=self._exists, splitext=os.path.splitext)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(os, name)
+
+    def _mounted(self, path: Any) -> Any:
+        """The product keeps some paths as text."""
+        if isinstance(path, str) and path.startswith(_MOUNTS):
+            return VirtualPath(self.mounts[path.split("/")[2]], path)
+        return path
+
+    def _exists(self, path: Any) -> bool:
+        path = self._mounted(path)
+        return path.exists() if isinstance(path, VirtualPath) else os.path.exists(path)
+
+    def walk(self, folder: Any) -> Any:
+        """A virtual folder never looks empty, because it cannot be moved."""
+        return [(folder, [], ["file"])] if isinstance(folder, VirtualPath) else os.walk(folder)
+
+    def rmtree(self, folder: Any) -> None:
+        """In place of the module `shutil`."""
+        for path in folder.iterdir():
+            path.unlink()
 
     def open(self, path: Any, flags: int, mode: int = 0o777) -> int:
         if not isinstance(path, VirtualPath):
@@ -74,6 +99,8 @@ class VirtualOs:
         disk.truncate(name, inode, size)
 
     def pread(self, descriptor: int, size: int, offset: int) -> bytes:
+        if isinstance(descriptor, OpenFile):
+            return descriptor.getvalue()[offset : offset + size]
         if descriptor not in self._open:
             return os.pread(descriptor, size, offset)
         return bytes(self._file(descriptor)[1].data[offset : offset + size])
@@ -96,13 +123,14 @@ class VirtualOs:
             disk.sync(inode)
 
     def rename(self, old: Any, new: Any) -> None:
-        if isinstance(old, VirtualPath):
+        if isinstance(old := self._mounted(old), VirtualPath):
             old.disk.rename(str(old), str(new))
         else:
             os.rename(old, new)
 
     def unlink(self, path: Any) -> None:
-        if isinstance(path, VirtualPath):
+        if isinstance(path := self._mounted(path), VirtualPath):
+            path.disk.inode(str(path))  # raises FileNotFoundError
             path.disk.unlink(str(path))
         else:
             os.unlink(path)
@@ -121,6 +149,8 @@ class VirtualOs:
 
     def file(self, descriptor: Any, *arguments: Any, **options: Any) -> Any:
         """In place of `open`."""
+        if isinstance(descriptor, VirtualPath):
+            descriptor = self.open(descriptor, os.O_CREAT | os.O_TRUNC)
         if descriptor in self._open:
             return contextlib.closing(_File(self, descriptor))
         return open(descriptor, *arguments, **options)
@@ -128,6 +158,7 @@ class VirtualOs:
     def forget_all(self) -> None:
         """The processes that had virtual files open are gone."""
         self._open.clear()
+        self.mounts.clear()
 
 
 class _File:
@@ -189,16 +220,23 @@ _os = VirtualOs()
 _secrets = _CountedSecrets()
 
 
+def mount(disk: VirtualDisk, name: str) -> str:
+    """A folder on the disk whose paths may also be given as text."""
+    _os.mounts[name] = disk
+    return _MOUNTS + name
+
+
 def install(seed: int) -> None:
     """Puts the virtual system under the modules that write files; once per schedule."""
     _os.forget_all()
     _secrets.rng.seed(seed)
-    files = (layout, unsynced_packs)
-    for module in (durable, journal, syncing, inventory, links, *files):
+    files = (layout, unsynced_packs, blob_copies)
+    for module in (durable, journal, syncing, inventory, links, cold_folders, *files):
         vars(module)["os"] = _os
     for module in files:
         vars(module)["open"] = _os.file
         vars(module)["uuid"] = _secrets
+    vars(loading).update(uuid=_secrets, shutil=_os)
     vars(syncing)["_threads"] = _AtOnce()
     vars(recovery)["secrets"] = _secrets
     if not isinstance(vars(journal)["DirectoryLock"], _LockSwitch):

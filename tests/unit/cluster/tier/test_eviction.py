@@ -1,0 +1,168 @@
+"""The evictor's rules and its order, on real folders."""
+
+import asyncio
+import itertools
+import time
+
+import pytest
+from support.every_failpoint import at_every_failpoint
+from support.state.cached_replica import FILE_BYTES
+from support.state.swept_replica import GROUP
+
+from quorepo.cluster.tier import cached_disk
+from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.storage.errors import Unavailable
+
+
+class Killed(Exception):
+    pass
+
+
+async def evicted_in_turn(replica, is_here):
+    """Shrinks the disk file by file, and returns the keys of `is_here` as they go."""
+    order = []
+    async with replica.evicting(), asyncio.timeout(30):
+        for left in reversed(range(len(is_here))):
+            replica.disk_bytes = left * FILE_BYTES
+            while replica.low():
+                await asyncio.sleep(0.01)
+            (gone,) = (key for key in is_here if key not in order and not is_here[key]())
+            order.append(gone)
+    return order
+
+
+async def test_only_stored_packs_go_and_an_emptied_folder_goes_too(replica):
+    stored, young = await replica.stored("a"), replica.push("a", "young")
+    answer = await replica.evictor.evict_now("a")
+    assert (answer.evicted_bytes, answer.kept_bytes) == (FILE_BYTES, FILE_BYTES)
+    assert answer.why_kept == "a file is not stored yet"
+    assert [replica.has("a", one) for one in (stored, young)] == [False, True]
+    assert replica.held.digests(GROUP) == {young}
+    await replica.store_all("a")
+    await replica.evictor.evict_now("a")
+    assert not list(replica.layout.repositories.iterdir())
+    assert replica.has("a", replica.push("a", "after the folder"))
+
+
+async def test_the_row_is_durable_before_the_first_unlink(replica):
+    await replica.stored("a")
+    steps = []
+    replica.store.synced = lambda: steps.append("synced")
+    with at_every_failpoint(steps.append):
+        await replica.evictor.evict_now("a")
+    assert steps.index("synced") < steps.index("tier.evict.before_unlink")
+
+
+@pytest.mark.parametrize("need", ["is_pinned", "sent", "wanted"])
+async def test_a_pack_stays_for_the_log_and_for_snapshots(replica, need):
+    digest = await replica.stored("a")
+    setattr(replica, need, frozenset({digest}))
+    assert "the log still names" in (await replica.evictor.evict_now("a")).why_kept
+    assert replica.has("a", digest)
+    assert replica.held.has(GROUP, digest)
+    setattr(replica, need, frozenset())
+    assert (await replica.evictor.evict_now("a")).evicted_bytes == FILE_BYTES
+
+
+async def test_a_push_of_the_pack_at_the_last_moment_keeps_it(replica):
+    digest = await replica.stored("a")
+    await replica._cut_log(GROUP, len(replica.log.entries))
+    replica.before_last_look = lambda: replica.push("b", "a")
+    assert not (await replica.evictor.evict_now("a")).evicted_bytes
+    assert replica.has("a", digest)
+
+
+async def test_a_repository_in_use_stays_while_its_fork_goes(replica):
+    digest = await replica.stored("a")
+    replica.apply(log_pb2.ForkRepository(repository_id="b", source_id="a"))
+    async with replica.loader.for_check("a", (), is_whole=True, may_load=True):
+        assert (await replica.evictor.evict_now("a")).why_kept == "it is in use"
+        await replica.evictor.evict_now("b")
+    assert [replica.has(key, digest) for key in "ab"] == [True, False]
+
+
+@pytest.mark.parametrize("fault", ["lost", "marked"])
+async def test_a_copy_that_does_not_count_is_written_again_before_the_pack_goes(replica, fault):
+    digest = await replica.stored("a")
+    (copy,) = replica.copies()
+    if fault == "marked":
+        replica.stores.tier.mark(str(copy.relative_to(replica.tier).with_suffix("")), "expired")
+    else:
+        copy.unlink()
+    assert (await replica.evictor.evict_now("a")).evicted_bytes == FILE_BYTES
+    if fault == "marked":
+        copy.unlink()
+    await replica.load("a")
+    assert (replica.has("a", digest), replica.loaded_from("tier")) == (True, 1)
+
+
+async def test_a_damaged_pack_stays_if_the_tier_has_lost_its_copy(replica):
+    digest = await replica.stored("a")
+    replica.copies()[0].unlink()
+    replica.layout.pack_paths("a", digest)[1].write_bytes(b"rotten")
+    assert (await replica.evictor.evict_now("a")).why_kept == "the store lacks a file"
+
+
+async def test_a_wrong_place_frees_nothing(replica):
+    digest = await replica.stored("a")
+    with replica.unmounted(replica.tier):
+        with pytest.raises(Unavailable, match="not mounted"):
+            await replica.evictor.evict_now("a")
+        assert not list(replica.tier.iterdir())
+    assert replica.has("a", digest)
+
+
+async def test_deleted_repositories_go_first_then_units_used_once_then_the_least_recent(replica):
+    digests = {"once": await replica.cold("once")}
+    digests |= {key: await replica.stored(key) for key in ("old", "new", "deleted")}
+    oid = replica.add_lfs_file("new", "large")
+    await replica.store_all("new")
+    replica.delete("deleted")
+    for age_s, unit in enumerate(("new", oid, "old")):
+        replica.disk.note_use([unit], time.time() - 600 * age_s)
+    await replica.load("once")
+    await replica.restart()  # the order is on the disk
+    is_here = {key: lambda key=key: replica.has(key, digests[key]) for key in digests}
+    is_here["deleted"] = replica.layout.deleted_pack_paths("deleted", digests["deleted"])[0].exists
+    is_here["lfs"] = replica.layout.lfs_path(oid).exists
+    assert await evicted_in_turn(replica, is_here) == ["deleted", "once", "old", "lfs", "new"]
+    replica.disk_bytes = FILE_BYTES
+    replica.undelete("deleted")
+    await replica.load("deleted")
+    assert replica.has("deleted", digests["deleted"])
+
+
+@pytest.mark.parametrize("by", ["loads", "renewals"])
+async def test_a_repository_whose_lease_never_lapses_counts_as_used(replica, monkeypatch, by):
+    await replica.cold("busy")
+    now = time.monotonic()
+    monkeypatch.setattr(cached_disk, "time", type("Clock", (), {"monotonic": lambda: now}))
+    await replica.load("busy")
+    await replica.load("busy")  # the second request of one clone
+    mark = replica.disk.use_mark("busy")
+    assert mark.stat().st_mtime < time.time() - 3600
+    for _ in range(6):
+        now += cached_disk.LEASE_S - 1
+        if by == "loads":
+            await replica.load("busy")
+        else:
+            replica.loader.renew(core_pb2.RenewLeasesRequest(repository_ids=["busy"]))
+    await replica.disk.disk_threads.close()  # waits for them
+    assert mark.stat().st_mtime > time.time() - 3600
+
+
+async def test_an_eviction_that_is_killed_at_any_unlink_loses_nothing(replica):
+    digest = await replica.stored("a")
+    for survived in range(3):
+        count = itertools.count()
+
+        def kill(name, count=count, survived=survived):
+            if name == "tier.evict.before_unlink" and next(count) == survived:
+                raise Killed
+
+        with at_every_failpoint(kill), pytest.raises(Killed):
+            await replica.evictor.evict_now("a")
+        await replica.restart()
+        assert replica.held.has(GROUP, digest) == (survived == 0)
+        await replica.load("a")
+        assert replica.has("a", digest)
