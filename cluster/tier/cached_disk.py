@@ -82,6 +82,7 @@ class Leases:
     def __init__(self) -> None:
         self._ends: dict[Unit, tuple[float, int]] = {}  # monotonic time, and the state's generation
         self._pins: collections.Counter[Unit] = collections.Counter()
+        self._uses: dict[Unit, float] = {}  # when the present use of each ends
         self._tidied_at = 0.0
 
     def grant(self, units: Iterable[Unit], seconds: float, generation: int) -> None:
@@ -90,7 +91,16 @@ class Leases:
             self._ends[unit] = max(now + seconds, self._ends.get(unit, (0.0, 0))[0]), generation
         if now > self._tidied_at + LEASE_S:
             self._ends = {unit: end for unit, end in self._ends.items() if end[0] > now}
+            self._uses = {unit: end for unit, end in self._uses.items() if end > now}
             self._tidied_at = now
+
+    def begin_uses(self, units: Iterable[Unit]) -> list[Unit]:
+        """Returns the units whose use is new. The requests of one clone are one use, but a lease
+        that never lapses is many."""
+        now = time.monotonic()
+        new = [unit for unit in units if self._uses.get(unit, 0.0) <= now]
+        self._uses.update(dict.fromkeys(new, now + LEASE_S))
+        return new
 
     def is_valid(self, unit: Unit, generation: int) -> bool:
         """A snapshot brings packs without their files, so a lease holds for one generation."""

@@ -109,6 +109,8 @@ class Loader:
         units: list[Unit] = [*request.repository_ids, *request.lfs_oids]
         lost = {unit for unit in units if not disk.leases.is_valid(unit, disk.generation)}
         disk.leases.grant(set(units) - lost, seconds, disk.generation)
+        if new := disk.leases.begin_uses(set(units) - lost):
+            disk.disk_threads.soon(functools.partial(disk.note_use, new, time.time()))
         return core_pb2.RenewLeasesResponse(
             lease_ms=int(1000 * seconds),
             lost_repository_ids=[unit for unit in lost if isinstance(unit, str)],
@@ -168,12 +170,11 @@ class Loader:
 
     async def _lease(self, load: _Load) -> core_pb2.LoadResponse:
         disk, generation = self._disk, self._disk.generation
-        new = [unit for unit in load.units if not disk.leases.is_valid(unit, generation)]
         try:
             with disk.leases.pinned(load.units):
                 await self._load(load)
                 used_s = time.time() - (_FIRST_USE_AGE_S if load.total_bytes else 0)
-                await asyncio.to_thread(disk.note_use, new, used_s)
+                await asyncio.to_thread(disk.note_use, disk.leases.begin_uses(load.units), used_s)
                 disk.leases.grant(load.units, seconds := disk.lease_s(), generation)
         except (Unavailable, StorageFull) as error:
             return core_pb2.LoadResponse(problem=error.message)

@@ -31,7 +31,7 @@ FILE_BYTES = 1000  # of each LFS file, and of each pack with its index
 
 
 class CachedReplica(SweptReplica):
-    """Also stands in for the disk's measure, which counts packs and LFS files, and for the peers."""
+    """Also stands in for the peers, and for the disk's measure: it counts packs and LFS files."""
 
     reserve_bytes = 0
 
