@@ -446,7 +446,10 @@ _UNITS = "tests/unit/cluster/tier/"
 # real code that fails with it.
 FAILING_TESTS = {
     "tier S4: evicts by any place": f"{_UNITS}test_eviction.py::test_a_wrong_place_frees_nothing",
-    "tier S5: a backlog without a limit": "S5TEST",
+    "tier S5: a backlog without a limit": (
+        "tests/edge/writes/test_backlog_limit.py"
+        "::test_every_door_for_new_bytes_closes_at_the_limit_and_opens_again"
+    ),
     "tier E2: evicts a pack of a snapshot": (
         f"{_UNITS}test_eviction.py::test_a_pack_stays_for_the_log_and_for_snapshots"
     ),

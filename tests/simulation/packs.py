@@ -171,6 +171,8 @@ class PackFiles:
         entries = node.journal.read(group, first + 1, last + 1, 1 << 30) if last else ()
         for data, index, _ in entries:
             for need in node.world.pack_needs(data[9:]) if data[0] == 0 else ():
+                if self.held.is_expected(group, need.digest):
+                    continue  # an earlier entry has its bytes, and is applied again
                 if not {f"{need.digest.hex()}.pack", f"{need.digest.hex()}.idx"} <= files:
                     raise Violation(f"packs: {node} lacks a pack of entry {index} of its journal")
 

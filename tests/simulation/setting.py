@@ -78,7 +78,15 @@ class Setting:
         drawn = cls.draw(rng)
         if seed % TIER_EVERY:
             return drawn
-        return dataclasses.replace(drawn, tier=True, packs=True, compaction=True, replace_odds=0.15)
+        return dataclasses.replace(
+            drawn,
+            tier=True,
+            groups=(1,),
+            packs=True,
+            compaction=True,
+            replace_odds=0.15,
+            requests=drawn.requests - 60,  # the tier makes its own
+        )
 
     @classmethod
     def draw(cls, rng: random.Random) -> Setting:

@@ -56,12 +56,13 @@ class Tier:
         self._paused: list[log_pb2.Stored] = []
         self._restored: set[str] | None = None  # the copies that a second cluster counts on
         self._expiring: list[bytes] = []
+        self._mounts: list[TierStore] = []
 
     def stores_of_a_life(self) -> TierAndArchive:
         """Some lives begin with an empty mount."""
         is_wrong = not self._world.healed and self._rng.random() < 0.1
         tier = TierStore(cast(Any, MemoryBucket(self._rng) if is_wrong else self._bucket))
-        self._events.after(5.0, lambda: setattr(tier, "bucket", self._bucket))
+        self._mounts.append(tier)
         archive = Archive(cast(Any, self._backup)) if self._backup else None
         section: Any = types.SimpleNamespace(url="memory" if archive else "")
         stores = TierAndArchive(section, section)
@@ -246,7 +247,9 @@ class Tier:
 
     def heal(self) -> None:
         self._bucket.loss_odds = self._bucket.damage_odds = 0.0
-        self._events.run(5.0)  # stores are up again, and mounts are back
+        self._bucket.is_down = (self._backup or self._bucket).is_down = False
+        for store in self._mounts:
+            store.bucket = cast(Any, self._bucket)
 
     def check_at_rest(self) -> None:
         """A member can have every pack of every repository, whole."""
