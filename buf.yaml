@@ -45,6 +45,7 @@ lint:
       - protos/quorepo/v1/mirror.proto
       - protos/quorepo/v1/rule.proto
       - protos/quorepo/v1/user.proto
+      - protos/quorepo/v1/webhook.proto
     RPC_REQUEST_RESPONSE_UNIQUE:
       - protos/quorepo/internal
       - protos/quorepo/v1/access.proto
@@ -53,3 +54,4 @@ lint:
       - protos/quorepo/v1/mirror.proto
       - protos/quorepo/v1/rule.proto
       - protos/quorepo/v1/user.proto
+      - protos/quorepo/v1/webhook.proto

@@ -201,8 +201,9 @@ def _inherited(roles: Mapping[str, str], path: str) -> int:
 
 def _set_policy(context: Context, command: access_pb2.SetPolicy) -> Applied:
     path = _path(context, command.scope)
-    # A mirror rests while its repository is deleted, and is removed when that is for good.
-    if not path and (command.kind != MIRROR or command.record):
+    # A mirror or a webhook outlasts the deletion of its repository, which may be undone.
+    is_removal = command.kind in (MIRROR, WEBHOOK) and not command.record
+    if not (path or is_removal or command.kind == WEBHOOK_SKIP):
         return _missing("the repository was deleted")
     if command.kind == BINDING and not _has_issuer(context, issuer := command.name.split("/")[0]):
         return _missing(f"issuer {issuer!a} does not exist")

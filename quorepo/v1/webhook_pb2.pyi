@@ -33,15 +33,20 @@ class Webhook(_message.Message):
     REF_PATTERN_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     path: _builtins.str
+    """empty: its repository was deleted"""
     url: _builtins.str
+    """without the text of its query"""
     ref_pattern: _builtins.str
     """empty: all refs"""
     owner: _builtins.str
     """the user as whom it acts"""
     problem: _builtins.str
     """why it does not deliver; empty: none is known"""
+    repository_id: _builtins.str
+    """empty: the webhook is on a folder"""
     @_builtins.property
     def events(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """push, repository"""
@@ -56,10 +61,11 @@ class Webhook(_message.Message):
         ref_pattern: _builtins.str = ...,
         owner: _builtins.str = ...,
         problem: _builtins.str = ...,
+        repository_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "id", b"id", "owner", b"owner", "path", b"path", "problem", b"problem", "ref_pattern", b"ref_pattern", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "id", b"id", "owner", b"owner", "path", b"path", "problem", b"problem", "ref_pattern", b"ref_pattern", "repository_id", b"repository_id", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -84,7 +90,7 @@ class Delivery(_message.Message):
     repository: _builtins.str
     ref: _builtins.str
     state: _builtins.str
-    """delivered, failing, skipped; lost: stands for the events that a cut of the history took"""
+    """delivered, failing, skipped; lost: stands for the events that a cut or a purge took"""
     error: _builtins.str
     """of the last attempt; never quotes the answer"""
     attempts: _builtins.int
@@ -123,15 +129,18 @@ class AddWebhookRequest(_message.Message):
     SECRET_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
     REF_PATTERN_FIELD_NUMBER: _builtins.int
+    REPLACES_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     path: _builtins.str
     url: _builtins.str
-    """without a user, a password or a query"""
+    """without a user or a password; a query is never shown"""
     secret: _builtins.str
     """signs the requests; 16 to 1,024 characters"""
     ref_pattern: _builtins.str
     """such as main or refs/tags/*; empty: all refs"""
+    replaces: _builtins.str
+    """the id of a webhook that gets these values and the caller as its owner, and keeps its waiting events"""
     @_builtins.property
     def events(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """push, repository; empty: push"""
@@ -145,10 +154,11 @@ class AddWebhookRequest(_message.Message):
         secret: _builtins.str = ...,
         events: _abc.Iterable[_builtins.str] | None = ...,
         ref_pattern: _builtins.str = ...,
+        replaces: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "path", b"path", "ref_pattern", b"ref_pattern", "request_id", b"request_id", "secret", b"secret", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "path", b"path", "ref_pattern", b"ref_pattern", "replaces", b"replaces", "request_id", b"request_id", "secret", b"secret", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -164,7 +174,7 @@ class RemoveWebhookRequest(_message.Message):
     request_id: _builtins.str
     path: _builtins.str
     webhook: _builtins.str
-    """its id; empty: the only webhook of exactly this path"""
+    """its id; empty: the only webhook of exactly this path. With `/`, an id names a webhook of any path"""
     def __init__(
         self,
         *,

@@ -73,7 +73,7 @@ class WebhookServiceServicer:
     """
 
     def AddWebhook(self, request, context):
-        """Adds a webhook that acts as the caller. It gets every event from now on.
+        """Adds a webhook that acts as the caller. It gets every event from now on. Or replaces a webhook.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -87,7 +87,7 @@ class WebhookServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListWebhooks(self, request, context):
-        """The webhooks on a path and below it, without their secrets.
+        """The webhooks on a path and below it, without their secrets. `/` has those of deleted repositories too.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -38,11 +38,11 @@ class WebhookServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> WebhookServiceAsyncStub: ...
     AddWebhook: _grpc.UnaryUnaryMultiCallable[_webhook_pb2.AddWebhookRequest, _webhook_pb2.Webhook]
-    """Adds a webhook that acts as the caller. It gets every event from now on."""
+    """Adds a webhook that acts as the caller. It gets every event from now on. Or replaces a webhook."""
     RemoveWebhook: _grpc.UnaryUnaryMultiCallable[_webhook_pb2.RemoveWebhookRequest, _access_pb2.AccessChange]
     """Removes a webhook. Its waiting events are not sent."""
     ListWebhooks: _grpc.UnaryUnaryMultiCallable[_webhook_pb2.ListWebhooksRequest, _webhook_pb2.ListWebhooksResponse]
-    """The webhooks on a path and below it, without their secrets."""
+    """The webhooks on a path and below it, without their secrets. `/` has those of deleted repositories too."""
     GetDeliveries: _grpc.UnaryUnaryMultiCallable[_webhook_pb2.GetDeliveriesRequest, _webhook_pb2.GetDeliveriesResponse]
     """The oldest failing and the latest finished deliveries of a webhook, as of a few seconds ago."""
     SendDelivery: _grpc.UnaryUnaryMultiCallable[_webhook_pb2.SendDeliveryRequest, _webhook_pb2.Delivery]
@@ -56,11 +56,11 @@ class WebhookServiceAsyncStub(WebhookServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     AddWebhook: _aio.UnaryUnaryMultiCallable[_webhook_pb2.AddWebhookRequest, _webhook_pb2.Webhook]  # type: ignore[assignment]
-    """Adds a webhook that acts as the caller. It gets every event from now on."""
+    """Adds a webhook that acts as the caller. It gets every event from now on. Or replaces a webhook."""
     RemoveWebhook: _aio.UnaryUnaryMultiCallable[_webhook_pb2.RemoveWebhookRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
     """Removes a webhook. Its waiting events are not sent."""
     ListWebhooks: _aio.UnaryUnaryMultiCallable[_webhook_pb2.ListWebhooksRequest, _webhook_pb2.ListWebhooksResponse]  # type: ignore[assignment]
-    """The webhooks on a path and below it, without their secrets."""
+    """The webhooks on a path and below it, without their secrets. `/` has those of deleted repositories too."""
     GetDeliveries: _aio.UnaryUnaryMultiCallable[_webhook_pb2.GetDeliveriesRequest, _webhook_pb2.GetDeliveriesResponse]  # type: ignore[assignment]
     """The oldest failing and the latest finished deliveries of a webhook, as of a few seconds ago."""
     SendDelivery: _aio.UnaryUnaryMultiCallable[_webhook_pb2.SendDeliveryRequest, _webhook_pb2.Delivery]  # type: ignore[assignment]
@@ -77,7 +77,7 @@ class WebhookServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _webhook_pb2.AddWebhookRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_webhook_pb2.Webhook, _abc.Awaitable[_webhook_pb2.Webhook]]:
-        """Adds a webhook that acts as the caller. It gets every event from now on."""
+        """Adds a webhook that acts as the caller. It gets every event from now on. Or replaces a webhook."""
 
     @_abc_1.abstractmethod
     def RemoveWebhook(
@@ -93,7 +93,7 @@ class WebhookServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _webhook_pb2.ListWebhooksRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_webhook_pb2.ListWebhooksResponse, _abc.Awaitable[_webhook_pb2.ListWebhooksResponse]]:
-        """The webhooks on a path and below it, without their secrets."""
+        """The webhooks on a path and below it, without their secrets. `/` has those of deleted repositories too."""
 
     @_abc_1.abstractmethod
     def GetDeliveries(

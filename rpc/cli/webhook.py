@@ -21,7 +21,11 @@ if TYPE_CHECKING:
 _COLUMNS = ("id", "path", "url", "events", "ref_pattern", "owner", "problem")
 _DELIVERY_COLUMNS = ("id", "time", "event", "repository", "ref", "state", "attempts", "error")
 _id_option = click.option(
-    "--id", "webhook", default="", metavar="ID", help="Which webhook, if PATH has several."
+    "--id",
+    "webhook",
+    default="",
+    metavar="ID",
+    help="Which webhook, if PATH has several. With the PATH /, any webhook.",
 )
 
 
@@ -55,28 +59,41 @@ def command() -> None:
 @click.option(
     "--ref", "ref_pattern", default="", metavar="PATTERN", help="Only pushes to these refs."
 )
+@click.option(
+    "--replace",
+    "replaces",
+    default="",
+    metavar="ID",
+    help="Give this webhook all these values and you as its owner. Its waiting events stay.",
+)
 @request_id_option
 @common_options
 def add(path: str, url: str, secret_file: str, settings: Settings, **rest: Any) -> None:
     """Sends the events of PATH to URL, from now on.
 
     PATH is one repository (team/app), all below a path (team/), or all (/).
+    @FILE reads the URL from a file; use it if the URL holds a token.
 
     \b
     Example:
       quorepo webhook add team/ https://ci.example/hook --secret-file hook.secret
     """
     secret = read_secret(secret_file)
+    if url.startswith("@"):
+        url = read_secret(url[1:], "the file of the URL", "give the URL, or @ and a file with it")
     with api_client(settings) as client:
         added = client.webhooks.add(path, url, secret=secret, **rest)
-    emit_done(dataclasses.asdict(added), settings.output, f"added webhook {added.id} to {path}")
+    done = "replaced" if rest["replaces"] else "added"
+    emit_done(dataclasses.asdict(added), settings.output, f"{done} webhook {added.id} on {path}")
 
 
 @command.command("list")
 @click.argument("path", default="/")
 @common_options
 def list_(path: str, settings: Settings) -> None:
-    """Lists the webhooks on a path and below it, without secrets.
+    """Lists the webhooks on a path and below it, without secrets. The default is all.
+
+    A webhook without a path belongs to a deleted repository.
 
     \b
     Example:
@@ -143,7 +160,7 @@ def deliveries(path: str, webhook: str, settings: Settings) -> None:
 @_id_option
 @common_options
 def redeliver(path: str, delivery: str, webhook: str, settings: Settings) -> None:
-    """Sends a listed delivery once more, with the same id.
+    """Sends one of the listed deliveries once more, with the same id. Older ones cannot be sent.
 
     \b
     Example:

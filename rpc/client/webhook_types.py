@@ -19,6 +19,7 @@ class Webhook:
     ref_pattern: str
     owner: str
     problem: str
+    repository_id: str
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -64,7 +64,7 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                mirror_sender         disk, lfs_files, reads, workers
     webhooks   webhook_pages         directory, guard, reads, visible_refs, visible_repositories
                courier               directory, guard, history, owners, reads, silence,
-                                     webhook_sender
+                                     webhook_pages, webhook_sender
                dispatch              access_changes, core, courier, directory, reads, silence,
                                      webhook_pages
     mirrors    permits               directory, owners, reads, silence
@@ -495,8 +495,9 @@ class Edge:
             self.visible_refs, self.visible_repositories, config.git.hidden_prefixes,
         )
         self.courier = Courier(
-            GithubEvents(self.history, config.advertise), self.directory, self.guard, self.owners,
-            self.reads, self.webhook_sender, self.silence, self.clock, self.metrics,
+            GithubEvents(self.history, config.advertise, config.git.hidden_prefixes),
+            self.directory, self.guard, self.owners, self.webhook_pages, self.reads,
+            self.webhook_sender, self.silence, self.clock, self.metrics,
         )
         self.dispatch = Dispatch(
             self.access_changes, self.core, self.courier, self.directory, self.webhook_pages,

@@ -41,7 +41,7 @@ def node(api):
 
 @pytest.fixture(scope="module")
 def bodies(node):
-    return GithubEvents(node.edge.history, node.edge.config.advertise)
+    return GithubEvents(node.edge.history, node.edge.config.advertise, ())
 
 
 @pytest.fixture(scope="module")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hmac
 import json
 import threading
 from collections.abc import Callable, Iterator
@@ -17,6 +18,8 @@ class Request(NamedTuple):
     id: str
     body: dict[str, Any]
     status: int
+    target: str  # the path and the query
+    is_signed_with: Callable[[str], bool]
 
 
 class Receiver(ThreadingHTTPServer):
@@ -44,10 +47,16 @@ class _Handler(BaseHTTPRequestHandler):
     server: Receiver
 
     def do_POST(self) -> None:
-        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        status = self.server.status(body)
+        content, headers = self.rfile.read(int(self.headers["Content-Length"])), self.headers
+        status = self.server.status(body := json.loads(content))
+
+        def is_signed_with(secret: str) -> bool:
+            digest = hmac.digest(secret.encode(), content, "sha256").hex()
+            return headers["X-Hub-Signature-256"] == f"sha256={digest}"
+
+        request = Request(headers["X-GitHub-Delivery"], body, status, self.path, is_signed_with)
         with self.server.changed:
-            self.server.requests.append(Request(self.headers["X-GitHub-Delivery"], body, status))
+            self.server.requests.append(request)
             self.server.changed.notify_all()
         self.send_response(status)
         self.send_header("Location", self.server.url)

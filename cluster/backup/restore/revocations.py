@@ -222,21 +222,27 @@ class _Comparison:
                 yield f"the past of {self._path(scope) or scope} is closed to its readers", None
 
     def _webhooks_and_mirrors(self) -> _Changes:
-        """A webhook that has changed since goes too: its old URL or secret may have been given up.
+        """A replaced webhook gets its later record: its old URL or secret may have been given up.
         A changed mirror stays, because it waits for an admin, and its refs must stay shut."""
         query = "SELECT kind, scope, name, record FROM policies WHERE kind IN ('webhook', 'mirror')"
-        there = {row[:3] for row in self._later.execute(query)}
+        there = {row[:3]: row[3] for row in self._later.execute(query)}
         for kind, scope, name, _ in self._lacking(query):
-            causes = [f"{kind} remove", *(["webhook set"] if kind == "webhook" else [])]
-            is_named = any((cause, name, scope) in self._events for cause in causes)
-            is_lost = kind == "webhook" or (kind, scope, name) not in there
-            if is_named or (self._descends and is_lost):
-                # A command would refuse a deleted repository.
-                self._own.execute(
-                    "DELETE FROM policies WHERE kind = ? AND scope = ? AND name = ?",
+            later, what = there.get((kind, scope, name)), f"{kind} {name} on "
+            what += self._path(scope) or scope
+            # A command would refuse a deleted repository.
+            if (f"{kind} remove", name, scope) in self._events or (self._descends and not later):
+                self._own.execute(  # with its notes and skips
+                    "DELETE FROM policies WHERE kind GLOB ?1 || '*' AND scope = ?2"
+                    " AND (name = ?3 OR (?1 = 'webhook' AND name GLOB ?3 || '/*'))",
                     (kind, scope, name),
                 )
-                yield f"{kind} {name} on {self._path(scope) or scope} is removed", None
+                yield f"{what} is removed", None
+            elif kind == "webhook" and later and self._happened("webhook set", name, scope):
+                self._own.execute(
+                    "UPDATE policies SET record = ? WHERE kind = ? AND scope = ? AND name = ?",
+                    (later, kind, scope, name),
+                )
+                yield f"{what} has its later URL, secret and owner", None
 
 
 def _timeline_ends(state: Connection) -> dict[int, int]:

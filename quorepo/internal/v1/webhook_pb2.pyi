@@ -21,7 +21,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class StoredWebhook(_message.Message):
-    """Never changes."""
+    """Only an admin changes it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -32,6 +32,7 @@ class StoredWebhook(_message.Message):
     OWNER_FIELD_NUMBER: _builtins.int
     START_FIELD_NUMBER: _builtins.int
     url: _builtins.str
+    """its query is a secret"""
     secret: _builtins.str
     ref_pattern: _builtins.str
     owner: _builtins.bytes

@@ -112,7 +112,9 @@ def list_(path: str, settings: Settings) -> None:
     emit_rows(documents, settings.output, _COLUMNS)
 
 
-def read_secret(name: str) -> str:
+def read_secret(
+    name: str, what: str = "--secret-file", advice: str = "make one: openssl rand -hex 32 > FILE"
+) -> str:
     """The error does not quote the name, which may be the secret itself by mistake."""
     try:
         with click.open_file(name, encoding="utf-8") as file:
@@ -120,7 +122,7 @@ def read_secret(name: str) -> str:
     except (OSError, UnicodeDecodeError) as error:
         why = error.strerror if isinstance(error, OSError) else "it is no text"
         raise Failure(
-            f"cannot read --secret-file: {why}; nothing was tried",
-            next_step="make one: openssl rand -hex 32 > FILE",
+            f"cannot read {what}: {why}; nothing was tried",
+            next_step=advice,
             exit_code=EXIT_USAGE,
         ) from None

@@ -16,7 +16,8 @@ from quorepo.v1 import webhook_pb2 as pb
 class Webhooks:
     """Calls of WebhookService, for admins of the path. All raise `quorepo.errors.ApiError`.
 
-    `webhook` is an id. It may be left out if the path has only one webhook.
+    `webhook` is an id. It may be left out if the path has only one webhook. With the path `/`,
+    it names a webhook of any path, or of a deleted repository.
     """
 
     def __init__(self, calls: Calls) -> None:
@@ -30,9 +31,13 @@ class Webhooks:
         secret: str,
         events: Sequence[str] = ("push",),
         ref_pattern: str = "",
+        replaces: str = "",
         request_id: str | None = None,
     ) -> Webhook:
-        """Adds a webhook to `team/app`, `team/` or `/`. `events`: "push", "repository"."""
+        """Adds a webhook to `team/app`, `team/` or `/`. `events`: "push", "repository".
+
+        The webhook with the id `replaces` gets these values instead, and keeps its waiting events.
+        """
         request = pb.AddWebhookRequest(
             request_id=codecs.request_uuid(request_id),
             path=path,
@@ -40,13 +45,14 @@ class Webhooks:
             secret=secret,
             events=[events] if isinstance(events, str) else events,
             ref_pattern=ref_pattern,
+            replaces=replaces,
         )
         return taken(Webhook, await self._calls.unary(request))
 
     async def remove(
         self, path: str, webhook: str = "", *, request_id: str | None = None
     ) -> AccessChange:
-        """Removes a webhook of exactly this path. Its waiting events are not sent."""
+        """Removes a webhook. Its waiting events are not sent."""
         request = pb.RemoveWebhookRequest(
             request_id=codecs.request_uuid(request_id), path=path, webhook=webhook
         )

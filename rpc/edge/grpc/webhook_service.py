@@ -33,6 +33,7 @@ _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
 _SECRET_CHARACTERS_MIN, _SECRET_CHARACTERS_MAX = 16, 1024
 _PER_PATH_MAX = 50
 _EVENTS = ("push", "repository")
+_HIDDEN_QUERY = "?<hidden query>"  # with a blank, so that a copy of it is refused as a URL
 
 
 class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
@@ -62,29 +63,25 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         stored = _checked(request, self._callbacks_config)
         stored.owner = self._owners.record(caller())
         request.request_id = str(request_uuid(request.request_id))
-        name = hashlib.sha256(request.request_id.encode()).hexdigest()[:12]
-        others = self._ids(place)
-        if name not in others and len(others) >= _PER_PATH_MAX:
-            raise LimitExceeded(
-                f"{place.path!r} has {_PER_PATH_MAX} webhooks already",
-                limit="webhooks of a path",
-                next_step="remove one",
-            )
-        stored.start = (await self._pages.stream()).cursor.packed()
-        record = stored.SerializeToString()
-        policy = SetPolicy(
-            kind=WEBHOOK, scope=place.scopes[0], name=name, record=record, summary=stored.url
-        )
+        if request.replaces:
+            former, stored.start, _ = await self._found(place, request.replaces)
+            scope, name = former.scope, former.id
+        else:
+            scope, name = place.scopes[0], self._new_id(place, request.request_id)
+            stored.start = (await self._pages.stream()).cursor.packed()
+        webhook = records.Webhook(scope, name, stored)
+        shown, record = _shown(self._courier.path_of(webhook), webhook), stored.SerializeToString()
+        policy = SetPolicy(kind=WEBHOOK, scope=scope, name=name, record=record, summary=shown.url)
         await self._access_calls.commit(request, context, ChangeAccess(set_policy=policy))
-        return _shown(place.path, name, stored)
+        return shown
 
     async def RemoveWebhook(
         self, request: pb.RemoveWebhookRequest, context: Context
     ) -> access_pb2.AccessChange:
         """The log judges whether it exists, so that a repeat gets the first answer."""
         place = await self._guard.administered(caller(), request.path)
-        name = request.webhook[:64] or self._only(place)
-        change = ChangeAccess(set_policy=SetPolicy(kind=WEBHOOK, scope=place.scopes[0], name=name))
+        scope, name = await self._key(place, request.webhook)
+        change = ChangeAccess(set_policy=SetPolicy(kind=WEBHOOK, scope=scope, name=name))
         return (await self._access_calls.commit(request, context, change))[0]
 
     async def ListWebhooks(
@@ -96,17 +93,16 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         key = PageKey("webhooks", place.path)
         path, _, name = key.key(request.page_token).decode(errors="replace").partition("\0")
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
-        around = WEBHOOK, place.path, place.scopes[:1], (path, name), size + 1
-        rows = await directory.many_rows(access_lookups.policies_around, *around)
-        states = {name: state for _, name, state in await directory.many_rows(records.states)}
+        rows = await directory.many_rows(records.listed, place.path, (path, name), size + 1)
+        paths = {(scope, name): path for path, scope, name in rows[:size]}
         skips = set(await directory.many_rows(records.skipped))
         answer = pb.ListWebhooksResponse()
-        for path, name, record in rows[:size]:
-            shown = _shown(path, name, StoredWebhook.FromString(record))
-            if name in states:
-                shown.problem = records.problem_of(states[name], skips, directory.now_ms())
+        for webhook, _, state in await directory.many_rows(records.saved, list(paths)):
+            shown = _shown(paths[webhook.scope, webhook.id], webhook)
+            shown.problem = records.problem_of(state, skips, directory.now_ms())
             answer.webhooks.append(shown)
         if len(rows) > size:
+            path, _, name = rows[size - 1]
             answer.next_page_token = key.token(f"{path}\0{name}".encode())
         return answer
 
@@ -114,14 +110,16 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         self, request: pb.GetDeliveriesRequest, context: Context
     ) -> pb.GetDeliveriesResponse:
         """From the saved state."""
-        _, _, state = await self._found(request.path, request.webhook)
+        place = await self._guard.administered(caller(), request.path)
+        _, _, state = await self._found(place, request.webhook)
         lost = [state.lost] if state.lost.id else []
         listed = [entry.delivery for entry in self._readable(state)]
         return pb.GetDeliveriesResponse(deliveries=lost + listed)
 
     async def SendDelivery(self, request: pb.SendDeliveryRequest, context: Context) -> pb.Delivery:
         """A receiver's failure is the answer, not an error."""
-        place, webhook, state = await self._found(request.path, request.webhook)
+        place = await self._guard.administered(caller(), request.path)
+        webhook, _, state = await self._found(place, request.webhook)
         due = await self._due(webhook, state, request.delivery) if request.delivery else None
         ping = pb.Delivery(id=str(request_uuid(request.request_id)), event="ping")
         ping.time.FromMilliseconds(self._directory.now_ms())
@@ -129,7 +127,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         delivery.state, delivery.attempts = "delivered", 1
         try:
             if due is None:
-                await self._courier.ping(webhook, place.path, ping.id)
+                await self._courier.ping(webhook, ping.id)
             elif not await self._courier.send(webhook, due):
                 raise NotFound("the webhook's owner may not read that repository any more")
         except Unavailable as error:
@@ -140,7 +138,8 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         self, request: pb.SkipDeliveryRequest, context: Context
     ) -> access_pb2.AccessChange:
         """The delivering node notices the skip before its next attempt."""
-        _, webhook, state = await self._found(request.path, request.webhook)
+        place = await self._guard.administered(caller(), request.path)
+        webhook, _, state = await self._found(place, request.webhook)
         known = {state.lost.id, *(entry.delivery.id for entry in self._readable(state))}
         if not request.delivery or request.delivery not in known:
             raise _unlisted()
@@ -153,6 +152,23 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         rows = self._directory.rows(access_lookups.policies_on, WEBHOOK, place.scopes[:1])
         return [row.name for row in rows]
 
+    def _new_id(self, place: Place, request_id: str) -> str:
+        name, others = hashlib.sha256(request_id.encode()).hexdigest()[:12], self._ids(place)
+        if name not in others and len(others) >= _PER_PATH_MAX:
+            raise LimitExceeded(
+                f"{place.path!r} has {_PER_PATH_MAX} webhooks already",
+                limit="webhooks of a path",
+                next_step="remove one",
+            )
+        return name
+
+    async def _key(self, place: Place, name: str) -> tuple[str, str]:
+        """Scope and id. `/` reaches every webhook, because a deleted repository has no path."""
+        scope, name = place.scopes[0], name[:64]
+        if name and scope == "/":
+            scope = min(await self._directory.many_rows(records.scopes_of, name), default=scope)
+        return scope, name or self._only(place)
+
     def _only(self, place: Place) -> str:
         ids = self._ids(place)
         if len(ids) > 1:
@@ -161,11 +177,9 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
             )
         return "".join(ids)
 
-    async def _found(self, path: str, name: str) -> tuple[Place, records.Webhook, WebhookState]:
-        place = await self._guard.administered(caller(), path)
-        key = place.scopes[0], name or self._only(place)
-        for webhook, _, state in await self._directory.many_rows(records.saved, [key]):
-            return place, webhook, state
+    async def _found(self, place: Place, name: str) -> tuple[records.Webhook, bytes, WebhookState]:
+        for found in await self._directory.many_rows(records.saved, [await self._key(place, name)]):
+            return found
         raise NotFound(
             f"there is no such webhook on exactly {place.path!r}", next_step="quorepo webhook list"
         )
@@ -183,7 +197,8 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         entry = next((each for each in self._readable(state) if each.delivery.id == wanted), None)
         if entry is None:
             raise _unlisted()
-        stream, cursor, has_more = await self._pages.stream(), parsed(entry.cursor), True
+        stream, has_more = await self._pages.stream(), True
+        cursor, _ = await self._pages.continued(stream, parsed(entry.cursor))
         while has_more:
             items, cursor, has_more = await self._pages.after(stream, cursor)
             for item in items:
@@ -199,11 +214,14 @@ def _unlisted() -> NotFound:
     return NotFound("the webhook lists no such delivery", next_step="quorepo webhook deliveries")
 
 
-def _shown(path: str, name: str, stored: StoredWebhook) -> pb.Webhook:
+def _shown(path: str, webhook: records.Webhook) -> pb.Webhook:
+    stored = webhook.stored
+    url, _, query = stored.url.partition("?")
     return pb.Webhook(
-        id=name,
+        id=webhook.id,
         path=path,
-        url=stored.url,
+        repository_id="" if webhook.scope.endswith("/") else webhook.scope,
+        url=url + _HIDDEN_QUERY if query else url,
         events=stored.events,
         ref_pattern=stored.ref_pattern,
         owner=owner_name(stored.owner),
@@ -211,7 +229,12 @@ def _shown(path: str, name: str, stored: StoredWebhook) -> pb.Webhook:
 
 
 def _checked(request: pb.AddWebhookRequest, config: CallbacksSection) -> StoredWebhook:
-    check_url(request.url, "check the signature of the requests instead")
+    if request.url.endswith(_HIDDEN_QUERY):
+        raise InvalidArgument("url is as a listing shows it", next_step="give its real query")
+    if "#" in request.url:
+        raise InvalidArgument("url must not have a fragment")
+    # A query is allowed here, and has to pass the checks of a path.
+    check_url(request.url.replace("?", "/"), "check the signature of the requests instead")
     if urlsplit(request.url).scheme == "http" and not config.allow_http:
         raise InvalidArgument(
             "webhooks are sent over https only",

@@ -13,14 +13,18 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.rights import Identity, Place
 from quorepo.rpc.edge.webhooks.github_events import GithubEvents, Message
-from quorepo.rpc.edge.webhooks.pages import Due
+from quorepo.rpc.edge.webhooks.pages import Due, Pages
 from quorepo.rpc.edge.webhooks.records import Webhook
 from quorepo.rpc.edge.webhooks.signatures import signed_headers
-from quorepo.storage.errors import Unavailable
+from quorepo.storage.errors import NotFound, PermissionDenied, Unavailable
 from quorepo.v1.event_pb2 import Event
 from quorepo.v1.webhook_pb2 import Delivery
 
 _TIMEOUT_S = 10.0
+
+
+class Purged(NotFound):
+    """A purge took the refs that a delivery would name."""
 
 
 def delivery_of(due: Due) -> Delivery:
@@ -43,6 +47,7 @@ class Courier:
         directory: Directory,
         guard: Guard,
         owners: Owners,
+        pages: Pages,
         reads: Reads,
         sender: Sender,
         silence: Silence,
@@ -53,25 +58,38 @@ class Courier:
         self._directory = directory
         self._guard = guard
         self._owners = owners
+        self._pages = pages
         self._reads = reads
         self._sender = sender
         self._silence = silence
         self._clock = clock
         self._metrics = metrics
 
-    def owner(self, webhook: Webhook, last_path: str = "") -> Identity:
-        """Raises PermissionDenied if the owner's right has ended, or Unavailable."""
-        place = Place(webhook.scope)
-        if not webhook.scope.endswith("/"):
-            place = Place(self._path(webhook.scope) or last_path or "/", webhook.scope)
-        return self._owners.admin_of(webhook.stored.owner, place)
+    def owner(self, webhook: Webhook, last_path: str = "") -> Identity | None:
+        """None: the webhook's repository was deleted, and the owner's right went with it.
+
+        Raises PermissionDenied if the owner's right has ended otherwise, or Unavailable.
+        """
+        scope, record = webhook.scope, webhook.stored.owner
+        if scope.endswith("/"):
+            return self._owners.admin_of(record, Place(scope))
+        path = self._path(scope)
+        try:
+            return self._owners.admin_of(record, Place(path or last_path or "/", scope))
+        except PermissionDenied:
+            if path:
+                raise
+            return None
 
     async def send(self, webhook: Webhook, due: Due) -> bool:
         """False: the owner may not know of the event. Raises a QuorepoError that says why not."""
         event, key = Event(), due.event.repository_id
         event.CopyFrom(due.event)
         event.path = self._path(key) or event.path
-        owner = self.owner(webhook, event.path)
+        if due.change and not self._path(key) and key in await self._pages.purged():
+            raise Purged("the repository was purged")
+        if (owner := self.owner(webhook, event.path)) is None:
+            return False
         for name in ("path", "old_path", "new_path"):
             path = getattr(event, name)
             if path and not self._guard.may(owner, "read", Place(path, key)):
@@ -90,10 +108,15 @@ class Courier:
             await self._post(webhook, due.id, message)
         return message is not None
 
-    async def ping(self, webhook: Webhook, path: str, delivery_id: str) -> None:
+    async def ping(self, webhook: Webhook, delivery_id: str) -> None:
         """Raises as `send`."""
-        self.owner(webhook)
-        await self._post(webhook, delivery_id, self._bodies.ping(path))
+        if self.owner(webhook) is None:
+            raise NotFound("the webhook's repository was deleted")
+        await self._post(webhook, delivery_id, self._bodies.ping(self.path_of(webhook) or "/"))
+
+    def path_of(self, webhook: Webhook) -> str:
+        """Empty if the webhook's repository was deleted."""
+        return webhook.scope if webhook.scope.endswith("/") else self._path(webhook.scope)
 
     async def _post(self, webhook: Webhook, delivery_id: str, message: Message) -> None:
         if reason := await self._silence.reason():

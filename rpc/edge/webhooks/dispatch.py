@@ -6,12 +6,13 @@ Must not know what a request looks like. See rpc/DESIGN.md, "Webhooks".
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
-import uuid
 from collections import defaultdict
 
-from quorepo.internal.v1.access_pb2 import ChangeAccess, NoteDeliveries
+from quorepo.cluster.state.access_schema import WEBHOOK
+from quorepo.internal.v1.access_pb2 import ChangeAccess, NoteDeliveries, SetPolicy
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.silence import Silence
@@ -25,9 +26,8 @@ from quorepo.rpc.edge.webhooks import records
 from quorepo.rpc.edge.webhooks.courier import Courier
 from quorepo.rpc.edge.webhooks.outbox import Outbox
 from quorepo.rpc.edge.webhooks.pages import Item, Page, Pages
-from quorepo.storage.errors import FatalError, PermissionDenied, QuorepoError, Unavailable
+from quorepo.storage.errors import FatalError, NotFound, PermissionDenied, QuorepoError, Unavailable
 from quorepo.storage.logs import fields
-from quorepo.v1.webhook_pb2 import Delivery
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +64,7 @@ class Dispatch:
         self._silence = silence
         self._origins = origins
         self._node = node
-        self._outboxes: dict[tuple[str, str], Outbox] = {}
+        self._outboxes: dict[records.Row, Outbox] = {}
         self._skips: set[str] = set()
         self._judged = -_HEALTH_S
         self.stuck: list[str] = []  # by the saved states, so every node names the same webhooks
@@ -85,7 +85,7 @@ class Dispatch:
 
     async def _should_deliver(self) -> bool:
         directory = self._directory
-        if not await directory.many_rows(records.webhook_keys):
+        if not await directory.many_rows(records.stored_rows, 1):
             self.stuck = []
             return False
         if time.monotonic() - self._judged >= _HEALTH_S:
@@ -137,27 +137,22 @@ class Dispatch:
                 behind = [box for box in behind if box not in takers]
 
     async def _load(self, tasks: asyncio.TaskGroup, stream: EventStream) -> None:
+        """A replaced webhook has another row, so it begins again at its saved cursor."""
         directory, outboxes = self._directory, self._outboxes
-        keys = set(await directory.many_rows(records.webhook_keys))
+        rows = set(await directory.many_rows(records.stored_rows))
         self._skips.update(await directory.many_rows(records.skipped))
-        for key in outboxes.keys() - keys:
-            outboxes.pop(key).close()
-        new = sorted(keys - outboxes.keys())
-        for webhook, cursor, state in await directory.many_rows(records.saved, new):
+        for row in outboxes.keys() - rows:
+            outboxes.pop(row).close()
+        new = {row[:2]: row for row in rows - outboxes.keys()}
+        for webhook, cursor, state in await directory.many_rows(records.saved, list(new)):
             box = Outbox(self._courier, tasks, self._skips, webhook, parsed(cursor), state)
             await self._continue(stream, box)
-            outboxes[webhook.scope, webhook.id] = box
+            outboxes[new[webhook.scope, webhook.id]] = box
 
     async def _continue(self, stream: EventStream, box: Outbox) -> None:
         box.read_to, was_cut = await self._pages.continued(stream, box.read_to)
         if was_cut:
-            self._note_loss(box, "a cut of the history")
-
-    def _note_loss(self, box: Outbox, cause: str) -> None:
-        why = f"{cause} took events that were not delivered"
-        box.lost = Delivery(id=str(uuid.uuid4()), state="lost", error=why)
-        box.lost.time.FromMilliseconds(self._directory.now_ms())
-        log.error("webhook lost events", extra=fields(webhook=box.webhook.id, cause=cause))
+            box.note_loss("a cut of the history", self._directory.now_ms())
 
     def _hand_out(self, page: Page, erased: list[Item], takers: set[Outbox]) -> None:
         by_scope = defaultdict(list)
@@ -167,7 +162,7 @@ class Dispatch:
             for box in (box for scope in item.scopes for box in by_scope.get(scope, ())):
                 if _later(item.after, box.read_to) != box.read_to:
                     if item in erased and "push" in box.webhook.stored.events:
-                        self._note_loss(box, "a purge")
+                        box.note_loss("a purge", item.event.time.ToMilliseconds())
                     own = item._replace(before=_later(item.before, box.read_to))
                     for due in self._pages.due(box.webhook, own):
                         box.add(due)
@@ -181,8 +176,11 @@ class Dispatch:
             if with_idle := time.monotonic() - idle_saved >= _IDLE_SAVE_S:
                 idle_saved = time.monotonic()
             notes, size = list[NoteDeliveries.Note](), 0
+            purged = await self._pages.purged()
             for box in list(self._outboxes.values()):
-                if note := self._note(box, with_idle):
+                if box.webhook.scope in purged:
+                    await self._remove(box.webhook)
+                elif note := self._note(box, purged, with_idle):
                     notes.append(note)
                     size += note.ByteSize()
                 if size >= _NOTES_PER_ENTRY_BYTES:
@@ -191,14 +189,14 @@ class Dispatch:
             if notes:
                 await self._save(notes)
 
-    def _note(self, box: Outbox, with_idle: bool) -> NoteDeliveries.Note | None:
+    def _note(self, box: Outbox, purged: set[str], with_idle: bool) -> NoteDeliveries.Note | None:
         """Counts as saved: if the entry fails, all outboxes begin again from the directory."""
         try:
             self._courier.owner(box.webhook)
             box.stopped = ""
         except PermissionDenied as error:
             box.stopped = error.message
-        cursor, state = box.cursor, box.state().SerializeToString()
+        cursor, state = box.cursor, box.state(purged).SerializeToString()
         is_news = state != box.saved_state
         if not is_news and not (with_idle and cursor != box.saved_cursor):
             return None
@@ -211,7 +209,15 @@ class Dispatch:
         )
 
     async def _save(self, notes: list[NoteDeliveries.Note]) -> None:
-        change = ChangeAccess(note_deliveries=NoteDeliveries(notes=notes))
+        await self._propose(ChangeAccess(note_deliveries=NoteDeliveries(notes=notes)))
+
+    async def _remove(self, webhook: records.Webhook) -> None:
+        """A purge is an entry of the storage group, which cannot change the directory."""
+        removal = SetPolicy(kind=WEBHOOK, scope=webhook.scope, name=webhook.id)
+        with contextlib.suppress(NotFound):  # an admin was quicker
+            await self._propose(ChangeAccess(set_policy=removal))
+
+    async def _propose(self, change: ChangeAccess) -> None:
         await self._access_changes.propose(change, self._origins.new(f"node:{self._node.name}"))
 
 

@@ -9,6 +9,7 @@ import json
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
+from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -41,7 +42,10 @@ class Message(NamedTuple):
 class GithubEvents:
     """Lives in the edge's event loop."""
 
-    def __init__(self, history: HistoryReads, advertise: AdvertiseSection) -> None:
+    def __init__(
+        self, history: HistoryReads, advertise: AdvertiseSection, hidden: tuple[bytes, ...]
+    ) -> None:
+        self._hidden = hidden
         self._history = history
         self._advertise = advertise
 
@@ -76,7 +80,7 @@ class GithubEvents:
         repository = self._repository(view, event.new_path or event.path)
         body: dict[str, Any] = {"action": _ACTIONS[event.kind], "repository": repository}
         if event.kind == Event.KIND_HEAD_CHANGED:
-            repository["default_branch"] = _branch(event.head)
+            repository["default_branch"] = self._branch(event.head)
         if event.old_path:
             former = {"name": {"from": event.old_path.rpartition("/")[2]}}
             body["changes"] = {"repository": {**former, "full_name": {"from": event.old_path}}}
@@ -115,23 +119,22 @@ class GithubEvents:
         url, ssh = f"{self._advertise.base_url}/{quote(path)}", self._advertise.ssh_address
         return {
             "name": name,
-            "full_name": path,
+            "full_name": f"{folder}/{name}",  # Tekton's interceptor fails without a slash
             "owner": {"name": folder, "login": folder},
             "html_url": url,
             "url": url,
             "clone_url": f"{url}.git",
             "ssh_url": ssh and f"ssh://git@{ssh}/{quote(path)}.git",
-            "default_branch": "" if view is None else _branch(view.head),
+            "default_branch": "" if view is None else self._branch(view.head),
         }
+
+    def _branch(self, head: bytes) -> str:
+        return "" if is_hidden(head, self._hidden) else _text(head.removeprefix(b"refs/heads/"))
 
 
 def _text(name: bytes) -> str:
     """No ref's name has a backslash, so an escaped name cannot be that of another ref."""
     return name.decode(errors="backslashreplace")
-
-
-def _branch(head: bytes) -> str:
-    return _text(head.removeprefix(b"refs/heads/"))
 
 
 def _message(kind: str, body: dict[str, Any]) -> Message:

@@ -9,16 +9,18 @@ import asyncio
 import itertools
 import logging
 import random
+import uuid
 from collections import deque
 from collections.abc import Container
 
 from quorepo.internal.v1.webhook_pb2 import WebhookState
 from quorepo.rpc.edge.events.event_cursors import Cursor
-from quorepo.rpc.edge.webhooks.courier import Courier, delivery_of
+from quorepo.rpc.edge.webhooks.courier import Courier, Purged, delivery_of
 from quorepo.rpc.edge.webhooks.pages import Due
 from quorepo.rpc.edge.webhooks.records import Webhook
 from quorepo.storage.errors import FatalError, QuorepoError
 from quorepo.storage.logs import fields
+from quorepo.v1.webhook_pb2 import Delivery
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +48,7 @@ class Outbox:
         self.webhook = webhook
         self.read_to = cursor  # every event up to here is waiting or finished
         self.saved_cursor, self.saved_state = cursor, state.SerializeToString()
-        self.lost = state.lost
+        self._lost = state.lost
         self.stopped = state.stopped
         self._finished = deque(state.finished, _LISTED)
         self._waiting: dict[str, Due] = {}  # by id, in the order of the history
@@ -79,14 +81,26 @@ class Outbox:
         for _, task in self._lanes.values():
             task.cancel()
 
-    def state(self) -> WebhookState:
-        """What other nodes should know."""
+    def note_loss(self, cause: str, time_ms: int) -> None:
+        """Each loss has a new id, so that a skip acknowledges no later loss."""
+        why = f"{cause} took events that were not delivered"
+        if why != self._lost.error or self._lost.id in self._skips:
+            log.error("webhook lost events", extra=fields(webhook=self.webhook.id, cause=cause))
+        self._lost = Delivery(id=str(uuid.uuid4()), state="lost", error=why)
+        self._lost.time.FromMilliseconds(time_ms)
+
+    def state(self, purged: Container[str]) -> WebhookState:
+        """What other nodes should know. It names no ref of a purged repository."""
+
+        def is_kept(entry: WebhookState.Entry) -> bool:
+            return entry.repository_id not in purged or not entry.delivery.ref
+
         failing = (self._failing[key] for key in self._waiting if key in self._failing)
         oldest = next(iter(self._waiting.values()), None)
         return WebhookState(
-            failing=itertools.islice(failing, _LISTED),
-            finished=self._finished,
-            lost=self.lost if self.lost.id else None,
+            failing=itertools.islice(filter(is_kept, failing), _LISTED),
+            finished=filter(is_kept, self._finished),
+            lost=self._lost if self._lost.id else None,
             waiting_since_ms=oldest.event.time.ToMilliseconds() if oldest else 0,
             stopped=self.stopped,
         )
@@ -116,6 +130,9 @@ class Outbox:
                 return was_sent
             except FatalError:
                 raise
+            except Purged:
+                self.note_loss("a purge", due.event.time.ToMilliseconds())
+                return False
             except QuorepoError as error:
                 why = error.message
             except Exception:  # one odd event must not end the other webhooks

@@ -11,7 +11,7 @@ from typing import NamedTuple, cast
 
 from quorepo.cluster.state.path_lookups import PathChange, path_at
 from quorepo.cluster.state.path_schema import is_temporary
-from quorepo.cluster.state.recovery_schema import has_recovery_tables
+from quorepo.cluster.state.purge_lookups import last_purge_index, purged_up_to
 from quorepo.cluster.state.rows import TransactionRow
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns
@@ -83,6 +83,7 @@ class Pages:
         self._reads = reads
         self._hidden = hidden
         self._new = partial(EventStream, paths, reads, visible_refs, visible_repositories)
+        self._purged: tuple[int, set[str]] = 0, set()  # with the log index of the last purge
 
     async def stream(self) -> EventStream:
         """A stream whose cursor is at the end of the history."""
@@ -111,6 +112,16 @@ class Pages:
         )
         return Page(items, stream.cursor, is_full or stream.has_more)
 
+    async def purged(self) -> set[str]:
+        """The ids of the purged repositories."""
+
+        def read(storage: Connection) -> tuple[int, set[str]]:
+            index, known = last_purge_index(storage), self._purged
+            return known if index == known[0] else (index, purged_up_to(storage, index))
+
+        self._purged = await self._reads.in_group(GROUP_STORAGE, read)
+        return self._purged[1]
+
     async def erased(self, page: Page) -> list[Item]:
         """The page's changes of refs that a purge has emptied."""
         empty = [
@@ -118,11 +129,8 @@ class Pages:
             for item in page.items
             if item.event.kind == Event.KIND_REFS_CHANGED and not item.event.ref_changes
         ]
-        if not empty:
-            return []
-        return await self._reads.in_group(
-            GROUP_STORAGE, lambda state: [item for item in empty if _is_purged(state, item.event)]
-        )
+        purged = await self.purged() if empty else ()
+        return [item for item in empty if item.event.repository_id in purged]
 
     def due(self, webhook: Webhook, item: Item) -> Iterator[Due]:
         """The deliveries of an event that the webhook's scope covers."""
@@ -136,17 +144,8 @@ class Pages:
                 if pattern.match(change.name) and not is_hidden(change.name, self._hidden):
                     name = str(uuid.uuid5(_IDS, key + change.name.hex()))
                     yield Due(name, item.before, event, change)
-        elif (
-            "repository" in stored.events
-            and event.kind != Event.KIND_PACKS_CHANGED
-            and not is_hidden(event.head, self._hidden)
-        ):
+        elif "repository" in stored.events and event.kind != Event.KIND_PACKS_CHANGED:
             yield Due(str(uuid.uuid5(_IDS, key)), item.before, event, None)
-
-
-def _is_purged(storage: Connection, event: Event) -> bool:
-    query, key = "SELECT 1 FROM purged WHERE repository_id = ?", (event.repository_id,)
-    return has_recovery_tables(storage) and storage.execute(query, key).fetchone() is not None
 
 
 def _scopes(directory: Connection, event: Event) -> frozenset[str]:

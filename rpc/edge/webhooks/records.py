@@ -16,6 +16,10 @@ from quorepo.cluster.state.access_schema import (
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook, WebhookState
 
 STUCK_MS = 300_000
+_WITH_PATHS = "policies LEFT JOIN paths ON repository_id = scope"
+_PATH = "coalesce(path, iif(scope LIKE '%/', scope, ''))"  # empty: the repository was deleted
+
+Row = tuple[str, str, bytes]  # scope, id, record
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -27,10 +31,29 @@ class Webhook:
     stored: StoredWebhook = dataclasses.field(repr=False)
 
 
-def webhook_keys(connection: Connection) -> list[tuple[str, str]]:
-    """The scope and the id of every webhook."""
-    query = "SELECT scope, name FROM policies WHERE kind = ?"
-    return connection.execute(query, (WEBHOOK,)).fetchall()
+def stored_rows(connection: Connection, limit: int = -1) -> list[Row]:
+    """Every webhook, unparsed."""
+    query = "SELECT scope, name, record FROM policies WHERE kind = ? LIMIT ?"
+    return connection.execute(query, (WEBHOOK, limit)).fetchall()
+
+
+def scopes_of(connection: Connection, name: str) -> list[str]:
+    """The scope of the webhook with this id."""
+    query = "SELECT scope FROM policies WHERE kind = ? AND name = ?"
+    return [scope for (scope,) in connection.execute(query, (WEBHOOK, name))]
+
+
+def listed(
+    connection: Connection, path: str, after: tuple[str, str], limit: int
+) -> list[tuple[str, str, str]]:
+    """Path, scope and id of the webhooks on a path and below it, in the order of paths and ids."""
+    start = path.removeprefix("/") if path.endswith("/") else None
+    return connection.execute(
+        f"SELECT {_PATH} AS shown, scope, name FROM {_WITH_PATHS}"  # noqa: S608
+        " WHERE kind = ? AND (shown, name) > (?, ?)"
+        " AND (shown = ? OR substr(shown, 1, length(?)) = ?) ORDER BY shown, name LIMIT ?",
+        (WEBHOOK, *after, path, start, start, limit),
+    ).fetchall()
 
 
 def skipped(connection: Connection) -> list[str]:
@@ -58,15 +81,9 @@ def saved(
 
 
 def states(connection: Connection) -> list[tuple[str, str, WebhookState]]:
-    """Path, id and state of the webhooks, except those of deleted repositories."""
-    rows = connection.execute(
-        "SELECT coalesce(path, state.scope), state.name, state.record FROM policies AS state"
-        " JOIN policies AS hook"
-        " ON (hook.kind, hook.scope, hook.name) = (?, state.scope, state.name)"
-        " LEFT JOIN paths ON repository_id = state.scope"
-        " WHERE state.kind = ? AND (path IS NOT NULL OR state.scope LIKE '%/') ORDER BY 1, 2",
-        (WEBHOOK, WEBHOOK_STATE),
-    )
+    """Path, id and state of the webhooks."""
+    query = f"SELECT {_PATH}, name, record FROM {_WITH_PATHS} WHERE kind = ? ORDER BY 1, 2"  # noqa: S608
+    rows = connection.execute(query, (WEBHOOK_STATE,))
     return [(path, name, WebhookState.FromString(record)) for path, name, record in rows]
 
 
@@ -81,7 +98,7 @@ def stuck(connection: Connection, now_ms: int) -> list[str]:
     """The webhooks that need an admin, as health names them."""
     skips = set(skipped(connection))
     return [
-        f"{name} on {path} ({why})"
+        f"{name} on {path or 'a deleted repository, with / as its PATH'} ({why})"
         for path, name, state in states(connection)
         if (why := problem_of(state, skips, now_ms))
     ]

@@ -2,34 +2,54 @@
 
 import asyncio
 import contextlib
+import logging
+import re
+import subprocess
+import sys
 import time
+import uuid
+from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
 
 import pytest
 from support.access import add_user, create, delete, rename, revoke
+from support.edge import TOKEN
+from support.git import ENVIRONMENT, git
 from support.grpc_api import serving_api
+from support.http_backend import backend, bare_clone
+from support.importing import imported
 from support.levels import raise_level
 from support.webhook_receiver import ANSWER, SECRET, receiving
 
 import quorepo
 from quorepo import errors
-from quorepo.internal.v1.core_pb2 import CoreStatus
+from quorepo.internal.v1.core_pb2 import CoreCondition, CoreStatus
 from quorepo.rpc.edge.health.judgement import judge
-from quorepo.rpc.edge.webhooks import dispatch, outbox
+from quorepo.rpc.edge.webhooks import dispatch, outbox, records
 from quorepo.v1.cluster_pb2 import GetStatusResponse
+
+PAGE = Path(__file__).parents[3] / "docs" / "webhooks.md"
+OPEN = {"allow_http": True, "allow_private": True}
+DAY_MS = 86_400_000
 
 
 @pytest.fixture(scope="module")
 def api(tmp_path_factory):
-    callbacks = {"allow_http": True, "allow_private": True}
-    with serving_api(tmp_path_factory.mktemp("node") / "data", callbacks=callbacks) as api:
+    with serving_api(
+        tmp_path_factory.mktemp("node") / "data",
+        callbacks=OPEN,
+        imports=OPEN,
+        git={"hidden_refs": ["refs/heads/hidden"]},
+        storage={"history_retention_s": 200 * 86_400, "sweep_interval_s": 0.05},
+    ) as api:
         raise_level(api.under_test)
         yield api
 
 
 @contextlib.contextmanager
-def delivering(api):
+def running(api, function):
     async def start():
-        return asyncio.create_task(api.under_test.edge.dispatch.run())
+        return asyncio.create_task(function())
 
     async def stop():
         task.cancel()
@@ -42,6 +62,10 @@ def delivering(api):
         api.under_test.do(stop())
 
 
+def delivering(api):
+    return running(api, api.under_test.edge.dispatch.run)
+
+
 @pytest.fixture
 def receiver(client, monkeypatch):
     for name in ("_SAVE_S", "_LEAD_S", "_HEALTH_S"):
@@ -49,7 +73,7 @@ def receiver(client, monkeypatch):
     monkeypatch.setattr(outbox, "_PAUSE_S", 0.05)
     monkeypatch.setattr(outbox, "_PAUSE_MAX_S", 0.1)
     for each in list(client.webhooks.list()):
-        client.webhooks.remove(each.path, each.id)
+        client.webhooks.remove("/", each.id)
     with receiving() as receiver:
         yield receiver
 
@@ -64,6 +88,11 @@ def push(api, work):
 
 def names(requests):
     return [each.body["ref"].removeprefix("refs/heads/") for each in requests]
+
+
+def rows(api, table):
+    query, directory = f"SELECT * FROM {table}", api.under_test.edge.directory
+    return api.under_test.do(directory.many_rows(lambda state: state.execute(query).fetchall()))
 
 
 def until(question):
@@ -144,22 +173,276 @@ def test_a_webhook_stops_with_its_owners_right(api, client, endpoint, team, rece
     assert added.id in finding
     assert "is no admin" in finding
     assert not receiver.requests
+    taken_over = client.webhooks.add(f"{team}/", receiver.url, secret=SECRET, replaces=added.id)
+    assert (taken_over.id, taken_over.owner) == (added.id, "admin")
+    with delivering(api):
+        assert names(receiver.wait(1)) == ["late"]
+        until(lambda: not edge.dispatch.stuck)
 
 
-@pytest.mark.parametrize("cause", ["purge", "cut"])
-def test_erased_events_are_reported(api, client, team, receiver, push, cause):
-    folder, edge = f"{team}/", api.under_test.edge
+def test_a_new_url_and_secret_keep_the_backlog_and_no_query_is_shown(
+    api, client, team, receiver, push, caplog
+):
+    caplog.set_level(logging.DEBUG)
+    folder, query = f"{team}/", "?token=a%2Bb%26c-unsaid&url=https%3A%2F%2Fgit%2Fapp"
+    receiver.status = lambda _: 401
+    added = client.webhooks.add(folder, receiver.url + query, secret=SECRET)
+    with delivering(api), receiving() as other:
+        push(f"{team}/app", "b1")
+        push(f"{team}/app", "b2")
+        [refused, *_] = receiver.wait(1, 401)
+        shown = [added, until(lambda: client.webhooks.deliveries(folder))]
+        shown += [client.webhooks.test(folder), *client.webhooks.list()]
+        with pytest.raises(errors.InvalidArgument, match="as a listing shows it"):
+            client.webhooks.add(folder, added.url, secret=SECRET, replaces=added.id)
+        with pytest.raises(errors.NotFound):
+            client.webhooks.add(folder, other.url, secret=SECRET, replaces="absent")
+        client.webhooks.add(folder, other.url, secret=SECRET.upper(), replaces=added.id)
+        taken = other.wait(2)
+    assert (names(taken), taken[0].id) == (["b1", "b2"], refused.id)
+    assert taken[0].is_signed_with(SECRET.upper())
+    assert parse_qs(urlsplit(refused.target).query) == parse_qs(query[1:])
+    shown += [rows(api, "access_history"), [vars(record) for record in caplog.records]]
+    assert "unsaid" not in repr(shown)
+
+
+def test_by_default_only_public_https_is_called(tmp_path, receiver):
+    with serving_api(tmp_path / "data") as api:
+        raise_level(api.under_test)
+        with quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client:
+            with pytest.raises(errors.InvalidArgument, match="https only"):
+                client.webhooks.add("/", receiver.url, secret=SECRET)
+            for host in ("127.0.0.1", "localhost"):
+                url = f"https://{host}:{receiver.server_port}/hook?x=1"
+                added = client.webhooks.add("/", url, secret=SECRET)
+                assert "is not public" in client.webhooks.test("/", added.id).error
+    assert not receiver.requests
+
+
+def test_hidden_refs_are_not_told(api, client, team, receiver, push, work):
+    path = f"{team}/app"
+    client.webhooks.add(f"{team}/", receiver.url, secret=SECRET, events=["push", "repository"])
+    push(path, "main")
+    unseen = work.commit("unseen", {"unseen.txt": "1"})
+    client.webhooks.add(path, receiver.url, secret=SECRET, ref_pattern="hidden/*")
+    work.git("push", "--quiet", api.under_test.url(f"{team}-source"), "HEAD:refs/heads/main")
+    client.operations.fetch_ref(
+        path, "refs/heads/hidden/x", "main", source_repository=f"{team}-source"
+    )
+    assert client.refs.get(path, "refs/heads/hidden/x").oid == unseen
+    client.refs.set_default_branch(path, "hidden/x")
+    work.git("reset", "--quiet", "--hard", "HEAD~")
+    work.commit("seen")
+    push(path, "main")
+    with delivering(api):
+        told = [each.body for each in receiver.wait(4)]
+    kinds = [each.get("action") or each["ref"] for each in told]
+    assert kinds == ["created", "refs/heads/main", "edited", "refs/heads/main"]
+    assert [word for word in ("hidden/", "unseen", unseen) if word in repr(told)] == []
+
+
+def test_a_superseded_site_sends_nothing(api, client, team, receiver, push, monkeypatch):
+    edge = api.under_test.edge
+    client.webhooks.add(f"{team}/", receiver.url, secret=SECRET)
+    push(f"{team}/app", "late")
+    asked, reason = [], edge.silence.reason
+
+    async def counted():
+        asked.append(await reason())
+        return asked[-1]
+
+    monkeypatch.setattr(edge.silence, "reason", counted)
+    monkeypatch.setattr(api.under_test.core, "condition", CoreCondition(superseded_by=2))
+    until(lambda: api.under_test.do(reason()))
+    with delivering(api):
+        until(lambda: len(asked) >= 3)
+        assert not receiver.requests
+        monkeypatch.setattr(api.under_test.core, "condition", CoreCondition())
+        assert names(receiver.wait(1)) == ["late"]
+
+
+@pytest.mark.parametrize("count", [5, pytest.param(10_000, marks=pytest.mark.slow)])
+def test_each_ref_of_an_import_or_a_push_arrives_once(
+    api, client, team, receiver, work, tmp_path, count
+):
+    client.webhooks.add(f"{team}/", receiver.url, secret=SECRET)
+    head, bare = work.commit("first"), tmp_path / "served" / "app.git"
+    bare_clone(work.path, bare)
+    branches = [f"b{number:05}" for number in range(count - 1)]
+    (bare / "packed-refs").write_text(
+        "".join(f"{head} refs/heads/{name}\n" for name in [*branches, "main"])
+    )
+    with backend(bare.parent) as source:
+        imported(api, f"{team}/imported", source.url("app.git"))
+    git("push", "--quiet", "--all", api.under_test.url(f"{team}/pushed"), cwd=bare)
+    with delivering(api):
+        for step in range(0, 2 * count, 500):
+            taken = receiver.wait(min(step + 500, 2 * count))
+    assert len({each.id for each in taken}) == len(taken)
+    for name in ("imported", "pushed"):
+        own = [each for each in taken if each.body["repository"]["name"] == name]
+        assert sorted(names(own)) == [*branches, "main"]
+        assert {each.body["head_commit"]["id"] for each in own} == {head}
+
+
+def test_a_mirrors_changes_and_a_fork_are_told(api, client, team, receiver, work, tmp_path):
+    head = work.commit("first")
+    bare_clone(work.path, tmp_path / "served" / "app.git")
+    client.webhooks.add(f"{team}/", receiver.url, secret=SECRET, events=["push", "repository"])
+    with (
+        backend(tmp_path / "served") as source,
+        running(api, api.under_test.edge.mirror_runner.run),
+        delivering(api),
+    ):
+        client.mirrors.add(f"{team}/app", source.url("app.git"), "pull")
+        client.mirrors.sync(f"{team}/app")
+        client.mirrors.remove(f"{team}/app")
+        client.repositories.fork(f"{team}/app", f"{team}/fork")
+
+        def told(name):
+            bodies = [each.body for each in receiver.requests]
+            own = [body for body in bodies if body["repository"]["name"] == name]
+            return [body.get("action") or body["after"] for body in own]
+
+        until(lambda: head in told("app") and told("fork"))
+    assert (told("app")[0], told("fork")) == ("created", ["created"])
+
+
+def test_a_repository_outside_any_folder_has_a_slash_for_tekton(api, client, team, receiver, push):
+    create(api, team)
+    client.webhooks.add(team, receiver.url, secret=SECRET)
+    push(team, "main")
+    with delivering(api):
+        assert receiver.wait(1)[0].body["repository"]["full_name"].split("/") == ["", team]
+
+
+def test_the_root_lists_and_removes_all_webhooks(api, client, endpoint, team, receiver, push):
+    key = create(api, f"{team}/gone")
+    create(api, f"{team}/app")
+    paths = [f"{team}/gone", "/", f"{team}/", f"{team}/app"]
+    added = [client.webhooks.add(path, receiver.url, secret=SECRET) for path in paths]
+    push(f"{team}/gone", "waits")
+    delete(api, f"{team}/gone")
+    listed = list(client.webhooks.list(page_size=1))
+    assert [each.id for each in listed] == [each.id for each in added]
+    assert (listed[0].path, listed[0].repository_id) == ("", key)
+    with quorepo.Client(endpoint, token=add_user(api, "admin", f"{team}/").token) as own:
+        assert [each.path for each in own.webhooks.list(f"{team}/")] == paths[2:]
+        with pytest.raises(errors.NotFound):
+            own.webhooks.remove(f"{team}/", added[1].id)
+    receiver.status = lambda _: 400
+    with delivering(api):
+        [failing] = until(lambda: client.webhooks.deliveries("/", added[0].id))
+    client.webhooks.skip("/", added[0].id, delivery=failing.id)
+    request_id = str(uuid.uuid4())
+    for _ in range(2):
+        client.webhooks.remove("/", added[0].id, request_id=request_id)
+    assert key not in repr([row[1] for row in rows(api, "policies")])
+
+
+def test_a_deletion_that_ends_the_owners_grant_is_no_finding(
+    api, client, endpoint, team, receiver, monkeypatch
+):
+    create(api, path := f"{team}/app")
+    with quorepo.Client(endpoint, token=add_user(api, "admin", path).token) as own:
+        added = own.webhooks.add(path, receiver.url, secret=SECRET, events=["repository"])
+    delete(api, path)
+    monkeypatch.setattr(dispatch, "_IDLE_SAVE_S", 0)
+    with delivering(api):
+        until(lambda: "webhook cursor" in [row[0] for row in rows(api, "policies")])
+    assert [(each.id, each.problem) for each in client.webhooks.list()] == [(added.id, "")]
+    assert not api.under_test.do(api.under_test.edge.directory.many_rows(records.waiting_since))
+
+
+def test_a_purge_takes_the_webhook_the_listed_refs_and_the_waiting_ones(
+    api, client, team, receiver, push
+):
+    folder, key = f"{team}/", create(api, path := f"{team}/app")
     client.webhooks.add(folder, receiver.url, secret=SECRET)
+    client.webhooks.add(path, receiver.url, secret="erased with its repository")
+    receiver.status = lambda body: 202 if body["ref"].endswith("sent") else 503
+    with delivering(api):
+        for name in ("erased-sent", "erased-failing", "erased-waiting"):
+            push(path, name)
+        until(lambda: len(client.webhooks.deliveries(folder)) == 2)
+        delete(api, path)
+        client.repositories.purge(key)
+        until(lambda: "erased" not in repr(rows(api, "policies")))
+        receiver.status = lambda _: 202
+        until(lambda: [each.state for each in client.webhooks.deliveries(folder)] == ["lost"])
+    assert set(names(receiver.wait(2))) == {"erased-sent"}
+
+
+def test_the_commands_of_the_page(api, client, endpoint, receiver, push, tmp_path):
+    environment = ENVIRONMENT | {"QUOREPO_ENDPOINT": endpoint, "QUOREPO_TOKEN": TOKEN}
+    environment["PATH"] += f":{Path(sys.executable).parent}"
+    adding, mending, ending = re.findall(r"```sh\n(.*?)```", PAGE.read_text(), re.DOTALL)
+
+    def run(block, **values):
+        command = ["bash", "-ec", block.replace("https://ci.example/hook", receiver.url)]
+        done = subprocess.run(
+            command, cwd=tmp_path, env=environment | values, capture_output=True, check=False
+        )
+        assert done.returncode == 0, done.stderr
+
+    with delivering(api):
+        run(adding)
+        receiver.status = lambda _: 400
+        push("team/app", "main")
+        [failing] = until(lambda: client.webhooks.deliveries("team/"))
+    receiver.status = lambda _: 202
+    run(mending, DELIVERY=failing.id)
+    assert receiver.wait(2)[1].id == failing.id
+    run(ending, ID=next(iter(client.webhooks.list())).id)
+    assert receiver.wait(3)[2].is_signed_with((tmp_path / "hook.secret").read_text().strip())
+    assert not list(client.webhooks.list())
+
+
+def test_a_purge_of_unread_events_is_reported(api, client, team, receiver, push):
+    client.webhooks.add(f"{team}/", receiver.url, secret=SECRET)
     key = create(api, f"{team}/app")
     push(f"{team}/app", "erased")
-    if cause == "purge":
-        delete(api, f"{team}/app")
-        client.repositories.purge(key)
-    else:
-        api.under_test.core.ahead_ms = ahead_ms = 400 * 86_400_000  # for good: keep this test last
-        edge.clock.now_ms = lambda: time.time_ns() // 1_000_000 + ahead_ms
-        api.under_test.do(edge.history_cuts.cut(edge.origins.new("admin"), 2**50))
+    delete(api, f"{team}/app")
+    client.repositories.purge(key)
     with delivering(api):
-        [lost] = until(lambda: client.webhooks.deliveries(folder))
-    assert lost.state == "lost"
-    assert [cause in each.problem for each in client.webhooks.list(folder)] == [True]
+        [lost] = until(lambda: client.webhooks.deliveries(f"{team}/"))
+    assert [(lost.state, "purge" in each.problem) for each in client.webhooks.list()] == [
+        ("lost", True)
+    ]
+    client.webhooks.skip(f"{team}/", delivery=lost.id)
+    assert [each.problem for each in client.webhooks.list()] == [""]
+
+
+def test_a_regular_cut_waits_and_a_forced_one_is_reported(
+    api, client, team, receiver, push, monkeypatch
+):
+    """Keep it last: the time of the log never goes back."""
+    edge, folder, path, cuts = api.under_test.edge, f"{team}/", f"{team}/app", []
+    push(path, "cut")
+    with receiving() as dead:
+        receiver.status = dead.status = lambda _: 503
+        client.webhooks.add(folder, receiver.url, secret=SECRET)
+        client.webhooks.add(path, dead.url, secret=SECRET)
+        push(path, "kept")
+        with delivering(api):
+            until(lambda: client.webhooks.deliveries(folder) and client.webhooks.deliveries(path))
+        api.under_test.core.ahead_ms = ahead_ms = 400 * DAY_MS
+        edge.clock.now_ms = lambda: time.time_ns() // 1_000_000 + ahead_ms
+        cut = edge.history_cuts.cut
+        api.under_test.do(cut(edge.origins.new("admin"), 0))  # cuts nothing, but moves the time
+
+        async def noted(*arguments):
+            cuts.append(await cut(*arguments))
+            return cuts[-1]
+
+        monkeypatch.setattr(edge.history_cuts, "cut", noted)
+        with running(api, edge.history_cuts.cut_regularly):
+            assert until(lambda: cuts)[0][0] > 0
+        receiver.status = lambda _: 202
+        with delivering(api):
+            assert names(receiver.wait(1)) == ["kept"]
+            until(lambda: [d.state for d in client.webhooks.deliveries(folder)] == ["delivered"])
+        api.under_test.do(cut(edge.origins.new("admin"), 2**50))
+        with delivering(api):
+            until(lambda: [d.state for d in client.webhooks.deliveries(path)] == ["lost"])
+    assert ["a cut" in each.problem for each in client.webhooks.list(folder)] == [False, True]

@@ -1,6 +1,7 @@
 """What was revoked after the restored moment stays revoked, and no right grows."""
 
 import contextlib
+import hashlib
 import itertools
 import random
 
@@ -205,18 +206,22 @@ def test_a_cut_that_hides_another_timelines_revocations_is_told(lost, node):
 
 def test_webhooks_and_mirrors_that_were_removed_stay_removed(lost, node):
     def store(name, record):
-        for kind in ("webhook", "mirror"):
-            lost.access(set_policy={"kind": kind, "scope": "/", "name": name, "record": record})
+        policy = {"scope": "/", "name": name, "record": record}
+        digest = hashlib.sha256(b"old").digest() if (name, record) == ("changed", b"new") else b""
+        lost.access(set_policy={"kind": "webhook", **policy})
+        lost.access(set_policy={"kind": "mirror", "mirror_digest": digest, **policy})
 
     for name in ("kept", "changed", "removed", "again"):
         store(name, b"old")
+    lost.access(note_deliveries={"notes": [{"scope": "/", "name": "removed", "state": b"refs"}]})
     moment = lost.save()
     for name, record in (("changed", b"new"), ("removed", b""), ("again", b""), ("again", b"new")):
         store(name, record)
     lost.save()
     node.restore("--at", moment)
-    assert node.rows("SELECT kind, name FROM policies ORDER BY kind, name") == [
-        ("mirror", "changed"),
-        ("mirror", "kept"),
-        ("webhook", "kept"),
+    assert node.rows("SELECT kind, name, record FROM policies ORDER BY kind, name") == [
+        ("mirror", "changed", b"old"),
+        ("mirror", "kept", b"old"),
+        ("webhook", "changed", b"new"),
+        ("webhook", "kept", b"old"),
     ]
