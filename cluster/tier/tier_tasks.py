@@ -111,7 +111,7 @@ class TierTasks:
     def check(self) -> bool:
         """Each day, and in each new term or epoch: a recovery or an expiry may have left gaps."""
         if not (role := self._role) or not role.leading_term:
-            self._check = self._checked = None
+            self._check, self._checked, self._checked_in = None, None, (0, 0)
             return False
         period = role.leading_term, role.tier.epoch
         is_due = self._check is None and time.monotonic() >= self._check_due_at
@@ -122,7 +122,8 @@ class TierTasks:
             return False
         if self._check.step():
             return True
-        self._check, self._checked, now = None, self._check.result, time.monotonic()
+        self._checked, now = self._check.result, time.monotonic()
+        self._check = None
         pause_s = max(_LOST_PAUSE_S_MIN, _LOST_PAUSE_FACTOR * (now - self._check_began_at))
         self._check_due_at = now + _CHECK_INTERVAL_S
         if self._checked.lost_files:

@@ -44,6 +44,7 @@ from quorepo.storage.errors import (
     QuorepoError,
     RepositoryNotFound,
     StorageFull,
+    Unavailable,
 )
 from quorepo.storage.limits import StorageLimits, exceeded
 
@@ -121,7 +122,7 @@ class LfsFiles:
         view = await self.writable(path)
         verdicts = await self.verdicts(path, view, files)
         if True in verdicts:
-            self.pushes.transactions.backlog.check()
+            self._check_backlog()
         if view is None and True in verdicts:
             view = await self._create(path)
         return view, verdicts
@@ -140,7 +141,7 @@ class LfsFiles:
             # Apply decides, so only a repository that this node lacks is worth the read index.
             view = await self.reads.find(path, consistency="local") or await self.reads.open(path)
             self._check_open(path, view)
-            self.pushes.transactions.backlog.check()
+            self._check_backlog()
             if self._size_rule(path, view) is not None or self.quotas.on(path):
                 [verdict] = await self.verdicts(path, view, [file])
                 if isinstance(verdict, QuorepoError):
@@ -275,6 +276,10 @@ class LfsFiles:
                 "the cluster takes no LFS files while a member runs a quorepo before 0.4.0",
                 next_step="upgrade all nodes; `quorepo status` shows their versions",
             )
+
+    def _check_backlog(self) -> None:
+        """git-lfs waits and repeats after Unavailable, so its push may exceed the limit."""
+        self.pushes.transactions.backlog.check(Unavailable)
 
     def _check_open(self, path: str, view: RepositoryView | None) -> None:
         if any(limit.refs == () for limit in caller().limits):

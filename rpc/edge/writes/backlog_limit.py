@@ -8,7 +8,7 @@ from quorepo.cluster.state.tier_lookups import tier_of
 from quorepo.cluster.tier.tier_config import TierSection
 from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
 from quorepo.storage.disk.disk_space import DiskReserve
-from quorepo.storage.errors import Unavailable
+from quorepo.storage.errors import QuorepoError, StorageFull
 
 
 class BacklogLimit:
@@ -18,8 +18,8 @@ class BacklogLimit:
         self._disk, self._reads, self._config = disk, reads, config
         self._is_exceeded = False
 
-    def check(self) -> None:
-        """Raises Unavailable. It reads one row, and nothing without a tier."""
+    def check(self, refusal: type[QuorepoError] = StorageFull) -> None:
+        """Raises `refusal`. It reads one row, and nothing without a tier."""
         if not self._reads.loads.is_on:
             return
         limit = self._config.backlog_limit(self._disk.total_bytes())
@@ -31,7 +31,7 @@ class BacklogLimit:
         if (answer := self._reads.right_now(GROUP_STORAGE, is_exceeded)) is not None:
             self._is_exceeded = answer
         if self._is_exceeded:
-            raise Unavailable(
+            raise refusal(
                 f"more than {limit} new bytes wait for cold storage (tier.backlog_bytes_max), so "
                 "the cluster takes no new data until they are stored; nothing was changed",
                 next_step="try again later; if it persists, tell the operator: quorepo tier status",

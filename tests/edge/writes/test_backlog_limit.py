@@ -3,13 +3,11 @@
 import os
 
 import pytest
-from support.edge import TOKEN
 from support.git import refs_of
 from support.grpc_api import serving_api
 from support.levels import raise_level
 from support.lfs_http import Lfs, message
 
-import quorepo
 from quorepo import errors
 from quorepo.cluster.state.tier_lookups import backlog_after
 from quorepo.internal.v1 import log_pb2
@@ -25,13 +23,6 @@ def api(tmp_path_factory):
     with serving_api(folder / "data", tier=tier) as api:
         raise_level(api.under_test)
         yield api
-
-
-@pytest.fixture
-def client(endpoint):
-    """It repeats a refused write until its time is over."""
-    with quorepo.Client(endpoint, token=TOKEN, timeout_s=1) as made:
-        yield made
 
 
 def apply(server, **body):
@@ -57,6 +48,7 @@ def test_every_door_for_new_bytes_closes_at_the_limit_and_opens_again(api, clien
     assert "quorepo tier status" in refused
     for answer in (lfs.batch("upload", b"new"), lfs.follow(link, b"new")):
         assert LIMIT in message(answer)[1]
+    assert lfs.batch("upload", b"new").status == 429
     work.git("bundle", "create", str(bundle := tmp_path / "bundle"), "main")
     files, author = [FileAction("write", "file", b"text")], Signature("Ada", "ada@example.com")
     for write in (
@@ -64,7 +56,7 @@ def test_every_door_for_new_bytes_closes_at_the_limit_and_opens_again(api, clien
         lambda: client.operations.commit_files("app", "main", files, message="m", author=author),
         lambda: client.repositories.fork("app", "copy", separate=True),
     ):
-        with pytest.raises(errors.Unavailable, match=LIMIT):
+        with pytest.raises(errors.StorageFull, match=LIMIT):
             write()
     assert refs_of(url)["refs/heads/main"] == accepted
 
