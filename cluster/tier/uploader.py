@@ -39,6 +39,7 @@ class Uploader:
             if self._failure and self._postponed:
                 raise self._failure.with_traceback(None)
             return False
+        self._stores.check(batch.tier.tier_id, cluster_id)  # an outage postpones no file
         try:
             stored, self._failure = store(batch, self._stores, self._layout, cluster_id), None
         except StoreFails as failure:

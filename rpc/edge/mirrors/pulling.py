@@ -158,6 +158,7 @@ class _Pull:
         }
         if not wanted:
             return source, theirs
+        parts.transactions.backlog.check()
         nearest = [ours[name] for name in (view.head, *wanted) if name in ours]
         older = await parts.reads.in_thread(lambda: list(_ancestors(view, nearest)))
         haves = list(dict.fromkeys([*older, *nearest, *tips]))[:_HAVES_MAX]
