@@ -69,7 +69,7 @@ def _write_users(folder):
 
 
 @contextlib.contextmanager
-def seaweedfs(folder, monkeypatch):
+def seaweedfs(folder, monkeypatch, volume_mib=16):
     """Gives an archive's URL. The users are `operator`, `node` (cannot delete) and `reader`."""
     if not WEED.exists():
         pytest.skip("no SeaweedFS here; `make seaweedfs` gets it")
@@ -81,7 +81,7 @@ def seaweedfs(folder, monkeypatch):
     command = [
         WEED, "-logtostderr", "server", "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1",
         "-master.telemetry=false", "-master.raftHashicorp", "-master.electionTimeout=1s",
-        "-master.volumeSizeLimitMB=16", "-volume.max=32", "-volume.minFreeSpace=0",
+        f"-master.volumeSizeLimitMB={volume_mib}", "-volume.max=32", "-volume.minFreeSpace=0",
         "-s3", "-s3.ip.bind=127.0.0.1", "-s3.config=users.json", "-s3.port.iceberg=0",
         "-s3.iam.config=iam.json", "-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock",
         *(f"-{name}={number}" for number, name in enumerate(listeners, port)),

@@ -71,13 +71,16 @@ def on_small_disk(node: DemoNode, size_bytes: int) -> None:
     ]  # fmt: skip
 
 
+def _beside(pid: int) -> list[str]:
+    """The start of a command that sees the mounts of a process."""
+    user = [] if os.geteuid() == 0 else ["--user", "--preserve-credentials"]
+    return ["nsenter", "--target", str(pid), "--mount", *user]
+
+
 def resize(node: DemoNode, size_bytes: int) -> None:
     """Makes the disk of a running node larger."""
-    enter = ["nsenter", "--target", str(node.pid), "--mount"]
-    if os.geteuid() != 0:
-        enter += ["--user", "--preserve-credentials"]
     remount = ["mount", "-o", f"remount,size={size_bytes}", str(node.data_dir)]
-    subprocess.run([*enter, *remount], check=True, capture_output=True)
+    subprocess.run([*_beside(node.pid), *remount], check=True, capture_output=True)
 
 
 class SmallDisks(Demo):
@@ -96,6 +99,8 @@ class SmallDisks(Demo):
             str(self.inodes),
         ]  # fmt: skip
         super().start()
+        for node in self.nodes.values():  # a node that starts again finds its disk
+            node.argv = [*_beside(self.process.pid), *node.argv]
 
     def disk(self, name: str) -> Path:
         """The folder of a node's disk, as the node sees it."""
@@ -104,6 +109,11 @@ class SmallDisks(Demo):
     def free_bytes(self, name: str) -> int:
         status = os.statvfs(self.disk(name))
         return status.f_bavail * status.f_frsize
+
+    def empty(self, name: str) -> None:
+        """As if the disk were new; the node must not run."""
+        for path in self.disk(name).iterdir():
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
 
     def fill(self, name: str, leave_bytes: int) -> None:
         """Takes all but `leave_bytes` of what is free."""

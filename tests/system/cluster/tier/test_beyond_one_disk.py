@@ -1,0 +1,16 @@
+"""Automatic eviction on disks that are really full; see `chaos.beyond_one_disk`."""
+
+import pytest
+from chaos import beyond_one_disk
+from support.nodes.small_disks import can_mount
+
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.skipif(not can_mount(), reason="no mount namespaces here (unshare --mount)"),
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", beyond_one_disk.STORES)
+def test_ten_times_a_disk_survives_kills_and_a_failing_store(tmp_path, store):
+    beyond_one_disk.work(tmp_path, store, seed=1, disk_mib=48)
