@@ -375,6 +375,7 @@ class _Core:
         )
         if settings.backup is not None:
             feed = ArchiveFeed(settings.backup, host, GROUPS, self._space, identity.cluster_id)
+            feed.has_tier = settings.tier_stores is not None
             self._service.feed, upkeep.archive_pin = feed, feed.pinned_index
             self._background.spawn(feed.run(), "measure the backup")
         for name, work in upkeep.work(host).items():

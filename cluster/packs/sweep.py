@@ -29,7 +29,6 @@ import dataclasses
 import functools
 import itertools
 import logging
-import math
 import os
 import shutil
 import sqlite3
@@ -50,6 +49,7 @@ from quorepo.cluster.state.pack_table import (
     disposable_repositories,
     is_needed,
     kept_removed_packs,
+    last_removal_index,
     pack_holders,
 )
 from quorepo.cluster.state.purge_lookups import last_purge_index, purged_up_to
@@ -133,21 +133,29 @@ class Sweeper:
             for group in sorted(self._layouts):
                 await self.sweep(group)
 
-    async def sweep(self, group: int, replaced_s_max: float = math.inf) -> int:
+    async def sweep(self, group: int, replaced_s_max: float | None = None) -> int:
         """Removes what may go in one group; returns how many files and folders. `replaced_s_max`
-        shortens the retention of removed packs."""
+        shortens the retention of removed packs, and the log is cut for them."""
         loop = asyncio.get_running_loop()
         if not self._retention.sweep:
             layout = self._layouts[group]
             return await loop.run_in_executor(None, self._sweep_uploads, layout, group)
         async with self._locks[group]:
             store = self._stores[group]
-            purged_at = await asyncio.to_thread(store.read, "reading purges of", last_purge_index)
-        if purged_at:
-            await self._cut_log(group, purged_at)
+            cut_at = await asyncio.to_thread(store.read, "reading purges of", last_purge_index)
+            replaced_ms = 0
+            if replaced_s_max is not None:
+                # Log time stands still while full disks refuse all writes.
+                now_ms = max(store.log_time_ms, 1000 * self._clock())
+                replaced_ms = int(now_ms - 1000 * replaced_s_max)
+                last = functools.partial(last_removal_index, horizon_ms=replaced_ms)
+                if removed_at := await asyncio.to_thread(store.read, "reading removals of", last):
+                    cut_at = max(cut_at, removed_at + 1)
+        if cut_at:
+            await self._cut_log(group, cut_at)
         async with self._locks[group]:
             extent = (await asyncio.wrap_future(self._host.extents()))[group]
-            found = await asyncio.to_thread(self._find, group, extent.first_index, replaced_s_max)
+            found = await asyncio.to_thread(self._find, group, extent.first_index, replaced_ms)
             if not found:
                 return 0
             removed = await self._sweep_found(group, found)
@@ -203,7 +211,7 @@ class Sweeper:
         uploads = sweep_uploads(layout, group, _UPLOAD_AGE_S_MIN, self._clock())
         return uploads + sweep_copies(layout.copies)
 
-    def _find(self, group: int, first_index: int, replaced_s_max: float) -> list[_Found]:
+    def _find(self, group: int, first_index: int, replaced_ms: int) -> list[_Found]:
         layout, store = self._layouts[group], self._stores[group]
         self._sweep_uploads(layout, group)
         for folder in (layout.retired, layout.retired_pack_folder, *lfs_folders(layout)):
@@ -223,8 +231,8 @@ class Sweeper:
                 if not _must_stay(connection, digest, horizon_ms)
                 or _is_in_force(connection, layout, digest)  # the staged files are a duplicate
             ]
-            replaced_ms = int(max(horizon_ms, store.log_time_ms - 1000 * replaced_s_max))
-            kept = kept_removed_packs(connection, replaced_ms, first_index) if retired else set()
+            removed_ms = max(horizon_ms, replaced_ms)
+            kept = kept_removed_packs(connection, removed_ms, first_index) if retired else set()
             for digest in retired - kept:
                 if not _must_stay(connection, digest, horizon_ms):
                     pack, index = layout.retired_pack_paths(digest)

@@ -153,6 +153,12 @@ def disposable_repositories(
     return {row[0] for row in rows}
 
 
+def last_removal_index(connection: sqlite3.Connection, horizon_ms: int) -> int:
+    """The last entry that took a pack from a repository up to log time `horizon_ms`, or 0."""
+    query = "SELECT max(removed_index) FROM removed_packs WHERE removed_ms <= ?"
+    return connection.execute(query, (horizon_ms,)).fetchone()[0] or 0
+
+
 def kept_removed_packs(
     connection: sqlite3.Connection, horizon_ms: int, first_index: int
 ) -> set[bytes]:

@@ -36,6 +36,7 @@ _LISTING_SHARE_MAX = 0.02  # of the time, while nothing can be evicted
 _AWAITED_SHARE_MAX = 0.5  # the same while a load waits for room
 _SWEEP_INTERVAL_S = 60.0
 _REPLACED_KEPT_S = 3600.0  # for readers that began before the replacement
+_REPLACED_KEPT_S_MIN = 10.0  # when nothing else can go: a reader's retry is better than a full disk
 
 _Sizes = dict[bytes, int]  # of files, by name
 
@@ -51,7 +52,7 @@ class Evictor:
         self.problem = ""  # why the last round failed
         self.awaited_bytes = 0  # that loads wait for
         self._queue: list[tuple[float, Unit]] = []  # the least recently used unit last
-        self._listed_at = self._swept_at = -math.inf
+        self._listed_at = self._swept_at = self._last_resort_at = -math.inf
         self._listing_s = 0.0
 
     async def run(self) -> None:
@@ -105,9 +106,14 @@ class Evictor:
             self._queue = await disk.disk_threads.read(self._list)
             self._listed_at = time.monotonic()
             self._listing_s = self._listed_at - now
+        evicted = 0
         if chosen := await disk.disk_threads.read(self._choose, lacking_bytes):
-            await self._evict(chosen)
+            evicted, _ = await self._evict(chosen)
             await asyncio.sleep(0.25)  # the free room is measured no more often
+        if not (evicted or self._queue) and now > self._last_resort_at:
+            await self._sweeper.sweep(disk.group, _REPLACED_KEPT_S_MIN)
+            ended = time.monotonic()
+            self._last_resort_at = ended + max(_RETRY_S, (ended - now) / _LISTING_SHARE_MAX)
         return bool(self._queue)
 
     # ---- which units; on a thread

@@ -1,6 +1,6 @@
 """Ten times more data than a disk holds, while nodes die and the tier's store fails.
 
-    PYTHONPATH=tests python -m chaos.beyond_one_disk [--store folder|seaweedfs] [--disk-mib 48]
+    PYTHONPATH=tests python -m chaos.beyond_one_disk [--store folder|seaweedfs] [--disk-mib 56]
 
 Three nodes have a small file system each. Owners pile up packs and LFS files, do everything that
 `chaos.mixed_work` does, and purge; `quorepo tier expire` runs beside them. Meanwhile nodes are
@@ -46,7 +46,7 @@ MIB = 1024 * 1024
 STORES = ("folder", "seaweedfs")
 _FACTOR = 10
 _OWNERS = 3
-_STEPS_PER_DISK = 24
+_STEPS_PER_DISK = 14
 _FAULT_S = 8.0
 _EXPIRY_INTERVAL_S = 15.0
 _STALL_S = 150.0
@@ -224,9 +224,11 @@ def work(folder: Path, kind: str, seed: int, disk_mib: int) -> None:
         store, options = made
         for name, value in IMPORTS.items():
             patch.setenv(name, value)
-        options = [
+        options = [  # the defaults of the last three are made for larger disks
             *options, f"--set=tier.url={store.url}",
             f"--set=storage.reserve_bytes={disk_bytes // 12}",
+            f"--set=limits.fetch_cache_bytes_max={disk_bytes // 24}",
+            "--set=storage.quarantine_retention_s=30",
         ]  # fmt: skip
         with SmallDisks(folder / "demo", *options, size_bytes=disk_bytes) as demo:
             demo.cli("tier", "enable", "--yes")
@@ -244,7 +246,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--store", choices=STORES, default="folder")
-    parser.add_argument("--disk-mib", type=int, default=48)
+    parser.add_argument("--disk-mib", type=int, default=56)
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     parser.add_argument("--keep", type=Path, help="a new folder for stores and logs, that stays")
     arguments = parser.parse_args()

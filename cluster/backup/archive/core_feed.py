@@ -25,6 +25,7 @@ from quorepo.storage.disk.disk_space import DiskReserve
 _SEGMENT_BYTES = 8 * 1024**2
 _READ_BYTES = 128 * 1024  # per errand on the Raft thread
 _ROOM_BYTES_MIN = 128 * 1024**2  # above the reserve: more than the journal grows between two cuts
+_CACHE_PATIENCE_MS = 60_000  # for an archiver that is behind, on a disk that evictions keep full
 _LOOK_INTERVAL_S = 1.0
 _WISH_LIFE_S = 5.0  # after its caller last repeated it
 
@@ -62,6 +63,7 @@ class ArchiveFeed:
         space: DiskReserve,
         cluster_id: str,
     ) -> None:
+        self.has_tier = False
         self._settings, self._host, self._space = settings, host, space
         self._known = archiver_pb2.CoreBackup(url=settings.url, cluster_id=cluster_id)
         self._backlogs = {group: _Backlog(now_ms()) for group in groups}
@@ -116,7 +118,10 @@ class ArchiveFeed:
         bytes_max = self._settings.journal_bytes_max
         self._known.journal_used = extent.journal_bytes / max(1, bytes_max)
         room_bytes = self._space.free_bytes() - self._space.reserve_bytes
-        if extent.journal_bytes > bytes_max or room_bytes < _ROOM_BYTES_MIN or self._space.low():
+        is_short = room_bytes < _ROOM_BYTES_MIN or self._space.low()
+        if self.has_tier and now_ms() - self._backlogs[group].oldest_ms < _CACHE_PATIENCE_MS:
+            is_short = False  # each eviction cuts the log, and would leave a gap in a sound archive
+        if extent.journal_bytes > bytes_max or is_short:
             return None
         archived = self._known.groups[group].progress.index
         if 0 < archived < extent.first_index:

@@ -13,4 +13,4 @@ pytestmark = [
 @pytest.mark.slow
 @pytest.mark.parametrize("store", beyond_one_disk.STORES)
 def test_ten_times_a_disk_survives_kills_and_a_failing_store(tmp_path, store):
-    beyond_one_disk.work(tmp_path, store, seed=1, disk_mib=48)
+    beyond_one_disk.work(tmp_path, store, seed=1, disk_mib=56)

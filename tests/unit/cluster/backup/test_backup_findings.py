@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 from support.edge import edge_config
 
+from quorepo.cluster.backup.archive import core_feed
 from quorepo.cluster.backup.archive.core_feed import ArchiveFeed, FeedSettings
 from quorepo.cluster.backup.archiver.backup_status import backup_status
 from quorepo.cluster.backup.backup_config import BackupSection
@@ -108,6 +109,15 @@ def test_a_follower_keeps_its_journal_within_the_limits():
     assert pinned((URL, 2, 5)) is None
     assert pinned(journal_bytes=1001) is None
     assert pinned(free_bytes=(1 << 30) + 1000) is None
+
+
+def test_evictions_leave_no_gap_unless_the_archiver_is_far_behind(monkeypatch):
+    space = SimpleNamespace(free_bytes=lambda: 0, reserve_bytes=1000, low=lambda: True)
+    feed, extent = ArchiveFeed(FeedSettings(URL, 1000), None, [0], space, ""), (1, 9, 9, 0, 10, 1)
+    feed.has_tier = True
+    assert feed.pinned_index(0, LogExtent(*extent)) == 1
+    monkeypatch.setattr(core_feed, "now_ms", lambda later=core_feed.now_ms() + 60_000: later)
+    assert feed.pinned_index(0, LogExtent(*extent)) is None
 
 
 def test_the_doctor_reads_the_archive(tmp_path, root, group):
