@@ -169,6 +169,13 @@ def newcomer(root: Path, mib: int = 32, turns: int = 3) -> None:
         compare("a new node serves", 1.5, turns, sides)
 
 
+def archivers_rest(demo: Demo) -> bool:
+    pids = [demo.child_pid(name, "archiver") for name in demo.nodes]
+    before = cpu_seconds(pids)
+    pass_by(3.0)
+    return cpu_seconds(pids) - before < 0.15
+
+
 def idle(root: Path, repositories: int = 100_000, seconds: int = 60) -> None:
     """The CPU of idle nodes whose repositories are 99 % cold, next to nodes with one repository."""
     with cluster(root / "many") as many, cluster(root / "one") as one:
@@ -182,9 +189,11 @@ def idle(root: Path, repositories: int = 100_000, seconds: int = 60) -> None:
         paths = copy_repository(many, root / "many/tier", repositories, repositories // 100)
         many.start()
         assert refs_of(many.url("n1", paths[0])) == refs_of(many.url("n2", paths[-1])) == refs
+        eventually(lambda: archivers_rest(many), what="the end of the new leader's check")
         with Client(many.nodes["n1"].grpc, token=many.token) as client:
-            eventually(lambda: client.tier.status().check_time, what="the new leader's check")
-            print(client.tier.status())
+            status = client.tier.status()
+        assert status.stored_files == repositories - repositories // 100, status
+        assert not (status.backlog_files or status.problems), status
 
         def used_s() -> list[list[float]]:
             return [[cpu_seconds(family(n.pid)) for n in d.nodes.values()] for d in (many, one)]
