@@ -17,6 +17,8 @@ BAND_ERROR = 3
 
 # An empty frame of band 1: git and all clients skip it; proxies see that the connection lives.
 KEEPALIVE = b"0005\x01"
+# With sideband-all, band 1 carries lines before the pack, and git takes an empty line for an error.
+EARLY_KEEPALIVE = b"0005\x02"
 
 
 def sends_pack(request: FetchRequest, negotiation: Negotiation) -> bool:

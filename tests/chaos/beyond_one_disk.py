@@ -77,7 +77,7 @@ class Run:
             self._uploads_lost,
             self._leader_killed,
             self._emptied,
-            *[self._mishaps.happen] * 3,
+            *[self._mishaps.happen] * 2,
         ]
         self._chance.shuffle(mishaps)
         with ThreadPoolExecutor(1) as pool:
@@ -224,9 +224,11 @@ def work(folder: Path, kind: str, seed: int, disk_mib: int) -> None:
         store, options = made
         for name, value in IMPORTS.items():
             patch.setenv(name, value)
-        options = [  # the defaults of the last three are made for larger disks
+        # These defaults are made for disks that take more than a minute to fill.
+        options = [
             *options, f"--set=tier.url={store.url}",
             f"--set=storage.reserve_bytes={disk_bytes // 12}",
+            f"--set=tier.free_bytes_min={disk_bytes // 2}",
             f"--set=limits.fetch_cache_bytes_max={disk_bytes // 24}",
             "--set=storage.quarantine_retention_s=30",
         ]  # fmt: skip

@@ -55,6 +55,7 @@ from quorepo.storage.errors import DamagedPack, InvalidArgument, NotFound, Quore
 from quorepo.storage.git.advertise import advertise_capabilities_v2, advertise_upload_pack_v0
 from quorepo.storage.git.base_bundle import bundle_uri_answer
 from quorepo.storage.git.fetch_answer import (
+    EARLY_KEEPALIVE,
     KEEPALIVE,
     error_frames,
     fetch_epilogue,
@@ -386,6 +387,8 @@ class _Fetch:
             return self._take_preamble()
 
         keepalive = KEEPALIVE if request.side_band else b""
+        if request.sideband_all:
+            keepalive = EARLY_KEEPALIVE
         async with Liveness(self._reply, keepalive, before=preamble) as alive:
             await loads.need(repository, lambda text: alive.say(progress_frames(request, text)))
 
