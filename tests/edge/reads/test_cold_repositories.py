@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import contextlib
+import functools
 import subprocess
 
 import pytest
@@ -13,6 +14,7 @@ from support.lfs_pointers import pointer
 from support.raw_http import request
 from support.waiting import eventually
 
+from quorepo.rpc.edge.fetch import fetch
 from quorepo.v1 import commit_pb2, ref_pb2, repository_pb2
 
 
@@ -104,6 +106,21 @@ def test_a_clone_shows_the_progress_of_its_load(server, tier, cold, tmp_path, ve
         tier.is_slow = False
         assert process.wait() == 0, process.stderr.read()
     assert "Loading from cold storage: 25% of 4.0 MiB" in line
+
+
+@pytest.mark.parametrize("version", [0, 2])
+def test_a_quiet_clone_survives_the_keepalives_of_its_load(
+    server, tier, cold, tmp_path, version, monkeypatch
+):
+    monkeypatch.setattr(fetch, "Liveness", functools.partial(fetch.Liveness, interval_s=0.01))
+    tier.is_slow, asked = True, len(tier.requests)
+    with concurrent.futures.ThreadPoolExecutor() as threads:
+        cloned = threads.submit(
+            clone, server.url(cold), tmp_path / "copy", f"protocol.version={version}"
+        )
+        eventually(lambda: len(tier.requests) > asked + 5 or cloned.done(), what="a long load")
+        tier.is_slow = False
+        cloned.result()
 
 
 def test_a_lease_spares_the_core_and_only_used_leases_are_renewed(
