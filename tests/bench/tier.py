@@ -206,7 +206,9 @@ def idle(root: Path, repositories: int = 100_000, seconds: int = 60) -> None:
         shares = [(b - a) / elapsed for a, b in zip(then, now, strict=True)]
         print(f"{count:,} repositories: {', '.join(f'{share:.1%}' for share in shares)} of a core")
         busiest.append(max(shares))
-    print(f"the busiest node: {busiest[0]:.1%} (aim: below 5%); ratio {busiest[0] / busiest[1]:.2f}")
+    print(
+        f"the busiest node: {busiest[0]:.1%} (aim: below 5%); ratio {busiest[0] / busiest[1]:.2f}"
+    )
 
 
 def main() -> None:
