@@ -193,7 +193,7 @@ def idle(root: Path, repositories: int = 100_000, seconds: int = 60) -> None:
         with Client(many.nodes["n1"].grpc, token=many.token) as client:
             status = client.tier.status()
         assert status.stored_files == repositories - repositories // 100, status
-        assert not (status.backlog_files or status.lost_files), status
+        assert status.backlog_files == status.lost_files == 0, status
 
         def used_s() -> list[list[float]]:
             return [[cpu_seconds(family(n.pid)) for n in d.nodes.values()] for d in (many, one)]

@@ -116,7 +116,8 @@ def test_evictions_leave_no_gap_unless_the_archiver_is_far_behind(monkeypatch):
     feed, extent = ArchiveFeed(FeedSettings(URL, 1000), None, [0], space, ""), (1, 9, 9, 0, 10, 1)
     feed.has_tier = True
     assert feed.pinned_index(0, LogExtent(*extent)) == 1
-    monkeypatch.setattr(core_feed, "now_ms", lambda later=core_feed.now_ms() + 60_000: later)
+    later_ms = core_feed.now_ms() + 60_000
+    monkeypatch.setattr(core_feed, "now_ms", lambda: later_ms)
     assert feed.pinned_index(0, LogExtent(*extent)) is None
 
 
