@@ -274,6 +274,9 @@ class VirtualDisk:
         if change.done:
             return  # with the other folder of a move
         change.done = True
+        pending = self._unsynced.get(_folder(change.name), []) if change.old else []
+        for earlier in pending[: pending.index(change)] if change in pending else ():
+            earlier.done |= earlier.name == change.name  # it cannot come after this move any more
         if change.inode is None:
             names.pop(change.name, None)
         else:

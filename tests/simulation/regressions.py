@@ -4,7 +4,7 @@ Some found a fault of the product; the others found faults of the simulator's ow
 of schedules that come close to one. A seed means a schedule only together with the code here and in
 the product; when that changes, its story changes too. So each entry tells what it showed when it
 was put here, a fault of the product is pinned by a unit test besides, and mutants (mutations.py)
-are the standing proof that schedules find what they should.
+are the standing proof that schedules find what they should. Only a seed that ends in 0 has a tier.
 """
 
 from __future__ import annotations

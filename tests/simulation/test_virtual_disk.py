@@ -145,3 +145,15 @@ def test_a_crash_comes_at_the_operation_that_was_chosen() -> None:
     with pytest.raises(SimulatedCrash) as crash:
         files.os.fsync(descriptor)
     assert crash.value.power
+
+
+def test_a_synced_move_is_not_undone_by_an_earlier_removal_of_its_name() -> None:
+    disk = VirtualDisk(random.Random(1))
+    disk.put("/to/file", b"old")
+    disk.put("/from/file", b"new")
+    disk.unlink("/to/file")
+    disk.rename("/from/file", "/to/file")
+    disk.sync_folder("/from")
+    disk.sync_folder("/to")
+    disk.lose_power()
+    assert disk.inode("/to/file").data == b"new"
