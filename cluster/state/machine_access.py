@@ -222,6 +222,8 @@ def _set_policy(context: Context, command: access_pb2.SetPolicy) -> Applied:
                 *(WEBHOOK_CURSOR, WEBHOOK_SKIP, WEBHOOK_STATE, command.scope, f"{command.name}*"),
             )
         return _done(context, f"{command.kind} remove", command.name, command.scope)
+    if command.kind == BINDING:
+        return _missing(f"binding {command.name!a} does not exist")
     named = f" for {command.name!a}" if command.name else ""
     return _missing(f"there is no {command.kind}{named} on exactly {path!a}")
 

@@ -636,7 +636,7 @@ class AddIssuerRequest(_message.Message):
     JWKS_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     replace: _builtins.bool
-    """replaces an issuer of this name, to change its keys; its bindings stay"""
+    """replaces an issuer of this name, to change its keys; one with a `url` keeps its bindings and the settings that are left out"""
     jwks: _builtins.str
     """the keys of an issuer with a `url` that the nodes cannot ask"""
     @_builtins.property
@@ -728,7 +728,7 @@ class RevokeIssuedRequest(_message.Message):
     request_id: _builtins.str
     issuer_name: _builtins.str
     sub: _builtins.str
-    """only the tokens with this claim `sub`; empty: all"""
+    """only the tokens with this claim `sub`; for an issuer with a `url` also `ISSUER:SUB`; empty: all"""
     def __init__(
         self,
         *,

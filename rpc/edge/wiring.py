@@ -16,7 +16,7 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
     callbacks  previews              reads
                callbacks             sender
     access     guests                directory, sender
-               issuer_keys           core, directory, sender
+               issuer_keys           core, directory, sender, silence
                logins                directory, guests, issuer_keys, previews, users_file
                guard                 directory, logins, reads
                visible_refs          guard
@@ -355,15 +355,16 @@ class Edge:
         self.previews = Previews(self.reads, self.tasks, self.clock, config.node)
         self.callbacks = Callbacks(self.sender, config.advertise, config.git)
         self.guests = Guests(self.directory, self.sender, self.tasks)
+        self.silence = Silence(self.core, config.node)
         self.issuer_keys = IssuerKeys(
-            self.core, self.directory, self.sender, self.clock, self.metrics, config.node
+            self.core, self.directory, self.sender, self.silence, self.clock, self.metrics,
+            config.node,
         )
         self.logins = Logins(
             self.directory, self.guests, self.issuer_keys, self.previews, self.users_file
         )
         self.guard = Guard(self.directory, self.logins, self.reads, self.metrics)
         self.owners = Owners(self.directory, self.guard, self.users_file)
-        self.silence = Silence(self.core, config.node)
         self.past = Past(self.guard.authorize_past, self.core, self.reads, self.clock)
         self.reads.at_moment = self.past.view
         self.visible_refs = VisibleRefs(self.guard, config.git)

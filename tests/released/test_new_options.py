@@ -1,16 +1,17 @@
-"""A node of the last release refuses each option that it does not know, and changes nothing."""
+"""A released node refuses each option that it does not know, and changes nothing."""
 
 import pytest
+from support.issuers import KEYS, pem
 
 from quorepo import errors
 from quorepo.types import FileAction, Resolved, Signature
-from quorepo.v1 import commit_pb2, common_pb2, diff_pb2, operation_pb2, ref_pb2
+from quorepo.v1 import access_pb2, commit_pb2, common_pb2, diff_pb2, operation_pb2, ref_pb2
 from released.mixed import MixedDemo
 from released.program import RELEASES, provide
 
 pytestmark = pytest.mark.system
 
-RELEASE = next(release for release in RELEASES if release.version == "0.4.0")
+RELEASE = {release.version: release for release in RELEASES}
 ADA = Signature("Ada", "ada@example.org")
 PERSON = commit_pb2.Signature(name=b"Ada", email=b"ada@example.org")
 FOREIGN = {
@@ -68,8 +69,6 @@ ROWS = {
         "new", write=True, refs="topic"
     ),
     "limited MintToken": lambda client: client.access.mint_token("app", write=True, refs="topic"),
-    "issuer with a URL": lambda c: c.access.add_oidc_issuer("ci", "https://127.0.0.1/ci"),
-    "binding": lambda c: c.access.bind("ci", "read", claims={"sub": "job"}, repositories="app"),
     "FetchRef": operation_pb2.FetchRefRequest(name=b"fetched", **FOREIGN),
     "foreign Merge": operation_pb2.MergeRequest(branch=b"main", author=PERSON, **FOREIGN),
     "foreign MergeCheck": operation_pb2.MergeCheckRequest(target=b"main", **FOREIGN),
@@ -91,7 +90,7 @@ ROWS = {
 
 @pytest.fixture(scope="module")
 def client(pytestconfig, tmp_path_factory):
-    program = provide(RELEASE, pytestconfig.cache.mkdir("released"))
+    program = provide(RELEASE["0.4.0"], pytestconfig.cache.mkdir("released"))
     folder = tmp_path_factory.mktemp("options") / "demo"
     with MixedDemo(folder, program, nodes=1) as demo, demo.client("n1") as client:
         client.repositories.create("app")
@@ -113,3 +112,23 @@ def test_a_released_node_refuses_a_new_option(client, name):
         row(client) if callable(row) else client.call(row)
     assert (refused.value.reason, refused.value.conclusion) == ("NODE_TOO_OLD", "rejected")
     assert state(client) == before
+
+
+def test_a_node_of_0_5_0_refuses_ci_identities(pytestconfig, tmp_path):
+    program = provide(RELEASE["0.5.0"], pytestconfig.cache.mkdir("released"))
+    with MixedDemo(tmp_path / "demo", program, nodes=1) as demo, demo.client("n1") as client:
+        access, url, key = client.access, demo.nodes["n1"].http, pem(KEYS["EdDSA"]())
+        before = access.add_issuer("forge", key, below="team/").issuer
+        for row in (
+            lambda: access.add_oidc_issuer("ci", url),
+            lambda: access.add_oidc_issuer("forge", url, jwks="{}", replace=True),
+            lambda: access.bind("forge", "read", claims={"sub": "job"}, repositories="app"),
+            lambda: access.unbind("forge", "read"),
+        ):
+            with pytest.raises(errors.ApiError) as refused:
+                row()
+            assert (refused.value.reason, refused.value.conclusion) == ("NODE_TOO_OLD", "rejected")
+        with_key = {"name": "ci", "url": url, "public_keys": [key]}
+        with pytest.raises(errors.InvalidArgument):
+            client.call(access_pb2.AddIssuerRequest(issuer=with_key))
+        assert access.issuers() == (before,)

@@ -77,7 +77,8 @@ class Caller {
   #silenceMs: number;
 
   constructor({ endpoints, token, allowPlainHttp = false, tls = {}, ...times }: ClientOptions) {
-    if (!Array.isArray(endpoints) || !endpoints.length) throw new TypeError("endpoints has no URL");
+    if (!Array.isArray(endpoints)) throw new TypeError("endpoints must be an array of URLs");
+    if (!endpoints.length) throw new TypeError("endpoints has no URL");
     this.#nodes = endpoints.map((endpoint) => new Node(endpoint, allowPlainHttp, tls));
     this.#token = token;
     this.#timeoutMs = checkedMs(times.timeoutMs) ?? 30_000;

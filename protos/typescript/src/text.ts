@@ -47,6 +47,9 @@ export function toWire(type: DescMessage, request: unknown): any {
     if (!isText && field.scalar === ScalarType.BYTES && !(value instanceof Uint8Array)) {
       throw new TypeError(`${field.parent.name}.${field.localName} must be a Uint8Array`);
     }
+    if (field.enum && typeof value !== "number") {
+      throw new TypeError(`${field.parent.name}.${field.localName} must be a member of the enum ${field.enum.name}`);
+    }
     return isText ? fromText(value) : value;
   });
 }

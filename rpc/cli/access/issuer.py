@@ -70,7 +70,11 @@ issuer.add_command(unbind)
 @click.option(
     "--max-ttl", "life_max_s", type=Duration(), help="The longest life of a token.  [default: 1d]"
 )
-@click.option("--replace", is_flag=True, help="Replace all keys and settings of this issuer.")
+@click.option(
+    "--replace",
+    is_flag=True,
+    help="Replace all keys and settings of this issuer. With --url, a setting that you omit stays.",
+)
 @request_id_option
 @common_options
 def add(
@@ -119,7 +123,7 @@ def add(
             text = None if jwks is None else read_key(jwks).decode(errors="replace")
             added = client.access.add_oidc_issuer(name, url, jwks=text, **common)
     sentence = f"registered issuer {name}; its tokens need the claim aud {added.issuer.audience}"
-    if url:
+    if url and not replace:
         sentence += ", and a binding (quorepo access issuer bind)"
     emit_change(added.change, _document(added.issuer), settings.output, sentence)
 

@@ -184,7 +184,8 @@ class Access:
             url: the claim `iss` of its tokens.
             jwks: its keys; None: the nodes get them from `url`, and follow a rotation.
 
-        The other arguments are those of `add_issuer`.
+        The other arguments are those of `add_issuer`, but `replace` keeps an `audience` or a
+        `life_max_s` that you leave out.
         """
         if not url or jwks == "":
             raise InvalidArgument.unsent("the issuer's URL or its JWKS is empty")

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_schema import BINDING
+from quorepo.rpc.edge.access.owner_claims import names_an_owner
 from quorepo.rpc.edge.access.ref_patterns import checked_patterns
 from quorepo.rpc.edge.access.signed_tokens import Reach, checked_operations
 from quorepo.rpc.edge.reads.directory import Directory
@@ -21,17 +22,9 @@ from quorepo.storage.errors import InvalidArgument, Unauthenticated
 from quorepo.v1 import access_pb2
 
 _BINDING_BYTES_MAX = 8192
-# Any customer of GitHub or GitLab can get a token with any value of these claims.
-_OF_ANYBODY = frozenset(
-    {
-        *("iss", "aud", "exp", "iat", "nbf", "jti", "sha", "run_number", "run_attempt"),
-        *("ref", "ref_type", "ref_path", "ref_protected", "base_ref", "head_ref"),
-        *("environment", "environment_protected", "deployment_tier", "runner_environment"),
-        *("event_name", "workflow", "pipeline_source"),
-        *("repository_visibility", "project_visibility"),
-    }
-)
-_STARTS_OF_ALL = ("repo:", "project_path:", "system:serviceaccount:")  # of the claim `sub`
+_ALL_BYTES_MAX = 2 * 1024 * 1024  # of all issuers' bindings, which one answer lists
+_BINDINGS_MAX = 5000  # of one issuer; each new token is compared with all
+_CAUSES_MAX = 3  # in one refusal
 
 
 class _Bound(NamedTuple):
@@ -57,17 +50,21 @@ def bound_limit(directory: Directory, issuer: str, claims: Mapping[str, Any]) ->
     A refusal names claims and never their values, because any stranger has a valid token.
     """
     bindings = directory.remembered(_prepared, directory, issuer)
-    judged = [(bound.unmatched(claims), bound.limit) for bound in bindings]
+    judged = [(bound.unmatched(claims), bound) for bound in bindings]
     if not judged:
         raise Unauthenticated(
             "the token's issuer has no binding, so its tokens open nothing",
             next_step="ask an admin for one: quorepo access issuer bind",
         )
-    parts = tuple(limit for unmatched, limit in judged if not unmatched)
-    missed = sorted((each for each in judged if each[0]), key=lambda each: len(each[0]))
+    parts = tuple(bound.limit for unmatched, bound in judged if not unmatched)
+    missed = [each for each in judged if each[0]]
+    # The nearest binding has the most claims that match, and then the fewest that do not.
+    missed.sort(key=lambda each: (len(each[0]) - len(each[1].tests), len(each[0])))
     if not parts:
+        causes = dict.fromkeys(tuple(unmatched) for unmatched, _ in missed)
+        told = "; for another binding, ".join(map(_in_words, list(causes)[:_CAUSES_MAX]))
         raise Unauthenticated(
-            f"no binding takes this token: {_in_words(missed[0][0])}",
+            f"no binding takes this token: {told}",
             next_step="ask an admin to compare its claims with: quorepo access issuer bindings",
         )
     return Limit(
@@ -75,11 +72,11 @@ def bound_limit(directory: Directory, issuer: str, claims: Mapping[str, Any]) ->
         frozenset(path for part in parts for path in part.paths),
         parts=parts,
         # A hint needs only the nearest bindings, and each token's limit is remembered.
-        missed=tuple((_in_words(unmatched), limit) for unmatched, limit in missed[:20]),
+        missed=tuple((_in_words(unmatched), bound.limit) for unmatched, bound in missed[:20]),
     )
 
 
-def checked_binding(given: access_pb2.Binding) -> access_pb2.Binding:
+def checked_binding(given: access_pb2.Binding, issuer_url: str) -> access_pb2.Binding:
     """The binding with its defaults filled in. Raises InvalidArgument."""
     if given.ByteSize() > _BINDING_BYTES_MAX:
         raise InvalidArgument(
@@ -94,11 +91,11 @@ def checked_binding(given: access_pb2.Binding) -> access_pb2.Binding:
                 f"the condition on {each.claim[:80]!a} needs a claim, and printable values or "
                 "globs that are not empty"
             )
-    if not any(map(_names_an_owner, given.conditions)):
+    if not any(names_an_owner(each, issuer_url) for each in given.conditions):
         raise InvalidArgument(
-            "this binding would match the jobs of everybody who uses the issuer",
+            "this binding could match the jobs of strangers: everybody can have such claims",
             next_step="add a claim that only your jobs have, such as repository_owner_id, "
-            "project_id or sub; a glob must begin with your name",
+            "project_id or sub; a glob must begin with your whole name, as acme/* does",
         )
     if not given.repositories:
         raise InvalidArgument("a binding needs a repository, or a path with a slash at its end")
@@ -120,11 +117,35 @@ def checked_binding(given: access_pb2.Binding) -> access_pb2.Binding:
     )
 
 
-def _names_an_owner(condition: access_pb2.ClaimCondition) -> bool:
-    starts = (re.split(r"[*?]", glob.removeprefix("*@"))[0] for glob in condition.globs)
-    return condition.claim not in _OF_ANYBODY and not any(
-        common.startswith(start) for start in starts for common in _STARTS_OF_ALL
-    )
+def check_room(directory: Directory, issuer: str, binding: access_pb2.Binding) -> None:
+    """Raises InvalidArgument if the binding would be one too many."""
+    rows = directory.rows(access_lookups.policies_on, BINDING, ("/",))
+    others = [row for row in rows if row.name != f"{issuer}/{binding.name}"]
+    next_step = "remove some, or join some with a list or a glob"
+    if sum(row.name.startswith(f"{issuer}/") for row in others) >= _BINDINGS_MAX:
+        raise InvalidArgument(
+            f"issuer {issuer!r} has {_BINDINGS_MAX} bindings", next_step=next_step
+        )
+    if sum(len(row.record) for row in others) + binding.ByteSize() > _ALL_BYTES_MAX:
+        raise InvalidArgument(
+            f"all bindings together may have {_ALL_BYTES_MAX} bytes", next_step=next_step
+        )
+
+
+def likely_mistakes(directory: Directory, binding: access_pb2.Binding) -> Iterator[str]:
+    """Warnings about a binding that is valid, and will hardly do what its admin wants."""
+    for each in binding.conditions:
+        if each.claim.startswith("/"):
+            yield f"the claim {each.claim!r} begins with a slash; a nested claim is written a/b"
+        if odd := [value for value in each.values if re.search(r"[*,]|^\s|\s$", value)]:
+            yield (
+                f"the claim {each.claim!r} must be {odd[0]!r} letter for letter; for a pattern "
+                "use a glob, and for several values repeat the claim"
+            )
+    if "create" not in binding.operations:
+        single = (path for path in binding.repositories if not path.endswith("/"))
+        if path := next((p for p in single if not directory.place(p).repository_id), ""):
+            yield f"repository {path!r} does not exist; for all below that path write {path}/"
 
 
 def _prepared(directory: Directory, issuer: str) -> list[_Bound]:

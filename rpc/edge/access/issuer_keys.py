@@ -17,8 +17,9 @@ from quorepo.cluster.state.outside_schema import OUTSIDE_LEVEL
 from quorepo.internal.v1.access_pb2 import SetIssuer
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.key_sets import discovered_keys
+from quorepo.rpc.edge.access.silence import Silence
 from quorepo.rpc.edge.callbacks.callback_sender import Sender
-from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
@@ -65,6 +66,7 @@ class IssuerKeys:
         core: Core,
         directory: Directory,
         sender: Sender,
+        silence: Silence,
         clock: Clock,
         metrics: EdgeMetrics,
         node: NodeSection,
@@ -72,13 +74,17 @@ class IssuerKeys:
         self._core = core
         self._directory = directory
         self._sender = sender
+        self._silence = silence
         self._clock = clock
         self._metrics = metrics
         self._node = node
         self._attempts: dict[str, _Attempts] = {}  # by URL
 
     async def published(self, url: str) -> list[str]:
-        """The keys of an issuer that is being added. Raises InvalidArgument."""
+        """The keys of an issuer that is being added. Raises InvalidArgument, Unavailable."""
+        if reason := await self._silence.reason(learner_may=True):
+            refusal = InvalidArgument if self._silence.is_rehearsal else Unavailable
+            raise refusal(f"no issuer is asked: {reason}", next_step="give its JWKS as a file")
         keys = await discovered_keys(self._sender, url)
         if url in self._attempts:
             self._attempts[url].failing_since = None
@@ -150,8 +156,7 @@ class IssuerKeys:
         self._metrics.issuer_refreshes.labels(result).inc()
 
     async def _refresh(self, url: str, attempts: _Attempts) -> str:
-        status = await self._core.status(CORE_TIMEOUT_S, this_node_only=True)
-        if status.condition.superseded_by:  # such a site sends nothing, and could store no key
+        if await self._silence.reason(learner_may=True):
             return "held_back"
         await self._directory.confirm()
         # Read before the issuer is asked, so that a slow answer cannot replace a newer one.

@@ -20,6 +20,7 @@ from quorepo.storage.errors import InvalidArgument, Unavailable
 _TIMEOUT_S = 4.0  # for each of the two requests; a login may wait for them
 _ANSWER_BYTES_MAX = 1024 * 1024
 _KEYS_MAX = 100
+_PEM_CHARACTERS_MAX = 3000  # RSA of 16,384 bits; OpenSSL verifies with no larger key
 _PUBLIC_MEMBERS = ("kty", "crv", "n", "e", "x", "y")
 
 
@@ -62,7 +63,7 @@ def _pem(jwk: dict[str, Any]) -> str:
         if jwk.get("use", "sig") == "sig" and jwk.get("kty") in ("RSA", "EC", "OKP"):
             key = jwt.PyJWK({name: jwk[name] for name in _PUBLIC_MEMBERS if name in jwk}).key
             pem: str = key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
-            if jwk.get("alg") in (None, *public_key(pem)[1]):
+            if len(pem) <= _PEM_CHARACTERS_MAX and jwk.get("alg") in (None, *public_key(pem)[1]):
                 return pem
     return ""
 

@@ -27,6 +27,7 @@ from quorepo.rpc.edge.access.signed_tokens import (
     Job,
     Minted,
     Reach,
+    RefusedToken,
     UnknownKey,
     check_issued,
     check_minted,
@@ -53,6 +54,15 @@ class _Judged(NamedTuple):
     identity: Identity
     begins_ms: int = 0
     used_ms: int | None = None  # the last use of a stored credential
+
+
+class _Refused(NamedTuple):
+    """A verified token that opens nothing. It is remembered, because any stranger has such a
+    token, and a comparison with all bindings takes time."""
+
+    actor: str
+    message: str
+    next_step: str
 
 
 def no_credential() -> Unauthenticated:
@@ -205,29 +215,37 @@ class Logins:
                 "only the users of auth.tokens_file",
                 next_step="use another node",
             )
-        identity, begins_ms, used_ms = directory.remembered(
-            self._judge, proof, self._users_file.users
-        )
+        judged = directory.remembered(self._judge, proof, self._users_file.users)
+        if isinstance(judged, _Refused):
+            raise RefusedToken(judged.message, next_step=judged.next_step, actor=judged.actor)
+        identity, begins_ms, used_ms = judged
         now_ms = directory.now_ms()
         if 0 < identity.expires_ms <= now_ms:
-            raise Unauthenticated("the credential has expired", next_step="get a new token")
+            signed = functools.partial(RefusedToken, actor=identity.user)
+            refusal = signed if proof.kind == "signed" else Unauthenticated
+            raise refusal("the credential has expired", next_step="get a new token")
         if now_ms < begins_ms:
-            raise Unauthenticated(
+            raise RefusedToken(
                 "the token is not good yet, or ends later than its issuer's tokens may",
                 next_step="look at its claims 'nbf', 'iat' and 'exp', and at the issuer's clock",
+                actor=identity.user,
             )
         if used_ms is not None and used_ms // _DAY_MS < now_ms // _DAY_MS:
             self.used.add(proof.value)
         return identity
 
-    def _judge(self, proof: Proof, file_users: FileUsers) -> _Judged:
+    def _judge(self, proof: Proof, file_users: FileUsers) -> _Judged | _Refused:
         if proof.kind != "signed":
             return self._stored(proof)
         name = issuer_of(proof.value)
         if name == OWN_ISSUER:
             return self._minted(proof, file_users)
-        claims, key = check_issued(proof.value, self._issuer(name))
-        return self._issued(proof, claims, _key_id(key))
+        claims, key = check_issued(proof.value, record := self._issuer(name))
+        try:
+            return self._issued(proof, claims, _key_id(key))
+        except Unauthenticated as error:
+            actor = f"{access_pb2.Issuer.FromString(record).name}:{claims.sub}"
+            return _Refused(actor, error.message, error.next_step)
 
     def _stored(self, proof: Proof, user: str = "") -> _Judged:
         """With `user`, the proof's value may be only the start of a digest."""
@@ -246,7 +264,10 @@ class Logins:
 
     def _issued(self, proof: Proof, claims: Issued | Job, key_id: str) -> _Judged:
         issuer = access_pb2.Issuer.FromString(self._issuer(claims.iss))
+        actor = f"{issuer.name}:{claims.sub}"
         revoked = self._directory.rows(access_lookups.revocations, issuer.name, claims.sub)
+        if issuer.url:  # in an incident, people paste the name that the audit shows
+            revoked = revoked + self._directory.rows(access_lookups.revocations, issuer.name, actor)
         is_revoked = any(claims.iat * 1000 <= revoked_ms for revoked_ms in revoked)
         if is_revoked or key_id not in map(_key_id, issuer.public_keys):
             raise Unauthenticated(
@@ -261,7 +282,7 @@ class Logins:
         if claims.iat and claims.exp - claims.iat > issuer.life_max_s + _GRACE_MS / 1000:
             raise Unauthenticated(f"this issuer's tokens may live {issuer.life_max_s:g} s at most")
         identity = Identity(
-            f"{issuer.name}:{claims.sub}",
+            actor,
             limits=self._limits(issuer, claims),
             expires_ms=int(claims.exp * 1000) + _GRACE_MS,
             is_replicated=True,
@@ -334,7 +355,10 @@ def _tokens(authorization: str) -> list[str]:
     """In HTTP Basic the token is the password, or the user name (`https://TOKEN@host`). GitHub's
     and Gitea's clients send the scheme `token`."""
     if len(authorization) > HEADER_CHARACTERS_MAX:
-        raise Unauthenticated("the authorization header is too long", next_step=_NEXT_STEP)
+        raise Unauthenticated(
+            f"the authorization header is too long: it may have {HEADER_CHARACTERS_MAX} characters",
+            next_step="use a token with fewer claims; as a password it grows by a third",
+        )
     scheme, _, value = authorization.strip().partition(" ")
     if scheme.lower() in ("bearer", "token"):
         return [value.strip()]

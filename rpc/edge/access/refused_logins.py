@@ -13,6 +13,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from quorepo.rpc.edge.access.signed_tokens import RefusedToken
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -39,7 +40,8 @@ class RefusedLogins:
         self._counts: dict[str, int] = {}  # of the addresses with a window that is open
 
     def tell(self, via: str, client: str, path: str = "", why: str = "wrong credential") -> None:
-        """A login was refused. `why` must not quote what the client sent."""
+        """A login was refused. `why` must not quote what the client sent, unless an issuer
+        has signed it."""
         self._on_each(via, client, path, why)
         place = _place(client)
         if place not in self._counts and len(self._counts) >= ADDRESSES_MAX:
@@ -61,6 +63,13 @@ class RefusedLogins:
                 "more logins refused",
                 extra=fields(client=place, left_out=left_out, seconds=self._window_s),
             )
+
+
+def why_refused(error: Exception, has_credential: bool = True) -> str:
+    """The `why` of a login that ended with this error."""
+    if isinstance(error, RefusedToken):
+        return error.why
+    return "wrong credential" if has_credential else "no credential"
 
 
 def _place(client: str) -> str:

@@ -118,7 +118,16 @@ class Job(Standard):
     model_config = ConfigDict(extra="allow")
 
 
-class UnknownKey(Unauthenticated):
+class RefusedToken(Unauthenticated):
+    """A refusal whose cause the audit may have. `actor`: whom a verified signature names."""
+
+    def __init__(self, message: str, *, next_step: str = "", actor: str = "") -> None:
+        super().__init__(message, next_step=next_step)
+        # The audit cuts a long text, and the cause must stay.
+        self.why = f"{actor[:200]}: {message}" if actor else message
+
+
+class UnknownKey(RefusedToken):
     """None of the issuer's stored keys has signed a token."""
 
 
@@ -175,7 +184,10 @@ def check_issued(token: bytes, record: bytes) -> tuple[Issued | Job, str]:
         key, algorithms = public_key(pem)
         if (claims := _verified(token, key, algorithms, kind)) is not None:
             return claims, pem
-    raise UnknownKey("no registered key has signed this token")
+    raise UnknownKey(
+        "no registered key has signed this token",
+        next_step="compare its key, and its claim 'iss' letter for letter, with the issuer's",
+    )
 
 
 @functools.lru_cache(maxsize=_VERIFIED_MAX)

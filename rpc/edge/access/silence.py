@@ -1,4 +1,4 @@
-"""Whether this node may call webhooks and run mirrors. A copy of a cluster must not."""
+"""Whether this node may call webhooks, mirrors and issuers. A copy of a cluster must not."""
 
 from __future__ import annotations
 
@@ -21,8 +21,11 @@ class Silence:
         self.is_rehearsal = (node.data_dir / REHEARSAL_FILE).exists()
         self._may_send_until = -math.inf
 
-    async def reason(self) -> str:
-        """Why this node must send nothing now; empty if it may. Ask before each request."""
+    async def reason(self, *, learner_may: bool = False) -> str:
+        """Why this node must send nothing now; empty if it may. Ask before each request.
+
+        `learner_may`: the request serves this node's own callers, which a learner has too.
+        """
         if self.is_rehearsal:
             return "this cluster is a rehearsal"
         if (asked := time.monotonic()) < self._may_send_until:
@@ -37,6 +40,8 @@ class Silence:
             return "this node is still asking the archive whether its cluster was superseded"
         if status.condition.lease_problem:
             return "this node has no lease from the archive (backup.lease_s)"
+        if learner_may:
+            return ""
         if status.kept_learner:
             return "this node is a learner"
         self._may_send_until = asked + _KEPT_S

@@ -13,7 +13,12 @@ from quorepo.cluster.state.access_schema import BINDING
 from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.internal.v1.access_pb2 import AccessResult, ChangeAccess
 from quorepo.rpc.edge.access.access_changes import AccessChanges, new_key
-from quorepo.rpc.edge.access.bindings import checked_binding, stored_bindings
+from quorepo.rpc.edge.access.bindings import (
+    check_room,
+    checked_binding,
+    likely_mistakes,
+    stored_bindings,
+)
 from quorepo.rpc.edge.access.grants import grants_on, role_on
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.issuer_keys import IssuerKeys, issuers_by_url
@@ -26,7 +31,7 @@ from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, request_uuid, telling_request_id
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
-from quorepo.rpc.edge.grpc.issuer_checks import checked_issuer
+from quorepo.rpc.edge.grpc.issuer_checks import checked_issuer, keep_unnamed, unnamed_changes
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.origin import Origins
@@ -48,7 +53,6 @@ from quorepo.storage.errors import (
 from quorepo.v1 import access_pb2, access_pb2_grpc
 
 _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
-_BINDINGS_MAX = 5000  # of one issuer; each new token is compared with all
 _REMAINING_MAX = 100
 
 
@@ -280,6 +284,9 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         self._check_url(issuer, request.replace)
         if issuer.discovers:
             issuer.public_keys[:] = await self._issuer_keys.published(issuer.url)
+        replaced = self._stored(issuer.name) if request.replace else []
+        for old in replaced:
+            keep_unnamed(issuer, request.issuer, old)
         if not issuer.audience:
             status = await self._core.status(CORE_TIMEOUT_S, this_node_only=True)
             issuer.audience = f"{OWN_ISSUER}:{status.cluster_id}"
@@ -290,6 +297,8 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
             summary=issuer.url or f"{', '.join(issuer.operations)} below {', '.join(issuer.below)}",
         )
         change = await self._commit(request, context, ChangeAccess(set_issuer=stored))
+        for old in replaced:
+            change.warnings.extend(unnamed_changes(issuer, request.issuer, old))
         return access_pb2.AddIssuerResponse(issuer=issuer, change=change)
 
     def _check_url(self, issuer: access_pb2.Issuer, replaces: bool) -> None:
@@ -314,15 +323,13 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         """Stores the binding with its defaults filled in."""
         await self._guard.authorize("admin")
         name = checked_name(request.issuer_name, "an issuer")
-        binding = checked_binding(request.binding)
         await self._reads.confirm()
-        if any(not issuer.url for issuer in self._stored(name)):
+        urls = [issuer.url for issuer in self._stored(name)]  # without one, apply refuses
+        if not all(urls):
             raise InvalidArgument(f"issuer {name!r} has no URL: its tokens name their own rights")
-        others = {each.name for each in stored_bindings(self._directory, name)} - {binding.name}
-        if len(others) >= _BINDINGS_MAX:
-            raise InvalidArgument(
-                f"issuer {name!r} has {_BINDINGS_MAX} bindings", next_step="join some with a list"
-            )
+        binding = checked_binding(request.binding, "".join(urls))
+        check_room(self._directory, name, binding)
+        warnings = list(likely_mistakes(self._directory, binding))
         claims = (f"{c.claim}={'|'.join([*c.values, *c.globs])}" for c in binding.conditions)
         policy = entries.SetPolicy(
             kind=BINDING,
@@ -332,7 +339,9 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
             summary=f"{', '.join(binding.operations)} on {', '.join(binding.repositories)} "
             f"for {', '.join(claims)}",
         )
-        return await self._commit(request, context, ChangeAccess(set_policy=policy))
+        answer = await self._commit(request, context, ChangeAccess(set_policy=policy))
+        answer.warnings.extend(warnings)
+        return answer
 
     async def RemoveBinding(
         self, request: access_pb2.RemoveBindingRequest, context: Context
@@ -363,7 +372,17 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         await self._guard.authorize("admin")
         name = checked_name(request.issuer_name, "an issuer")
         change = ChangeAccess(revoke_issued=entries.RevokeIssued(issuer=name, sub=request.sub))
-        return await self._commit(request, context, change)
+        is_actor = request.sub.startswith(f"{name}:")
+        if is_actor:
+            await self._reads.confirm()
+        is_literal = is_actor and not any(issuer.url for issuer in self._stored(name))
+        answer = await self._commit(request, context, change)
+        if is_literal:
+            answer.warnings.append(
+                f"this ends only tokens whose claim 'sub' itself begins with '{name}:'; for a name "
+                "from the audit, repeat the command without that part"
+            )
+        return answer
 
     async def RemoveIssuer(
         self, request: access_pb2.RemoveIssuerRequest, context: Context

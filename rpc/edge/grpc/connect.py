@@ -29,8 +29,8 @@ _HTTP_STATUS = (200, 499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501,
 _CODE_NAMES = {code.value[0]: code.name.lower() for code in grpc.StatusCode} | {1: "canceled"}
 _TIMEOUT_DIGITS_MAX = 10
 _END_OF_STREAM = 2
-# No URL of git, of LFS or of a page takes a POST at such a path.
-_CALL_PATH = r"/{call:quorepo\.v1\.[A-Za-z]+Service/[A-Z][A-Za-z0-9]*}"
+# No URL of git, of LFS or of a page takes a POST at such a path. A mistyped call matches too.
+_CALL_PATH = r"/{call:quorepo\.v1\.[A-Za-z]+/[A-Za-z0-9]+/?}"
 _OPENAPI_PATH = "/quorepo.v1:openapi.json"
 _METADATA = ("authorization", "traceparent")  # no cookie, and nothing that nodes tell each other
 _JSON_THREADS = 2  # each busy thread keeps the interpreter from the loop for 5 ms at a time

@@ -178,7 +178,8 @@ class Codec(HttpBody):
         why = "a message may have 4 MiB, and a body or an envelope 6 MiB"
         if self._bytes_max == _STRANGERS_BYTES_MAX:
             why = "with a token that only a callback may know, the first message may have 256 KiB"
-        return LimitExceeded(why, limit="message size", next_step="send content in chunks")
+        next_step = "push large content with git, or send it in the chunks of a stream"
+        return LimitExceeded(why, limit="message size", next_step=next_step)
 
     def _parsed(self, document: Any) -> Any:
         """Both parsers refuse unknown fields: a misspelt condition must not force a write."""

@@ -29,7 +29,7 @@ from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.cookies import Cookies
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
-from quorepo.rpc.edge.access.refused_logins import RefusedLogins
+from quorepo.rpc.edge.access.refused_logins import RefusedLogins, why_refused
 from quorepo.rpc.edge.access.repeats import Repeats
 from quorepo.rpc.edge.audit.auditor import AuditedVisit, Auditor
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
@@ -299,8 +299,8 @@ class Methods(grpc.GenericRpcHandler):
                 # A proposal could outwait the cut, and with it a revocation that this node missed.
                 await self._reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
                 identity = self._logins.again(identity)
-        except Unauthenticated:
-            why = "wrong credential" if text else "no credential"
+        except Unauthenticated as error:
+            why = why_refused(error, bool(text))
             self._refused_logins.tell(via, address_of(context.peer()), why=why)
             raise
         if change is not None:

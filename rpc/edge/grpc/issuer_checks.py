@@ -48,6 +48,26 @@ def checked_issuer(request: access_pb2.AddIssuerRequest) -> access_pb2.Issuer:
     return issuer
 
 
+def keep_unnamed(
+    issuer: access_pb2.Issuer, given: access_pb2.Issuer, old: access_pb2.Issuer
+) -> None:
+    """An issuer with a URL is replaced for each new key, and keeps what the request leaves out."""
+    if issuer.url:
+        issuer.audience = given.audience or old.audience
+        issuer.life_max_s = issuer.life_max_s if given.life_max_s else old.life_max_s
+
+
+def unnamed_changes(
+    issuer: access_pb2.Issuer, given: access_pb2.Issuer, old: access_pb2.Issuer
+) -> list[str]:
+    """A warning for each setting that a replacement changes although its request left it out."""
+    return [
+        f"{name} was not given, and changed from {getattr(old, name)} to {getattr(issuer, name)}"
+        for name in ("audience", "life_max_s", "operations", "discovers")
+        if not getattr(given, name) and getattr(issuer, name) not in (getattr(old, name), False)
+    ]
+
+
 def _checked_url(url: str) -> str:
     is_plain = url.isascii() and url.isprintable() and set(url).isdisjoint(" @?#\\")
     try:

@@ -16,7 +16,7 @@ from aiohttp import web
 
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
-from quorepo.rpc.edge.access.refused_logins import RefusedLogins
+from quorepo.rpc.edge.access.refused_logins import RefusedLogins, why_refused
 from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.http.smart_http import LFS_TYPE, NO_CACHE, PATH, REALM, RECORD, Body
 from quorepo.rpc.edge.lfs.tokens import SCHEME, Operation, TransferTokens
@@ -87,9 +87,9 @@ class LfsDoor:
                     path = (normalize_path if operation == "upload" else normalize_address)(asked)
                     await self.guard.authorize("write" if operation == "upload" else "read", path)
                     yield path, identity
-            except Unauthenticated:
+            except Unauthenticated as error:
                 if header:  # git-lfs begins by asking without a credential
-                    self.refused_logins.tell("http", client, asked, "wrong credential")
+                    self.refused_logins.tell("http", client, asked, why_refused(error))
                 raise
 
     async def _caller(self, header: str, asked: str, operation: Operation) -> Identity:

@@ -21,7 +21,7 @@ from aiohttp import HttpVersion11, StreamReader, web
 
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
-from quorepo.rpc.edge.access.refused_logins import RefusedLogins
+from quorepo.rpc.edge.access.refused_logins import RefusedLogins, why_refused
 from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.fetch.bundles import Bundles
 from quorepo.rpc.edge.fetch.fetch import Fetches
@@ -315,8 +315,7 @@ class SmartHttp:
         except QuorepoError as error:
             # Every git begins by asking without a credential.
             if isinstance(error, Unauthenticated) and (header or request.method != "GET"):
-                why = "wrong credential" if header else "no credential"
-                self._refused_logins.tell("http", client, asked, why)
+                self._refused_logins.tell("http", client, asked, why_refused(error, bool(header)))
             if request.writer.output_size and request.transport is not None:
                 request.transport.abort()  # a second answer would pass for a part of the first
             raise

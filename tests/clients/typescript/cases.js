@@ -87,6 +87,9 @@ const cases = {
     await assert.rejects(client.ref.updateRefs({ repository, updates: flat }), invalid(/no field expectedOldOid/));
     await assert.rejects(client.operation.commitFiles(upload(null, { expect: {} })), invalid(/no field expect /));
     await assert.rejects(clientOf([healthy], { token: "wrong" }).ref.getRef(main), { reason: "UNAUTHENTICATED" });
+    const spelt = upload(null, { actions: [{ kind: "create", path: "a" }] });
+    await assert.rejects(client.operation.commitFiles(spelt), invalid(/kind must be a member of the enum/));
+    assert.throws(() => clientOf(healthy), /must be an array/);
     assert.throws(() => clientOf(["http://git.invalid"]), /unencrypted/);
 
     // The node refuses while the client still sends.

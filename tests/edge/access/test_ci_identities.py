@@ -1,5 +1,6 @@
 """A CI job's OIDC token opens what its bindings give, with the keys that its issuer publishes."""
 
+import functools
 import json
 import re
 import shlex
@@ -15,6 +16,7 @@ from support.access import create, listed, mint, outcome, reading
 from support.edge import TOKEN
 from support.git import refs_of
 from support.grpc_api import serving_api
+from support.issuers import KEYS, Platform, pem
 from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.oidc import AUDIENCE, DISCOVERY, GITHUB, GITLAB, KUBERNETES, serving_provider
@@ -24,9 +26,11 @@ import quorepo
 from quorepo import errors
 from quorepo.cluster.peer.authority import issue_listener_certificate
 from quorepo.internal.v1.core_pb2 import CoreStatus
-from quorepo.rpc.edge.access import issuer_keys
+from quorepo.rpc.edge.access import bindings, issuer_keys
+from quorepo.rpc.edge.grpc.commit_service import ANSWER_BYTES_MAX
 from quorepo.rpc.edge.health.judgement import judge
-from quorepo.v1 import cluster_pb2, event_pb2, repository_pb2
+from quorepo.storage.errors import InvalidArgument
+from quorepo.v1 import access_pb2, cluster_pb2, event_pb2, repository_pb2
 
 OURS = {"repository_id": "74"}
 PAGE = Path(__file__).parents[3] / "docs" / "ci-identities.md"
@@ -176,11 +180,103 @@ def test_a_token_gives_itself_nothing(api, ci, team, app):
         {"globs": {"sub": "*"}},
         {"globs": {"sub": "repo:*:ref:refs/heads/main"}},
         {"globs": {"repository": ["acme/*", "*/*"]}},
+        {"claims": {"user_access_level": "owner"}},
+        {"claims": {"actor": "dependabot[bot]"}},
+        {"globs": {"ci_config_ref_uri": "gitlab.com/*"}},
+        {"globs": {"repository_id": "9*"}},
+        {"globs": {"repository": "acme*"}},
+        {"globs": {"sub": "repo:acme*"}},
     ],
 )
 def test_a_binding_for_everybody_is_refused(client, ci, app, conditions):
     with pytest.raises(errors.InvalidArgument, match="everybody"):
         client.access.bind(ci.name, "wide", repositories=app, **conditions)
+
+
+@pytest.mark.parametrize(
+    "url", ["https://token.actions.githubusercontent.com", "https://gitlab.com"]
+)
+def test_a_public_issuer_needs_a_claim_that_is_known_to_name_an_owner(url):
+    def check(claim, kind, text):
+        condition = {"claim": claim, kind: [text]}
+        given = access_pb2.Binding(name="b", conditions=[condition], repositories=["app"])
+        bindings.checked_binding(given, url)
+
+    check("project_id", "values", "20")
+    check("namespace_path", "globs", "acme/*")
+    check("sub", "values", GITLAB["sub"])
+    check("sub", "values", "repository_owner_id:65")
+    check("sub", "globs", "repo:acme@65/*")
+    for wide in (
+        ("a_claim_of_next_year", "values", "x"),
+        ("sub", "values", "environment:prod"),
+        ("sub", "globs", "repository_owner_id:65*"),
+        ("sub", "globs", "*@acme/*"),
+    ):
+        with pytest.raises(InvalidArgument, match="everybody"):
+            check(*wide)
+
+
+def test_a_refusal_names_the_nearest_binding_first(api, client, ci, app):
+    claims = {"repository_owner_id": "65", "environment": "Prod"}
+    client.access.bind(ci.name, "typo", claims=claims, repositories=app)
+    text = refusal(api, app, ci.token(repository_id="5", environment="prod"))
+    assert re.findall(r"claim '(\w+)'", text) == ["environment", "repository_id"]
+    assert "'iss'" in refusal(api, app, ci.token(iss=f"{ci.url}/"))
+    assert "7168 characters" in refusal(api, app, ci.token(more="x" * 5000))
+
+
+def test_the_audit_names_a_refused_job_only_if_its_signature_holds(api, client, ci, app, work):
+    refusal(api, app, ci.token(sub="late", iat=1, exp=2))
+    refusal(api, app, ci.token(sub="forged", iss=f"{ci.url}/"))
+    work.git("ls-remote", api.under_test.url(app, ci.token(repository_id="1")), check=False)
+    api.under_test.settle()
+    told = "\n".join(each.detail for page in client.audit.pages("/") for each in page.records)
+    assert f"{ci.name}:late: the credential has expired" in told
+    assert f"{ci.name}:{GITHUB['sub']}: no binding takes this token: its claim 'repos" in told
+    assert ("no registered key" in told, "forged" in told) == (True, False)
+
+
+def test_a_binding_that_will_hardly_match_gets_a_warning(client, ci, team, app):
+    def warnings(claims, path=app):
+        return client.access.bind(ci.name, "b", claims=OURS | claims, repositories=path).warnings
+
+    assert warnings({}) == warnings({}, f"{team}/") == ()
+    for claims in ({"repository": "acme/*"}, {"id": "1,2"}, {"id": "1 "}, {"/a/b": "c"}):
+        assert len(warnings(claims)) == 1
+    assert f"write {team}/" in warnings({}, team)[0]
+    with pytest.raises(errors.NotFound, match="nope' does not exist"):
+        client.access.unbind(ci.name, "nope")
+
+
+def test_the_bindings_of_all_issuers_fit_one_answer(client, ci, app, monkeypatch):
+    assert bindings._ALL_BYTES_MAX < ANSWER_BYTES_MAX
+    monkeypatch.setattr(bindings, "_ALL_BYTES_MAX", 10_000)
+    large = {"claims": {"sub": "x" * 6000}, "repositories": app}
+    for _ in range(2):  # a replacement counts once
+        client.access.bind(ci.name, "large", **large)
+    with pytest.raises(errors.InvalidArgument, match="all bindings together"):
+        client.access.bind(ci.name, "second", **large)
+
+
+def test_a_replacement_resets_nothing_in_silence(api, client, ci, team, app):
+    add = functools.partial(client.access.add_oidc_issuer, ci.name, ci.url, replace=True)
+    add(life_max_s=600)
+    ci.rotate()
+    added = add(jwks=json.dumps(ci.documents["/jwks"]))
+    assert (added.issuer.life_max_s, added.change.warnings) == (600, ())
+    assert reading(api, app, ci.token()) == "OK"
+    assert "discovers" in add().change.warnings[0]
+    name = Platform(api, team, audience="own", operations=["read"]).name
+    added = client.access.add_issuer(name, pem(KEYS["EdDSA"]()), below=team, replace=True)
+    assert [each.split()[0] for each in added.change.warnings] == ["audience", "operations"]
+
+
+def test_a_revocation_with_the_name_from_the_audit_works_or_warns(api, client, ci, team, app):
+    token, name = ci.token(), Platform(api, team).name
+    assert client.access.revoke_issued(ci.name, sub=f"{ci.name}:{GITHUB['sub']}").warnings == ()
+    assert "revoked" in refusal(api, app, token)
+    assert "without that part" in client.access.revoke_issued(name, sub=f"{name}:ann").warnings[0]
 
 
 def test_removals_and_revocations_end_tokens(api, client, ci, app):
@@ -228,6 +324,7 @@ def test_a_broken_issuer_deletes_no_key(api, ci, app, monkeypatch):
     monkeypatch.setattr(issuer_keys, "_FAILING_S", 0)
     keys, good = api.under_test.edge.issuer_keys, ci.documents["/jwks"]
     odd = [1, {"kty": "RSA", "n": 1, "e": []}, {"kty": "EC", "crv": []}, {"kty": {}}]
+    odd.append({"kty": "RSA", "n": "_" * 40_000, "e": "AQAB"})
     for broken in (None, [], {"keys": []}, {"keys": odd}):
         ci.documents["/jwks"] = broken
         refresh(api)
@@ -264,6 +361,29 @@ def test_a_superseded_site_asks_no_issuer(api, ci, monkeypatch):
         patch.setattr(api.under_test.edge.core, "status", superseded)
         refresh(api)
     assert ci.asked == []
+
+
+def test_a_rehearsal_asks_no_issuer(api, client, ci, app, monkeypatch):
+    monkeypatch.setattr(api.under_test.edge.silence, "is_rehearsal", True)
+    ci.asked.clear()
+    ci.rotate()
+    refresh(api)
+    assert "no registered key" in refusal(api, app, ci.token())
+    with pytest.raises(errors.InvalidArgument, match="rehearsal"):
+        client.access.add_oidc_issuer(ci.name, ci.url, replace=True)
+    assert ci.asked == []
+
+
+def test_a_kept_learner_learns_a_new_key(api, ci, app, monkeypatch):
+    async def learner(*_, **__):
+        return CoreStatus(kept_learner=True)
+
+    edge = api.under_test.edge
+    ci.rotate()
+    with monkeypatch.context() as patch:
+        patch.setattr(edge.core, "status", learner)
+        assert reading(api, app, ci.token()) == "OK"
+        assert "learner" in api.under_test.do(edge.silence.reason())
 
 
 def test_a_wrong_issuer_is_refused_with_its_cause(client, ci):

@@ -442,7 +442,7 @@ def test_the_routes_hide_no_repository(api: Api, work: WorkTree) -> None:
 
 
 def test_a_node_says_which_calls_it_lacks(api: Api, tmp_path: Path) -> None:
-    for name in ("TransferService/UploadPack", "RefService/Nothing"):
+    for name in ("TransferService/UploadPack", "RefService/getRef", "Ref/GetRef/"):
         answer = request(api.under_test, "POST", f"/quorepo.v1.{name}", b"{}", PLAIN)
         assert (answer.status, "no such call" in error_of(answer)) == (501, True)
     with running_edge(edge_config(tmp_path / "data")) as off:
@@ -469,3 +469,8 @@ def test_the_curl_page_prints_what_it_says(api: Api, tmp_path: Path) -> None:
     done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, check=False)
     assert done.returncode == 0, done
     assert done.stdout.decode().splitlines() == re.findall(r"^# (.*)", script, re.MULTILINE)
+    read = re.search(r"^call CommitService/GetTreeEntry .*?base64 -d", script, re.M | re.DOTALL)
+    assert read is not None
+    command[-1] = script[: script.index("\ncall Repo") + 1] + read[0].replace("65536", "2")
+    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, check=False)
+    assert (done.stdout, b"too large" in done.stderr) == (b"", True)

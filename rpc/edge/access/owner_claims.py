@@ -1,0 +1,59 @@
+"""Whether a condition of a binding tells its owner's jobs from those of strangers.
+
+Anybody gets tokens from GitHub and gitlab.com, so only claims that are known to name an owner count
+there. For another issuer an unknown claim counts too, because only its admin knows the meaning.
+"""
+
+from __future__ import annotations
+
+import re
+from urllib.parse import urlsplit
+
+from quorepo.v1 import access_pb2
+
+_PUBLIC_HOSTS = ("token.actions.githubusercontent.com", "gitlab.com")
+_OF_AN_OWNER = (
+    *("repository", "repository_id", "repository_owner", "repository_owner_id", "workflow_ref"),
+    *("enterprise", "enterprise_id"),
+    *("project_id", "project_path", "namespace_id", "namespace_path"),
+    *("job_project_id", "job_project_path", "job_namespace_id", "job_namespace_path"),
+)
+_OF_ANYBODY = (
+    *("iss", "aud", "exp", "iat", "nbf", "jti", "sha", "run_id", "run_number", "run_attempt"),
+    *("ref", "ref_type", "ref_path", "ref_protected", "base_ref", "head_ref"),
+    *("environment", "environment_protected", "environment_action", "deployment_tier"),
+    *("event_name", "workflow", "pipeline_source", "pipeline_id", "job_id", "job_source"),
+    *("repository_visibility", "project_visibility", "runner_environment", "runner_id"),
+    # A stranger can run your public workflow, and your users can start a stranger's job.
+    *("job_workflow_ref", "job_workflow_sha", "workflow_sha", "ci_config_ref_uri", "ci_config_sha"),
+    *("actor", "actor_id", "user_id", "user_login", "user_email", "user_access_level"),
+    "groups_direct",
+)
+# A customer chooses the claims that make up `sub`, so its first part must name the owner.
+_OWNED_SUB = re.compile(rf"(repo|{'|'.join(_OF_AN_OWNER)}):[^/:@]+[/:@]")
+_FORGE_SUBS = ("repo:", "project_path:")
+
+
+def names_an_owner(condition: access_pb2.ClaimCondition, issuer_url: str) -> bool:
+    """Every value and every glob must name one, because a token needs to match only one."""
+    is_public = (urlsplit(issuer_url).hostname or "") in _PUBLIC_HOSTS
+    claim = condition.claim
+    wild = [glob for glob in condition.globs if re.search(r"[*?]", glob)]
+    if claim in _OF_AN_OWNER:  # `acme*` is also `acme-fans`, and `9*` is also 999
+        return all(re.match(r"[^*?/]+/", glob) for glob in wild)
+    if claim in _OF_ANYBODY or (is_public and claim != "sub"):
+        return False
+    whole = [f"{text}:" for text in (*condition.values, *condition.globs) if text not in wild]
+    if is_public:
+        return all(_OWNED_SUB.match(text) for text in (*whole, *map(_start, wild)))
+    return all(_is_own_start(_start(glob.removeprefix("*@"))) for glob in wild)
+
+
+def _start(glob: str) -> str:
+    return re.split(r"[*?]", glob)[0]
+
+
+def _is_own_start(start: str) -> bool:
+    if start.startswith(_FORGE_SUBS):
+        return bool(_OWNED_SUB.match(start))
+    return not any(each.startswith(start) for each in (*_FORGE_SUBS, "system:serviceaccount:"))
