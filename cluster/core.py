@@ -313,6 +313,7 @@ class _Core:
         assert upkeep.sweeper is not None
         lock, cluster_id = upkeep.locks[GROUP_STORAGE], self._formation.identity.cluster_id
         evictor = self._service.evictor = Evictor(cached, upkeep.sweeper, lock, cluster_id)
+        upkeep.source.is_cramped = evictor.is_cramped
         loader = self._service.loader = Loader(cached, evictor, packs, self._pack_sources)
         self._service.storer = Storer(cached, cluster_id)
         if settings.tier_stores is not None:

@@ -39,7 +39,7 @@ from quorepo.cluster.peer.clients import PeerAddress, PeerClients, from_rpc_erro
 from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import RaftConfig
-from quorepo.cluster.snapshot.sender import KEPT_S
+from quorepo.cluster.snapshot.sender import KEPT_S_MIN
 from quorepo.cluster.snapshot.staging import FORMAT_VERSION, StagedSnapshot
 from quorepo.cluster.state.pack_table import PackPlace
 from quorepo.cluster.state.store import StateStore
@@ -189,14 +189,14 @@ class SnapshotReceiver:
             packs_total=manifest.pack_count,
         )
         pace = RateLimit(self._config.snapshot_bytes_per_s)
-        await self._check_room(manifest.database_bytes - staged.received_bytes)
-        if not staged.complete:
-            await self._read(sources[0], staged, pace)
-            await self._packs.write_file(staged.verify)
-        progress.bytes_done, progress.doing = manifest.database_bytes, "packs"
-        packs = await self._in_thread(staged.distinct_packs)
-        self._wanted[group] = frozenset(pack.digest for pack in packs)
         async with self._kept(sources[0], manifest):
+            await self._check_room(manifest.database_bytes - staged.received_bytes)
+            if not staged.complete:
+                await self._read(sources[0], staged, pace)
+                await self._packs.write_file(staged.verify)
+            progress.bytes_done, progress.doing = manifest.database_bytes, "packs"
+            packs = await self._in_thread(staged.distinct_packs)
+            self._wanted[group] = frozenset(pack.digest for pack in packs)
             lost = await self._fetch_packs(group, sources, packs, pace)
             # It must not be interrupted halfway; a node that is stopping waits for it.
             switch = self._loop.create_task(self._install(group, staged, packs, lost))
@@ -332,7 +332,7 @@ class SnapshotReceiver:
                 offset=manifest.database_bytes,
             )
             while True:
-                await asyncio.sleep(KEPT_S / 4)
+                await asyncio.sleep(KEPT_S_MIN / 4)
                 with contextlib.suppress(aio.AioRpcError):  # then it is not kept, and may suffice
                     async for _ in self._clients.stub(source).ReadSnapshot(request, timeout=10.0):
                         pass

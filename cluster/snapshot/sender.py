@@ -32,7 +32,8 @@ from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
 
-KEPT_S = 60.0  # after the last use; a puller says every quarter of this that it is still there
+KEPT_S = 60.0  # after the last use
+KEPT_S_MIN = 8.0  # on a cramped disk; a puller says every quarter of this that it is still there
 _KEPT_S_MAX = 6 * 3600.0  # a log is not kept longer than this for pullers that never finish
 _COPIES_MAX = 2  # per group
 _CHUNK_BYTES = 256 * 1024
@@ -73,6 +74,9 @@ class SnapshotSource:
         self._metrics = metrics
         self._monotonic = monotonic
         self._copies: dict[int, list[_Copy]] = {group: [] for group in layouts}
+        # A kept copy stops evictions. A sender that fills up would fall behind and need a snapshot
+        # itself, and so would the next one.
+        self.is_cramped: Callable[[], bool] = lambda: False
 
     def pinned_index(self, group: int) -> int | None:
         """The oldest entry behind which this node's log is still needed by a puller."""
@@ -197,9 +201,9 @@ class SnapshotSource:
 
     def _expire(self, group: int) -> None:
         """Removes copies that no replica has used for a while."""
-        now = self._monotonic()
+        now, kept_s = self._monotonic(), KEPT_S_MIN if self.is_cramped() else KEPT_S
         for copy in list(self._copies[group]):
-            idle = not copy.readers and now >= copy.used_at + KEPT_S
+            idle = not copy.readers and now >= copy.used_at + kept_s
             if idle or now >= copy.made_at + _KEPT_S_MAX:
                 self._copies[group].remove(copy)
                 copy.path.unlink(missing_ok=True)

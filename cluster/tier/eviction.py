@@ -51,6 +51,7 @@ class Evictor:
         self._disk, self._sweeper, self._lock, self._cluster_id = disk, sweeper, lock, cluster_id
         self.problem = ""  # why the last round failed
         self.awaited_bytes = 0  # that loads wait for
+        self._is_exhausted = False  # the last round found nothing that could go
         self._queue: list[tuple[float, Unit]] = []  # the least recently used unit last
         self._listed_at = self._swept_at = self._last_resort_at = -math.inf
         self._listing_s = 0.0
@@ -75,6 +76,10 @@ class Evictor:
                 await asyncio.sleep(_RETRY_S)
             else:
                 self.problem = ""
+
+    def is_cramped(self) -> bool:
+        """Whether the disk is short of room, and nothing could be evicted."""
+        return self._is_exhausted and self._disk.lacking_bytes() + self.awaited_bytes > 0
 
     async def evict_now(self, repository_id: str) -> core_pb2.CoreEvictResponse:
         """Evicts a repository's packs and LFS files, whatever their leases. Raises Unavailable."""
@@ -110,7 +115,8 @@ class Evictor:
         if chosen := await disk.disk_threads.read(self._choose, lacking_bytes):
             evicted, _ = await self._evict(chosen)
             await asyncio.sleep(0.25)  # the free room is measured no more often
-        if not (evicted or self._queue) and now > self._last_resort_at:
+        self._is_exhausted = not (evicted or self._queue)
+        if self._is_exhausted and now > self._last_resort_at:
             await self._sweeper.sweep(disk.group, _REPLACED_KEPT_S_MIN)
             ended = time.monotonic()
             self._last_resort_at = ended + max(_RETRY_S, (ended - now) / _LISTING_SHARE_MAX)

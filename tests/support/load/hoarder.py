@@ -22,6 +22,7 @@ from support.waiting import eventually
 T = TypeVar("T")
 
 _BRANCH = "refs/heads/hoard"
+_FILE_BYTES = 512 * 1024  # the API marks a much larger file, where git shows its diff
 _LOST = re.compile(r"not found|damaged|corrupt|not our ref|missing|error: 40\d|error: 500", re.I)
 
 
@@ -73,7 +74,9 @@ class Hoarder(Owner):
             if number and self._chance.random() < 0.3:
                 self._upload(path, content)
                 continue
-            oid = work.commit(self.last, {f"part{number}": content})
+            starts = range(0, len(content), _FILE_BYTES)
+            files = {f"part{number}.{at}": content[at : at + _FILE_BYTES] for at in starts}
+            oid = work.commit(self.last, files)
             self._until(lambda: self._git(path, "push", "NODE", f"HEAD:{_BRANCH}", cwd=work.path))
             self.owned[path].refs[_BRANCH] = oid
         shutil.rmtree(work.path)

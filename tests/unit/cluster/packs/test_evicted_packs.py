@@ -14,7 +14,7 @@ from quorepo.cluster.apply import DiskActions
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs.pack_files import PackReader
 from quorepo.cluster.packs.sweep import Retention, Sweeper
-from quorepo.cluster.snapshot.sender import KEPT_S, SnapshotSource
+from quorepo.cluster.snapshot.sender import KEPT_S, KEPT_S_MIN, SnapshotSource
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage import failpoints
 from quorepo.storage.disk import layout as layout_module
@@ -167,7 +167,10 @@ def test_a_peer_gets_a_stored_pack_from_a_fork_or_an_answer_without_a_search(rep
         PackReader(replica.layout, header).open()
 
 
-async def test_a_snapshot_names_the_unstored_packs_and_its_sender_keeps_them(replica):
+@pytest.mark.parametrize(("is_cramped", "kept_s"), [(False, KEPT_S), (True, KEPT_S_MIN)])
+async def test_a_snapshot_names_the_unstored_packs_and_its_sender_keeps_them(
+    replica, is_cramped, kept_s
+):
     replica.push(3)
     now_s = 0.0
     parts = {
@@ -184,6 +187,7 @@ async def test_a_snapshot_names_the_unstored_packs_and_its_sender_keeps_them(rep
     )  # fmt: skip
     assert (await source.open(peer_pb2.OpenSnapshotRequest(group=GROUP))).pack_count == 1
     replica.apply(stored(THREE))
+    source.is_cramped, now_s = lambda: is_cramped, kept_s - 1
     assert await sweeper.let_go(GROUP, {ONE, THREE}) == {ONE}
-    now_s += KEPT_S
+    now_s = kept_s
     assert await sweeper.let_go(GROUP, {THREE}) == {THREE}
