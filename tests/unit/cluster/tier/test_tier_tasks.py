@@ -323,7 +323,7 @@ def test_an_upload_may_take_longer_than_a_client_would_wait(node, tmp_path, monk
     monkeypatch.setattr(stores, "_TIMEOUT_S", 0.3)
     with fake_s3(tmp_path / "s3", monkeypatch) as store:
         node.enable(store.url)
-        store.on_request = lambda method, path: method == "PUT" and time.sleep(0.5)
+        store.bytes_per_s = 400_000  # the pack and its index take half a second
         assert not node.run("upload")
     assert node.stored() == {name}
 
