@@ -87,7 +87,7 @@ class Cache:
         if self.is_evicting:
             return
         before, lost = node.packs.in_folder(repository_id), tier.lost_copies()
-        self.is_evicting = True
+        self.is_evicting, first = True, node.first(GROUP)
         try:
             answer = await self._evictor.evict_now(repository_id)
         except Unavailable:
@@ -102,7 +102,7 @@ class Cache:
         gone = before & node.packs.named(repository_id) - node.packs.in_folder(repository_id)
         if gone & lost & tier.lost_copies():
             raise Violation(f"tier: {node} evicts a pack that the store has lost")
-        tier.after_eviction(node)
+        tier.after_eviction(node, has_cut=node.first(GROUP) > first)
 
     async def use(self, repository_id: str, seconds: float) -> None:
         """Loads the repository, and reads it for so long."""

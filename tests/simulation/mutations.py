@@ -453,6 +453,9 @@ FAILING_TESTS = {
     "tier E2: evicts a pack of a snapshot": (
         f"{_UNITS}test_eviction.py::test_a_pack_stays_for_the_log_and_for_snapshots"
     ),
+    "tier L1: a loaded pack is not checked": (
+        f"{_UNITS}test_loading.py::test_a_bad_copy_is_never_served_and_is_healed[other bytes]"
+    ),
     "tier L2: a load grants no lease": f"{_UNITS}test_loading.py::test_a_lease_holds_until_it_ends",
     "tier L2: a lease outlives its state": f"{_UNITS}test_loading.py::test_a_snapshot_ends_leases",
     "tier L3: a failed load tells of damage": (

@@ -77,7 +77,7 @@ class Tier:
         end = events.now + seconds
         for action, count in (
             (self._upload, 40),
-            (self._evict, 25),
+            (self._evict, 18),
             (self._use, 14),
             (self._strike, rng.choice((0, 8))),
             (self._go_down, rng.choice((0, 2))),
@@ -114,12 +114,14 @@ class Tier:
         if (node := self._world.some_node()) and node.cache:
             node.cache.loop.spawn(node.cache.evict(self._rng.choice(REPOSITORIES)))
 
-    def after_eviction(self, node: Node) -> None:
+    def after_eviction(self, node: Node, *, has_cut: bool) -> None:
+        """A cut of the log syncs the state, so the power goes more often without one."""
+
         def cut(life: int) -> None:
             if node.life == life and not self._world.healed:
                 node.ended(SimulatedCrash(power=True))
 
-        if self._rng.random() < 0.1:
+        if self._rng.random() < (0.03 if has_cut else 0.4):
             self._events.after(0.0, functools.partial(cut, node.life))
 
     def _use(self) -> None:
@@ -234,6 +236,8 @@ class Tier:
         self._index, self._stored = index, stored
         if new:
             self._check_copies()
+        if new and node.cache and not self._world.healed:  # before the rows are durable
+            node.cache.loop.spawn(node.cache.evict(self._rng.choice(REPOSITORIES)))
 
     def _check_copies(self) -> None:
         sound = self._bucket.sound()
