@@ -283,7 +283,8 @@ class ApplyThread:
         self._paused: set[int] = set()
         self._in_hand: int | None = None  # the group whose batch is being applied
         self._stopping = False
-        self._folders = threading.Lock()  # held by whoever changes the folders of repositories
+        # Held by whoever changes the folders of a group's repositories.
+        self._folders = {group: threading.Lock() for group in layouts}
         self._thread = threading.Thread(target=self._run, name="apply", daemon=True)
 
     def start(self, on_applied: AppliedCallback) -> None:
@@ -299,7 +300,7 @@ class ApplyThread:
         store.sync_files = self._actions[group].sync
         store.on_difference = functools.partial(self.on_difference, group)
         store.on_lfs_files = functools.partial(self._look_for, group)
-        with self._folders:
+        with self._folders[group]:
             self._actions[group].forget()
             self._actions[group].tidy(store)
         self.on_change()
@@ -323,10 +324,10 @@ class ApplyThread:
         self._actions[group].sync()
 
     @contextlib.contextmanager
-    def between_batches(self, group: int, repository_id: str) -> Iterator[None]:
-        """Lets another thread change or remove a repository's folder. The log waits meanwhile."""
-        with self._folders:
-            self._actions[group].forget(repository_id)
+    def between_batches(self, group: int, *repository_ids: str) -> Iterator[None]:
+        """Lets another thread change or remove these folders, or any. The log waits meanwhile."""
+        with self._folders[group]:
+            self._actions[group].forget(*repository_ids)
             yield
 
     def _stored(self, group: int, pack: log_pb2.PackAddition) -> None:
@@ -396,7 +397,7 @@ class ApplyThread:
     def _apply(self, group: int, batch: Sequence[Entry]) -> None:
         started = time.perf_counter()
         self._actions[group].batch = batch
-        with self._folders:
+        with self._folders[group]:
             results = self._stores[group].apply_batch(batch, self._actions[group])
         self._actions[group].batch = ()  # it may hold megabytes of packs
         self.on_change()

@@ -408,10 +408,10 @@ class SnapshotReceiver:
 
     def _switch(self, group: int, staged: StagedSnapshot, lost: frozenset[bytes]) -> None:
         self._apply.pause(group)
-        self._stores[group].close()
-        staged.put_into_force(lost)
-        store = StateStore.open(self._layouts[group])
-        self._stores[group] = store
+        with self._apply.between_batches(group):  # a load may be making the same folder
+            self._stores[group].close()
+            staged.put_into_force(lost)
+            self._stores[group] = StateStore.open(self._layouts[group])
         self._apply.resume(group)
 
     async def _in_thread(self, function: Callable[..., Any], *arguments: Any) -> Any:

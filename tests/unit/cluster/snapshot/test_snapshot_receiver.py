@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
+from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.raft.interface import RaftConfig
@@ -20,6 +21,7 @@ from quorepo.cluster.snapshot import receiver as module
 from quorepo.cluster.snapshot.receiver import SnapshotReceiver
 from quorepo.cluster.snapshot.staging import FORMAT_VERSION
 from quorepo.cluster.state.pack_table import PackPlace
+from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import StorageFull, Unavailable
@@ -145,3 +147,24 @@ async def test_a_full_disk_waits_for_evictions_and_then_asks_for_the_snapshot() 
     await asyncio.wait_for(evicted.wait(), 10)
     assert source.opened == 1
     await receiver.close()
+
+
+def test_no_load_or_eviction_changes_a_folder_during_the_switch(tmp_path: Path) -> None:
+    layout = GroupLayout(tmp_path, GROUP)
+    layout.create()
+    layouts, stores, held = {GROUP: layout}, {GROUP: StateStore.open(layout)}, DurablePacks()
+    metrics = ClusterMetrics(CollectorRegistry())
+    apply = ApplyThread(stores, layouts, pytest.fail, metrics, held)
+    nothing: Any = None
+    receiver = SnapshotReceiver(
+        replica_id="n2@d2", layouts=layouts, stores=stores, locks={}, apply=apply, packs=nothing,
+        held=held, clients=nothing, space=nothing, config=RaftConfig(), metrics=metrics,
+        on_fatal=pytest.fail,
+    )  # fmt: skip
+    seen = []
+    staged: Any = SimpleNamespace(
+        put_into_force=lambda _: seen.append(apply._folders[GROUP].locked())
+    )
+    receiver._switch(GROUP, staged, frozenset())
+    stores[GROUP].close()
+    assert (seen, apply._folders[GROUP].locked()) == ([True], False)
