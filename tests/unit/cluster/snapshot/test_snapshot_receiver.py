@@ -149,7 +149,7 @@ async def test_a_full_disk_waits_for_evictions_and_then_asks_for_the_snapshot() 
     await receiver.close()
 
 
-def test_no_load_or_eviction_changes_a_folder_during_the_switch(tmp_path: Path) -> None:
+async def test_no_load_or_eviction_changes_a_folder_during_the_switch(tmp_path: Path) -> None:
     layout = GroupLayout(tmp_path, GROUP)
     layout.create()
     layouts, stores, held = {GROUP: layout}, {GROUP: StateStore.open(layout)}, DurablePacks()
