@@ -107,7 +107,7 @@ class MirrorStatus(_message.Message):
     node: _builtins.str
     """that made the last recorded run"""
     warning: _builtins.str
-    """of the last run that had one: the source lacks LFS files, and their refs came without them"""
+    """not empty: the copy is incomplete, because LFS files are missing or a pattern matches no ref"""
     @_builtins.property
     def success_time(self) -> _timestamp_pb2.Timestamp:
         """A run that changes nothing is recorded only once in an hour, or when somebody asked for it."""
@@ -224,11 +224,17 @@ class ResumeMirrorRequest(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     URL_FIELD_NUMBER: _builtins.int
     AUTHORIZATION_FIELD_NUMBER: _builtins.int
+    OVERWRITE_FIELD_NUMBER: _builtins.int
+    ACCEPT_MISSING_LFS_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     path: _builtins.str
     url: _builtins.str
     authorization: _builtins.str
     """not set: the credential stays"""
+    overwrite: _builtins.bool
+    """not set: stays as it is"""
+    accept_missing_lfs: _builtins.bool
+    """the LFS files that are missing now cause no warning any more"""
     def __init__(
         self,
         *,
@@ -236,14 +242,21 @@ class ResumeMirrorRequest(_message.Message):
         path: _builtins.str = ...,
         url: _builtins.str = ...,
         authorization: _builtins.str | None = ...,
+        overwrite: _builtins.bool | None = ...,
+        accept_missing_lfs: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_authorization", b"_authorization", "authorization", b"authorization"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_authorization", b"_authorization", "_overwrite", b"_overwrite", "authorization", b"authorization", "overwrite", b"overwrite"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_authorization", b"_authorization", "authorization", b"authorization", "path", b"path", "request_id", b"request_id", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_authorization", b"_authorization", "_overwrite", b"_overwrite", "accept_missing_lfs", b"accept_missing_lfs", "authorization", b"authorization", "overwrite", b"overwrite", "path", b"path", "request_id", b"request_id", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__authorization: _TypeAlias = _typing.Literal["authorization"]  # noqa: Y015
     _WhichOneofArgType__authorization: _TypeAlias = _typing.Literal["_authorization", b"_authorization"]  # noqa: Y015
+    _WhichOneofReturnType__overwrite: _TypeAlias = _typing.Literal["overwrite"]  # noqa: Y015
+    _WhichOneofArgType__overwrite: _TypeAlias = _typing.Literal["_overwrite", b"_overwrite"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__authorization) -> _WhichOneofReturnType__authorization | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__overwrite) -> _WhichOneofReturnType__overwrite | None: ...
 
 Global___ResumeMirrorRequest: _TypeAlias = ResumeMirrorRequest  # noqa: Y015
 

@@ -87,7 +87,7 @@ class MirrorServiceServicer:
 
     def ResumeMirror(self, request, context):
         """Lets one mirror go on after a restore or a recovery, or after its admin lost the right. The caller becomes its
-        admin. It can also replace the credential. `url` may be empty if the repository has only one mirror.
+        admin. It can also change some options. `url` may be empty if the repository has only one mirror.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -95,7 +95,7 @@ class MirrorServiceServicer:
 
     def SyncMirrors(self, request, context):
         """Runs mirrors now, and answers when runs that began after the call are over. A run that failed is no error of
-        the call: see `is_failing` and `left_alone` of each mirror.
+        the call: see `is_failing`, `left_alone` and `warning` of each mirror.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

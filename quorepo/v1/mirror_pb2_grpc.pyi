@@ -46,11 +46,11 @@ class MirrorServiceStub:
     """
     ResumeMirror: _grpc.UnaryUnaryMultiCallable[_mirror_pb2.ResumeMirrorRequest, _access_pb2.AccessChange]
     """Lets one mirror go on after a restore or a recovery, or after its admin lost the right. The caller becomes its
-    admin. It can also replace the credential. `url` may be empty if the repository has only one mirror.
+    admin. It can also change some options. `url` may be empty if the repository has only one mirror.
     """
     SyncMirrors: _grpc.UnaryUnaryMultiCallable[_mirror_pb2.SyncMirrorsRequest, _mirror_pb2.SyncMirrorsResponse]
     """Runs mirrors now, and answers when runs that began after the call are over. A run that failed is no error of
-    the call: see `is_failing` and `left_alone` of each mirror.
+    the call: see `is_failing`, `left_alone` and `warning` of each mirror.
     """
     ListMirrors: _grpc.UnaryUnaryMultiCallable[_mirror_pb2.ListMirrorsRequest, _mirror_pb2.ListMirrorsResponse]
     """The mirrors of a repository, or of all below a path (`team/`, `/`), without their credentials."""
@@ -72,11 +72,11 @@ class MirrorServiceAsyncStub(MirrorServiceStub):
     """
     ResumeMirror: _aio.UnaryUnaryMultiCallable[_mirror_pb2.ResumeMirrorRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
     """Lets one mirror go on after a restore or a recovery, or after its admin lost the right. The caller becomes its
-    admin. It can also replace the credential. `url` may be empty if the repository has only one mirror.
+    admin. It can also change some options. `url` may be empty if the repository has only one mirror.
     """
     SyncMirrors: _aio.UnaryUnaryMultiCallable[_mirror_pb2.SyncMirrorsRequest, _mirror_pb2.SyncMirrorsResponse]  # type: ignore[assignment]
     """Runs mirrors now, and answers when runs that began after the call are over. A run that failed is no error of
-    the call: see `is_failing` and `left_alone` of each mirror.
+    the call: see `is_failing`, `left_alone` and `warning` of each mirror.
     """
     ListMirrors: _aio.UnaryUnaryMultiCallable[_mirror_pb2.ListMirrorsRequest, _mirror_pb2.ListMirrorsResponse]  # type: ignore[assignment]
     """The mirrors of a repository, or of all below a path (`team/`, `/`), without their credentials."""
@@ -113,7 +113,7 @@ class MirrorServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
         """Lets one mirror go on after a restore or a recovery, or after its admin lost the right. The caller becomes its
-        admin. It can also replace the credential. `url` may be empty if the repository has only one mirror.
+        admin. It can also change some options. `url` may be empty if the repository has only one mirror.
         """
 
     @_abc_1.abstractmethod
@@ -123,7 +123,7 @@ class MirrorServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_mirror_pb2.SyncMirrorsResponse, _abc.Awaitable[_mirror_pb2.SyncMirrorsResponse]]:
         """Runs mirrors now, and answers when runs that began after the call are over. A run that failed is no error of
-        the call: see `is_failing` and `left_alone` of each mirror.
+        the call: see `is_failing`, `left_alone` and `warning` of each mirror.
         """
 
     @_abc_1.abstractmethod

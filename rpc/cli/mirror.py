@@ -109,7 +109,7 @@ def status(path: str, settings: Settings) -> None:
     with api_client(settings) as client:
         found = [each for each in client.mirrors.list(path) if _state(each) not in ("ok", "new")]
     if _show(found, settings):
-        raise Failure("a mirror waits, fails or has left refs alone", exit_code=EXIT_FOUND)
+        raise Failure("a mirror waits, fails or is incomplete", exit_code=EXIT_FOUND)
 
 
 @command.command("sync")
@@ -120,13 +120,15 @@ def status(path: str, settings: Settings) -> None:
 def sync(path: str, url: str, request_id: str | None, settings: Settings) -> None:
     """Runs the mirrors of PATH now, and waits until they are done.
 
-    Exits with 7 if a run failed or left a ref alone; other refs may have changed then.
+    Exits with 7 if a run failed, a ref was left alone, LFS files are missing or a pattern matches
+    no ref; other refs may have changed then. It waits up to an hour, whatever --timeout says.
 
     \b
     Example:
       quorepo mirror sync team/app
     """
     with api_client(settings) as client:
+        note(f"waiting for the mirrors of {path}; Ctrl-C ends the wait, and the runs go on")
         states = _show(client.mirrors.sync(path, url, request_id=request_id), settings)
     if states != {"ok"}:
         raise Failure(f"{path} and its mirror are not in step", exit_code=EXIT_PARTLY)
@@ -136,12 +138,18 @@ def sync(path: str, url: str, request_id: str | None, settings: Settings) -> Non
 @click.argument("path")
 @click.argument("url", default="")
 @_authorization_option
+@click.option(
+    "--overwrite/--no-overwrite", default=None, help="Whether it overwrites refs that diverge."
+)
+@click.option(
+    "--accept-missing-lfs", is_flag=True, help="Go on without the LFS files that are missing now."
+)
 @request_id_option
 @common_options
 def resume(
-    path: str, url: str, authorization_file: str | None, request_id: str | None, settings: Settings
+    path: str, url: str, authorization_file: str | None, settings: Settings, **rest: Any
 ) -> None:
-    """Lets a mirror go on as you, or replaces its credential.
+    """Lets a mirror go on as you, or changes its credential or options.
 
     A mirror waits after a restore or a recovery, and when its admin has lost the right.
 
@@ -151,7 +159,7 @@ def resume(
     """
     value = _authorization(authorization_file)
     with api_client(settings) as client:
-        change = client.mirrors.resume(path, url, authorization=value, request_id=request_id)
+        change = client.mirrors.resume(path, url, authorization=value, **rest)
     emit_change(change, {"path": path}, settings.output, f"resumed the mirror of {path}")
 
 
@@ -190,7 +198,13 @@ def _state(mirror: Mirror) -> str:
     found = mirror.status
     if found.waits or found.is_failing:
         return "waiting" if found.waits else "failing"
-    return "diverged" if found.left_alone_count else "ok" if found.success_time else "new"
+    if found.left_alone_count:
+        return "diverged" if _has_diverged(mirror) else "refused"
+    return "incomplete" if found.warning else "ok" if found.success_time else "new"
+
+
+def _has_diverged(mirror: Mirror) -> bool:
+    return any(r.reason.startswith(("diverged", "has diverged")) for r in mirror.status.left_alone)
 
 
 def _show(mirrors: Sequence[Mirror], settings: Settings) -> set[str]:
@@ -205,15 +219,23 @@ def _show(mirrors: Sequence[Mirror], settings: Settings) -> set[str]:
     emit_rows(documents, settings.output, _COLUMNS)
     for mirror in mirrors:
         found, name = mirror.status, f"{mirror.path} {mirror.url}"
+        resume = f"quorepo mirror resume {shlex.join((mirror.path, mirror.url))}"
         if found.waits:
-            quoted = shlex.join((mirror.path, mirror.url))
-            note(f"{name} waits: {found.waits}\nnext: quorepo mirror resume {quoted}")
+            note(f"{name} waits: {found.waits}\nnext: {resume}")
         if found.warning:
             note(f"{name}: warning: {found.warning}")
+        if "LFS files did not come" in found.warning:
+            note(f"next: each run tries again; to give the files up: {resume} --accept-missing-lfs")
         if found.last_error:
             note(f"{name}: {'error' if found.is_failing else 'earlier error'}: {found.last_error}")
         for ref in found.left_alone:
             note(f"{name}: left {ref.name} alone: {ref.reason}")
         if more := found.left_alone_count - len(found.left_alone):
             note(f"{name}: left {more} more refs alone")
+        if _has_diverged(mirror):
+            side = "here" if mirror.direction == "pull" else "on the remote"
+            note(
+                f"next: make both sides agree, or drop the commits and refs that differ {side}: "
+                f"{resume} --overwrite"
+            )
     return {document["state"] for document in documents}

@@ -59,6 +59,21 @@ class FindForced(Job[list[bool]]):
         ]
 
 
+class SharesHistory(Job[bool]):
+    """Whether `tips` and the `accepted` tips reach a common commit."""
+
+    name = "rules"
+    packs: Sequence[NewPack]
+    tips: Sequence[bytes]
+    accepted: Sequence[bytes]
+
+    def run(self, context: JobContext) -> bool:
+        reader = open_with_new(context.repository, self.packs)
+        tips = reader.roots(self.tips).commits
+        commits = commits_between(reader, tips, reader.roots(self.accepted).commits)
+        return bool(commits.boundary) or not set(commits.new).issuperset(tips)
+
+
 class FindLargeFiles(Job[list[LargeFile | None]]):
     """For each tip: a file over `bytes_max` in the history that it adds to the `accepted` tips."""
 

@@ -67,14 +67,24 @@ class Mirrors:
         url: str = "",
         *,
         authorization: str | None = None,
+        overwrite: bool | None = None,
+        accept_missing_lfs: bool = False,
         request_id: str | None = None,
     ) -> AccessChange:
-        """Lets a mirror go on as the caller. An `authorization` replaces its credential."""
+        """Lets a mirror go on as the caller.
+
+        Args:
+            authorization: replaces its credential.
+            overwrite: replaces that option.
+            accept_missing_lfs: the LFS files that are missing now cause no warning any more.
+        """
         request = pb.ResumeMirrorRequest(
             request_id=codecs.request_uuid(request_id),
             path=path,
             url=url,
             authorization=authorization,
+            overwrite=overwrite,
+            accept_missing_lfs=accept_missing_lfs,
         )
         return taken(AccessChange, self._calls.unary(request))
 

@@ -24,6 +24,7 @@ class MirrorRecord(msgspec.Struct, frozen=True):
     owner: bytes  # see owners.py
     timeline: int  # in which it was added or resumed
     request_id: str  # that stored it, so that no two records are equal
+    accepted_loss: bytes = b""  # the `loss` of its state when an admin accepted that
 
     def __repr__(self) -> str:
         return f"MirrorRecord({self.url!r})"

@@ -142,6 +142,10 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
         if request.HasField("authorization"):
             Source(record.url, request.authorization).check(self.config)
             record = msgspec.structs.replace(record, authorization=request.authorization)
+        if request.HasField("overwrite"):
+            record = msgspec.structs.replace(record, overwrite=request.overwrite)
+        if request.accept_missing_lfs and mirror.state.loss:
+            record = msgspec.structs.replace(record, accepted_loss=mirror.state.loss)
         change = _change(place, mirror.name, record, mirror.digest)
         return (await self.access_calls.commit(request, context, change))[0]
 

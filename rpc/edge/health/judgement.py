@@ -336,7 +336,7 @@ def _of_tier(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
 
 def _of_mirrors(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
     if count := status.troubled_mirrors:
-        what = f"mirrors that wait for an admin, fail, or leave refs alone: {count}"
+        what = f"mirrors that wait for an admin, fail, or are incomplete: {count}"
         if paths := status.troubled_mirror_paths:
             what += f" ({', '.join(paths)}{', …' if count > len(paths) else ''})"
         advice = "quorepo mirror status [PATH]; it lists them all, with their causes"

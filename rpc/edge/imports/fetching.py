@@ -77,7 +77,7 @@ class Source:
     def check(self, config: ImportsSection) -> None:
         """Raises InvalidArgument or SourceNotAllowed for faults that show without a network
         request."""
-        check_url(self.url, "put them into `authorization`")
+        check_url(self.url, "put them into `authorization` (--authorization-file)")
         if urlsplit(self.url).scheme == "http" and not config.allow_http:
             raise SourceNotAllowed(
                 "sources are asked over https only",
@@ -98,7 +98,9 @@ def check_url(url: str, instead_of_password: str) -> None:
         parts = urlsplit(url)
         _port = parts.port
     except ValueError:  # which may quote a password
-        raise InvalidArgument("url can't be read: its host or its port is wrong") from None
+        why = "it seems to hold a password" if "@" in url else "its host or its port is wrong"
+        advice = instead_of_password if "@" in url else ""
+        raise InvalidArgument(f"url can't be read: {why}", next_step=advice) from None
     if not url.isprintable() or " " in url or "\\" in url:
         raise InvalidArgument("url holds a character that belongs in none")
     if parts.scheme not in ("https", "http") or not parts.hostname:
@@ -325,4 +327,6 @@ def _error(frame: dict[str, Any], outcome: str) -> QuorepoError:
         return SourceNotAllowed(
             message, next_step="use a public address, or ask the operator for imports.allow_private"
         )
+    if frame["error"] == "SourceDown":
+        return SourceFailed(message, next_step="try again later; a mirror does so by itself")
     return SourceFailed(message, next_step="check the url and the authorization")

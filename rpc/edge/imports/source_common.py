@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import ssl
 import time
 from collections.abc import Callable, Iterator
@@ -81,7 +82,14 @@ def failure_of(error: BaseException, host: str, idle_timeout_s: float) -> Failed
             return Failed("SourceFailed", f"{words}; imports.ca_file may name other CAs")
         if isinstance(seen, OSError) and seen.strerror:
             return Failed("SourceFailed", f"{host} can't be reached: {seen.strerror}")
+    if found := re.match(r"unexpected http resp (5\d\d)", str(seen)):  # dulwich's words
+        return server_down(host, int(found[1]))
     return Failed("SourceFailed", f"{host}: {short(seen)}")
+
+
+def server_down(host: str, status: int) -> Failed:
+    """For a status from 500 on, which no other URL or credential cures."""
+    return Failed("SourceDown", f"{host} is down or has a fault ({status})")
 
 
 def _wrapped(error: BaseException) -> Iterator[BaseException]:

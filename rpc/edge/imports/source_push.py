@@ -15,7 +15,7 @@ from urllib.parse import urljoin
 import urllib3
 from urllib3.exceptions import HTTPError
 
-from quorepo.rpc.edge.imports.source_common import Failed, connections, failure_of
+from quorepo.rpc.edge.imports.source_common import Failed, connections, failure_of, server_down
 from quorepo.rpc.edge.imports.source_lfs import origin_of
 from quorepo.storage.git.pktline import encode
 
@@ -115,6 +115,8 @@ def _open(
         method, url, headers=headers, body=body, redirect=body is None, preload_content=False
     )
     with contextlib.closing(response):
+        if response.status >= 500:
+            raise server_down(str(host), response.status)
         if response.status != 200:
             known = {401: "wants another authorization", 404: "has no git repository there"}
             words = known.get(response.status, "refuses the push")
@@ -147,5 +149,7 @@ def _words(request: dict[str, Any], text: bytes) -> str:
     """The remote's own words, as one short line. They may quote the credential."""
     for secret in request["authorization"].split()[-1:]:
         text = text.replace(secret.encode(), b"***")
-    line = " ".join(text.decode(errors="replace").split())[:_CHARACTERS_TOLD]
+    line = " ".join(re.sub(rb"(?m)^error:", b"", text).decode(errors="replace").split())
+    if len(line) > _CHARACTERS_TOLD:
+        line = line[:_CHARACTERS_TOLD].rsplit(" ", 1)[0] + " …"
     return "".join(filter(str.isprintable, line))

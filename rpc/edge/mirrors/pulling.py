@@ -7,8 +7,9 @@ was taken. So no run can overwrite a push that came after the mirror's removal.
 from __future__ import annotations
 
 import dataclasses
+import hashlib
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 
 from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
@@ -44,6 +45,7 @@ from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecker
 from quorepo.rpc.edge.writes.transactions import Series, Transactions, refusal_reasons
 from quorepo.rpc.edge.writes.verification import Target, Verification, Verified, Verifier
 from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.errors import Unavailable
 from quorepo.storage.history.history_source import History
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
@@ -51,6 +53,7 @@ from quorepo.storage.logs import fields
 log = logging.getLogger(__name__)
 
 _DIVERGED = "has diverged from the source"
+_ORPHANED = "has diverged, and the source has deleted it since"
 _HAVES_MAX = 5000  # tips that the source is told of
 _KEPT_MAX = 1000  # names in the replicated state
 # After a forced push the source may have forgotten our tip, so it is told of ancestors too.
@@ -91,16 +94,30 @@ class PullRuns:
         await self.new_repositories.make_empty(path, content, origin)
 
     async def run(
-        self, mirror: Mirror, view: RepositoryView, identity: Identity, spares: SpareProcesses
+        self,
+        mirror: Mirror,
+        view: RepositoryView,
+        identity: Identity,
+        spares: SpareProcesses,
+        note_loss: Callable[[str], Awaitable[None]],
     ) -> Outcome:
-        """Raises a QuorepoError that names the cause; refs that were set before stay set."""
+        """Raises a QuorepoError that names the cause; refs that were set before stay set.
+
+        `note_loss` stores a warning before refs come without their LFS files, so that the next run
+        looks for the files even if this one never ends.
+        """
         mirror.source.check(self.config)
-        return await _Pull(self, mirror, view, identity).run(spares)
+        return await _Pull(self, mirror, view, identity, note_loss).run(spares)
 
 
 class _Pull:
     def __init__(
-        self, parts: PullRuns, mirror: Mirror, view: RepositoryView, identity: Identity
+        self,
+        parts: PullRuns,
+        mirror: Mirror,
+        view: RepositoryView,
+        identity: Identity,
+        note_loss: Callable[[str], Awaitable[None]],
     ) -> None:
         self._parts, self._mirror, self._view, self._identity = parts, mirror, view, identity
         self._target = Target(view.path, view, view.object_format)
@@ -108,7 +125,9 @@ class _Pull:
         self._left: dict[bytes, str] = {}
         self._diverged: set[RefChange] = set()
         self._unsettled: set[bytes] = set()  # deleted at the source during this run
-        self._files = LfsOutcome()
+        self._note_loss = note_loss
+        self._may_lack_files = bool(mirror.state.loss)
+        self._may_be_replaced = False  # the source, by a repository with another history
         self._changed = 0
 
     async def run(self, spares: SpareProcesses) -> Outcome:
@@ -116,6 +135,8 @@ class _Pull:
         self._visible = await parts.reads.in_thread(
             lambda: dict(parts.new_repositories.visible(list(view.refs.items())))
         )
+        if self._visible and not mirror.state.success_ms:  # as after an import, or another mirror
+            self._may_lack_files = True
         async with Upload(parts.reads.layout(view.group), parts.disk) as upload:
             async with source_process(mirror.source, parts.config, spares=spares) as ask:
                 source, theirs = await self._fetch(ask, upload)
@@ -129,11 +150,17 @@ class _Pull:
         if last := self._possible(last, head):
             await self._apply(last, None)
         parts.diverged[view.repository_id] = self._diverged
-        kept |= {change.name for change in self._diverged}
+        orphaned = kept.intersection(mirror.state.diverged)
+        self._left |= dict.fromkeys(orphaned, _ORPHANED)
+        diverged = orphaned | {change.name for change in self._diverged}
+        kept |= diverged
         kept |= self._maybe_own({*self._left, *self._unsettled}.intersection(self._visible))
         known = tuple(sorted(kept)) if len(kept) <= _KEPT_MAX else None
-        warning = self._files.warning if self._files.missing else ""
-        return Outcome(self._changed, self._left, known, warning)
+        lacking, loss = await self._bring_older_files() if self._may_lack_files else ("", b"")
+        unmatched = await parts.reads.in_thread(lambda: mirror.unmatched(theirs))
+        warning = "; ".join(filter(None, (lacking, unmatched)))
+        named = tuple(sorted(diverged)[:_KEPT_MAX])
+        return Outcome(self._changed, self._left, known, warning, loss, named)
 
     async def _fetch(self, ask: Ask, upload: Upload) -> tuple[Fetched, dict[bytes, bytes]]:
         """The source's answer, and its refs that the mirror chooses."""
@@ -150,6 +177,7 @@ class _Pull:
                 f"the source has the object format {source.object_format.value}, and the "
                 f"repository {view.object_format.value}"
             )
+        self._may_be_replaced = await parts.reads.in_thread(lambda: self._is_doubtful(theirs))
         known, tips = self._known_diverged(), set(ours.values())
         wanted = {
             name: oid
@@ -174,19 +202,41 @@ class _Pull:
                 del theirs[name]
             else:
                 theirs[name] = oid
+        self._may_be_replaced |= await parts.reads.in_thread(lambda: self._is_doubtful(theirs))
         return source, theirs
+
+    def _is_doubtful(self, theirs: Mapping[bytes, bytes]) -> bool:
+        """Whether refs would be deleted although no value of the source's is one of ours."""
+        if self._mirror.overwrite or not set(theirs.values()).isdisjoint(self._visible.values()):
+            return False
+        gone = self._gone(theirs)
+        return gone != self._maybe_own(gone)
+
+    def _gone(self, theirs: Mapping[bytes, bytes]) -> set[bytes]:
+        return {n for n in self._visible if n not in theirs and self._mirror.matches(n)}
+
+    async def _require_same_history(self, changes: Sequence[RefChange], verified: Verified) -> None:
+        """Nothing may come from a stranger: the next run would take that for common history."""
+        tips, ours = [one.new for one in changes if one.new], list(set(self._visible.values()))
+        checker = self._parts.rule_checker
+        if not await checker.shares_history(self._view, tips, ours, verified.packs):
+            raise SourceFailed(
+                "the source shares no history with the repository; nothing was changed",
+                next_step="restore the source; or drop the history here, and on push mirrors, "
+                "with `quorepo mirror resume PATH URL --overwrite`",
+            )
+        self._may_be_replaced = False
 
     def _check_disk(self, *_progress: int) -> None:
         self._parts.disk.check_new()
 
     def _known_diverged(self) -> set[RefChange]:
         known = self._parts.diverged.get(self._view.repository_id, set())
-        return set() if self._mirror.overwrite else known
+        return set() if self._mirror.overwrite or self._may_be_replaced else known
 
     def _compare(self, theirs: Mapping[bytes, bytes]) -> tuple[list[RefChange], set[bytes]]:
         """The changes, deletions first, and the refs that stay though the source lacks them."""
-        mirror, ours, known = self._mirror, self._visible, self._known_diverged()
-        gone = {name for name in ours if name not in theirs and mirror.matches(name)}
+        ours, known, gone = self._visible, self._known_diverged(), self._gone(theirs)
         kept = self._maybe_own(gone)
         changes = [RefChange(name, None, ours[name]) for name in sorted(gone - kept)]
         for name, oid in theirs.items():
@@ -222,30 +272,55 @@ class _Pull:
             else:
                 verified = await verification.verify_upload(self._target, upload.path, self._left)
             changes = [change for change in changes if change.name not in self._left]
+            if self._may_be_replaced:
+                await self._require_same_history(changes, verified)
             if not self._mirror.overwrite:
                 forced = await parts.rule_checker.forced(view, changes, verified.packs)
                 for change in changes:
                     if change.name in forced:
                         self._leave_diverged(change)
         if changes := [change for change in changes if change.name not in self._left]:
-            lost = await self._bring_files(verified, [one.new for one in changes if one.new])
-            verified = dataclasses.replace(verified, lost_lfs_files=lost)
+            tips = [one.new for one in changes if one.new]
+            files = await self._bring_files(view, verified, tips, list(set(self._visible.values())))
+            if files.missing():
+                self._may_lack_files = True
+                await self._note_loss(files.outcome.warning)
+            verified = dataclasses.replace(verified, lost_lfs_files=files.missing())
             await self._commit(verified, verification, changes)
 
-    async def _bring_files(self, verified: Verified, tips: Sequence[bytes]) -> frozenset[bytes]:
-        """Returns the ids of the LFS files that the source lacks."""
-        parts, view = self._parts, self._view
+    async def _bring_files(
+        self, view: RepositoryView, verified: Verified, tips: list[bytes], accepted: list[bytes]
+    ) -> LfsImport:
+        """Afterwards only the files are missing that the source lacks."""
+        parts = self._parts
         files = LfsImport(
             parts.lfs_imports, view.path, self._identity.user, self._mirror.source, True,
-            self._files, self._check_disk, may_be_lost=True,
+            LfsOutcome(), self._check_disk, may_be_lost=True,
         )  # fmt: skip
-        if tips and await files.are_needed(verified, tips, list(set(self._visible.values()))):
+        if tips and await files.are_needed(verified, tips, accepted):
             await parts.permits.identity(self._mirror)
             await files.add_to(view)
-            if self._files.missing:
-                told = fields(path=view.path, warning=self._files.warning)
-                log.warning("a mirror's source lacks LFS files", extra=told)
-        return files.missing()
+        return files
+
+    async def _bring_older_files(self) -> tuple[str, bytes]:
+        """Tries each file that the history of the mirror's refs lacks. Gives warning and loss."""
+        parts, mirror = self._parts, self._mirror
+        view = await parts.reads.open(self._view.path)
+        if view.repository_id != mirror.repository_id:
+            raise Unavailable("the repository was renamed meanwhile")
+
+        def tips() -> list[bytes]:
+            visible = parts.new_repositories.visible(list(view.refs.items()))
+            return [oid for name, oid in visible if mirror.matches(name)]
+
+        stored = Verified(Target(view.path, view, view.object_format))
+        files = await self._bring_files(view, stored, await parts.reads.in_thread(tips), [])
+        loss = hashlib.sha256(b"".join(sorted(files.missing()))).digest()
+        if not files.missing() or loss == mirror.record.accepted_loss:
+            return "", b""
+        told = fields(path=view.path, warning=files.outcome.warning)
+        log.warning("a mirror's source lacks LFS files", extra=told)
+        return files.outcome.warning, loss
 
     async def _commit(
         self, verified: Verified, verification: Verification, changes: Sequence[RefChange]

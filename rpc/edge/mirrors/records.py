@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
+from collections.abc import Collection
 from typing import Literal
 
 import msgspec
@@ -11,6 +12,7 @@ import msgspec
 from quorepo.cluster.state.mirror_lookups import MirrorRow
 from quorepo.rpc.edge.access import mirror_records
 from quorepo.rpc.edge.access.mirror_records import MirrorRecord, decoded, digest_of
+from quorepo.rpc.edge.access.ref_patterns import compile_patterns
 from quorepo.rpc.edge.imports.fetching import Source
 from quorepo.rpc.edge.request.rights import Place
 
@@ -31,7 +33,14 @@ class State(msgspec.Struct, frozen=True):
     kept: tuple[bytes, ...] | None = None  # as in `Outcome`
     answered: int = 0  # the log index of the last request for a run that was served
     node: str = ""
-    warning: str = ""  # of the last run that had one
+    warning: str = ""  # these three as in `Outcome`
+    loss: bytes = b""
+    diverged: tuple[bytes, ...] = ()
+
+    @property
+    def is_troubled(self) -> bool:
+        """Whether an admin must look at the mirror."""
+        return bool(self.is_failing or self.left_alone_count or self.warning)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -42,7 +51,9 @@ class Outcome:
     left_alone: dict[bytes, str] = dataclasses.field(default_factory=dict)  # reasons by ref
     # Of a pull: the refs that hold commits of this side's own. None: any ref may.
     kept: tuple[bytes, ...] | None = None
-    warning: str = ""
+    warning: str = ""  # why the copy is incomplete
+    loss: bytes = b""  # names the set of the missing LFS files, unless an admin has accepted it
+    diverged: tuple[bytes, ...] = ()  # the first of a pull's refs that stay for that reason
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -97,6 +108,19 @@ class Mirror:
     def matches(self, ref: bytes) -> bool:
         """Whether its patterns choose this full name."""
         return self.record.matcher.match(ref) is not None
+
+    def unmatched(self, refs: Collection[bytes]) -> str:
+        """A warning that names the patterns which choose none of the sender's refs; else empty."""
+        idle = [
+            repr(pattern)
+            for pattern in self.record.refs
+            if not any(map(compile_patterns(pattern, with_tags=True).match, refs))
+        ]
+        if not idle:
+            return ""
+        sender = "the source" if self.direction == PULL else "the repository"
+        advice = "if that is a mistake, add the mirror anew with one --ref for each pattern"
+        return f"no ref of {sender} matches {', '.join(idle)}; {advice}"
 
 
 def name_of(direction: Direction, url: str) -> str:

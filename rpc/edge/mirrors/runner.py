@@ -10,16 +10,24 @@ import asyncio
 import collections
 import contextlib
 import dataclasses
+import functools
 import logging
 import math
 import random
 import time
+from collections.abc import Iterator
 from urllib.parse import urlsplit
 
 import msgspec
 
 from quorepo.cluster.state.access_schema import MIRROR, MIRROR_STATE
-from quorepo.cluster.state.mirror_lookups import counters, gone_for_good, mirrors_below, resting
+from quorepo.cluster.state.mirror_lookups import (
+    MirrorRow,
+    counters,
+    gone_for_good,
+    mirrors_below,
+    resting,
+)
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
@@ -50,6 +58,8 @@ _SPARE_S = 30.0  # so that starts of processes take at most a hundredth of a cor
 _REVIEW_S, _REVIEWED_AT_ONCE, _SWEPT_MAX = 10.0, 50, 50
 _NOTE_IDLE_MS, _NOTE_CHANGE_MS = 3_600_000, 5000  # between two records of the same result
 _REFS_NAMED_MAX, _TEXT_CHARACTERS_MAX = 20, 500
+_REPORT_S = 60.0  # between two lines about the same fault
+_UNCOUNTED = b"?"  # the loss of a run that has not ended; no admin can accept it
 
 
 @dataclasses.dataclass(slots=True)
@@ -104,7 +114,8 @@ class MirrorRunner:
         self._turns: dict[bytes, _Turn] = {}  # by the mirror's digest
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  # also those that are ending
         self._spares = SpareProcesses()
-        # The path of each mirror that waits, fails or leaves refs alone; every node knows them.
+        self._reported: dict[tuple[str, str], float] = {}  # when, by step and path
+        # The path of each mirror that needs an admin; every node knows them.
         self.troubled_paths: list[str] = []
 
     async def run(self) -> None:
@@ -114,38 +125,63 @@ class MirrorRunner:
             while True:
                 await asyncio.sleep(_TICK_S if self._mirrors else _IDLE_TICK_S)
                 try:
-                    await self._look()
-                    is_in_charge = await self._is_in_charge()
-                    self._follow(self._mirrors if is_in_charge else [])
-                    if is_in_charge:
-                        await self._sweep()
+                    with self._surviving("mirrors are not read"):
+                        await self._look()
+                    with self._surviving("mirrors are not scheduled"):
+                        is_in_charge = await self._is_in_charge()
+                        self._follow(self._mirrors if is_in_charge else [])
+                        if is_in_charge:
+                            await self._sweep()
                     problem = ""
                 except QuorepoError as error:  # another node may be in charge by now
                     if problem != str(error):
                         log.warning("mirrors are put off", extra=fields(error=str(error)))
                     problem = str(error)
                     self._follow([])
-                self._start_due()
-                await self._spares.end_idle(_SPARE_S)
+                with self._surviving("mirrors are not started", passes=()):
+                    self._start_due()
+                    await self._spares.end_idle(_SPARE_S)
         finally:
             self._follow([])
             if self._tasks:
                 await asyncio.wait(self._tasks.values())
             await self._spares.end_idle(0)
 
+    @contextlib.contextmanager
+    def _surviving(
+        self, what: str, path: str = "", passes: tuple[type[Exception], ...] = (QuorepoError,)
+    ) -> Iterator[None]:
+        """Logs an unexpected error of one step or one mirror, and lets the others go on."""
+        try:
+            yield
+        except passes:
+            raise
+        except Exception as error:  # noqa: BLE001
+            if time.monotonic() > self._reported.get((what, path), -math.inf) + _REPORT_S:
+                self._reported[what, path] = time.monotonic()
+                self.failures.report(log, what, path, error)
+
+    def _readable(self, rows: list[MirrorRow]) -> list[Mirror]:
+        mirrors = []
+        for row in rows:
+            with self._surviving("a mirror is not read", row.path):
+                mirrors.append(Mirror.of(row))
+        return mirrors
+
     async def _look(self) -> None:
         applied = await self.reads.applied()
         has_changed = applied[GROUP_DIRECTORY] != self._applied.get(GROUP_DIRECTORY)
         if has_changed:
             self._mirrors = await self.directory.many_rows(
-                lambda state: [Mirror.of(row) for row in mirrors_below(state)]
+                lambda state: self._readable(mirrors_below(state))
             )
             self._resting = await self.directory.many_rows(resting)
         pushed = [m.repository_id for m in self._mirrors if m.direction == PUSH]
         if pushed and applied != self._applied:
-            self._counters = dict(
-                await self.reads.in_group(GROUP_STORAGE, lambda state: counters(state, pushed))
-            )
+            with self._surviving("push mirrors run only by their schedule", passes=()):
+                self._counters = dict(
+                    await self.reads.in_group(GROUP_STORAGE, lambda state: counters(state, pushed))
+                )
         # Rights are dear to judge, so all are judged only now and then. Each run checks its own.
         if time.monotonic() > self._reviewed + _REVIEW_S:
             await self._review({})
@@ -158,8 +194,10 @@ class MirrorRunner:
         waits, troubled = {}, []
         for number, mirror in enumerate(self._mirrors, 1):
             key = mirror.digest
-            waits[key] = known[key] if key in known else bool(self.permits.waits(mirror))
-            if waits[key] or mirror.state.is_failing or mirror.state.left_alone_count:
+            waits[key] = True
+            with self._surviving("a mirror's right is not judged", mirror.path):
+                waits[key] = known[key] if key in known else bool(self.permits.waits(mirror))
+            if waits[key] or mirror.state.is_troubled:
                 troubled.append(mirror.path)
             if number % _REVIEWED_AT_ONCE == 0:
                 await asyncio.sleep(0)
@@ -189,7 +227,7 @@ class MirrorRunner:
         # A mirror that is known and has no turn was resumed just now.
         known, self._followed = {mirror.key for mirror in self._followed}, mirrors
         for mirror in mirrors:
-            if self._waits[mirror.digest]:
+            if self._waits.get(mirror.digest, True):
                 continue
             turn = former.pop(mirror.digest, None)
             if turn is None:
@@ -251,10 +289,14 @@ class MirrorRunner:
         except QuorepoError as error:
             log.info("mirror's run is not recorded", extra=fields(**told, error=str(error)))
             pause_s = min(pause_s, _FIRST_RETRY_S)
+        except Exception as error:  # noqa: BLE001
+            self.failures.report(log, "mirror's run is not recorded", mirror.path, error)
+            turn.answered = mirror.asked  # else the request would start a run at every tick
         turn.due = time.monotonic() + pause_s * _RANDOM.uniform(0.9, 1.1)
 
     async def _run_as_owner(self, mirror: Mirror) -> Outcome:
         identity = await self.permits.identity(mirror)
+        mirror = dataclasses.replace(mirror, state=self._state(mirror))  # the turn's may be older
         with self.auditor.visit(
             identity, f"mirror {mirror.direction}", "mirror", "", None
         ) as visit:
@@ -263,25 +305,38 @@ class MirrorRunner:
             if view.repository_id != mirror.repository_id:
                 raise Unavailable("the repository was renamed meanwhile")
             if mirror.direction == PULL:
-                return await self.pulls.run(mirror, view, identity, self._spares)
+                note_loss = functools.partial(self._note_loss, mirror)
+                return await self.pulls.run(mirror, view, identity, self._spares, note_loss)
             how = mirror.source, mirror.matches, mirror.overwrite
-            return Outcome(*await self.sender.send(view, *how, self._spares))
+            changed, left_alone = await self.sender.send(view, *how, self._spares)
+            warning = await self.reads.in_thread(lambda: mirror.unmatched(view.refs))
+            return Outcome(changed, left_alone, warning=warning)
+
+    def _state(self, mirror: Mirror) -> State:
+        found = (m for m in self.permits.of_repository(mirror.repository_id) if m.key == mirror.key)
+        return next(found, mirror).state
+
+    async def _note_loss(self, mirror: Mirror, warning: str) -> None:
+        told = {"warning": warning[:_TEXT_CHARACTERS_MAX], "loss": _UNCOUNTED}
+        await self._store(mirror, msgspec.structs.replace(self._state(mirror), **told))
 
     async def _note(self, mirror: Mirror, result: Outcome | str) -> None:
         """Most runs find nothing new, and cost no entry of the log."""
-        found = (m for m in self.permits.of_repository(mirror.repository_id) if m.key == mirror.key)
-        old, now_ms = next(found, mirror).state, self.clock.now_ms()
+        old, now_ms = self._state(mirror), self.clock.now_ms()
         new = msgspec.structs.replace(_after(old, result), answered=mirror.asked)
         has_changed = isinstance(result, Outcome) and result.changed
         age_ms = now_ms - max(old.success_ms, old.error_ms)
         if new == old and age_ms < (_NOTE_CHANGE_MS if has_changed else _NOTE_IDLE_MS):
             return
         when = {"error_ms" if new.is_failing else "success_ms": now_ms}
+        await self._store(mirror, msgspec.structs.replace(new, node=self.node.name, **when))
+
+    async def _store(self, mirror: Mirror, state: State) -> None:
         note = SetPolicy(
             kind=MIRROR_STATE,
             scope=mirror.repository_id,
             name=mirror.name,
-            record=msgspec.json.encode(msgspec.structs.replace(new, node=self.node.name, **when)),
+            record=msgspec.json.encode(state),
             mirror_digest=mirror.digest,
         )
         await self._propose(note)
@@ -305,5 +360,7 @@ def _after(state: State, result: Outcome | str) -> State:
         left_alone=named,
         left_alone_count=len(result.left_alone),
         kept=result.kept,
-        warning=result.warning[:_TEXT_CHARACTERS_MAX] or state.warning,
+        warning=result.warning[:_TEXT_CHARACTERS_MAX],
+        loss=result.loss,
+        diverged=result.diverged,
     )

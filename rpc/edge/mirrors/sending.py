@@ -212,7 +212,13 @@ class _Transfer:
                 for oid in batch:  # loads an evicted file
                     await opened.enter_async_context(files.open_in(view, oid))
                 named = [[oid.hex(), sizes[oid], str(view.layout.lfs_path(oid))] for oid in batch]
-                await self._ask({"files": named, "upload": True}, _ignore)
+                try:
+                    await self._ask({"files": named, "upload": True}, _ignore)
+                except SourceFailed as error:
+                    # A server that creates repositories at a push lists a missing one as empty.
+                    if error.message.endswith("(404)") and not self._theirs:
+                        error.next_step = "check that the repository exists there, with LFS on"
+                    raise
         self._files_sent |= oids
 
 

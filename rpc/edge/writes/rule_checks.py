@@ -21,7 +21,7 @@ from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.ambiguous_names import ambiguous
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.errors import PermissionDenied
-from quorepo.storage.history.rule_jobs import FindForced, FindLargeFiles, NewPack
+from quorepo.storage.history.rule_jobs import FindForced, FindLargeFiles, NewPack, SharesHistory
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import describe
@@ -82,6 +82,20 @@ class RuleChecker:
         job = FindForced(new, [(change.expected or b"", change.new or b"") for change in walked])
         found = await self.workers.run(job, view.describe(), self.limits.worker_timeout_s)
         return forced | {change.name for change in itertools.compress(walked, found)}
+
+    async def shares_history(
+        self,
+        view: RepositoryView,
+        tips: Sequence[bytes],
+        accepted: Sequence[bytes],
+        packs: Sequence[log_pb2.PackAddition],
+    ) -> bool:
+        """Whether new tips and accepted ones reach a common commit."""
+        new = [
+            NewPack(p.digest, p.pack, p.index) for p in packs if p.digest not in view.pack_digests
+        ]
+        job = SharesHistory(new, tips, accepted)
+        return await self.workers.run(job, view.describe(), self.limits.worker_timeout_s)
 
     async def own_bytes(self, view: RepositoryView | None, rules: Sequence[RefRule]) -> int:
         """The size of a repository's packs and LFS files; 0 if no rule limits it. A fork got the

@@ -45,7 +45,7 @@ def test_it_keeps_work_that_the_source_lacks(old):
     old.work.git("push", old.here, "main:topic", "main:own")
     assert old.follow() == {TOPIC: "has diverged from the source"}
     old.push(":topic")
-    assert old.synced() == {}
+    assert old.synced() == old.synced() == {TOPIC: pulling._ORPHANED}
     before = refs_of(old.here)
     assert before[TOPIC] == before["refs/heads/own"] == own
     for name in (MAIN, "refs/tags/v1"):
@@ -140,10 +140,14 @@ def test_lfs_files_come_before_their_refs_unless_the_source_has_lost_them(old):
         if handler.path.endswith("/objects/batch"):
             link = {"actions": {"download": {"href": old.served.url("file")}}}
             objects = [named(kept) | link, named(lost) | {"error": {"code": 404, "message": "?"}}]
+            if "lost" in codes:
+                objects[1] = named(lost) | {"actions": {"download": {"href": old.served.url("b")}}}
             answer(handler, 200, json.dumps({"objects": objects}).encode())
         elif handler.path == "/file":
             answer(handler, codes["download"], kept)
-        return handler.path.endswith(("/objects/batch", "/file"))
+        elif handler.path == "/b":
+            answer(handler, codes["lost"], lost)
+        return handler.path.endswith(("/objects/batch", "/file", "/b"))
 
     old.served.instead = serve
     old.work.commit("large", {"a.bin": pointer(kept), "b.bin": pointer(lost)})
@@ -155,15 +159,44 @@ def test_lfs_files_come_before_their_refs_unless_the_source_has_lost_them(old):
     assert old.synced() == {}
     assert is_in_step(old)
     assert [file.size for file in old.client.lfs.files(old.path)] == [len(kept)]
-    assert "1 of 2 LFS files did not come ('b.bin')" in old.status().warning
+    assert "1 of 1 LFS files did not come ('b.bin')" in old.status().warning
+    codes["lost"] = 200
+    assert old.status().warning == ""
+    assert len(list(old.client.lfs.files(old.path))) == 2
 
 
-def test_a_source_without_lfs_causes_a_warning(old):
+def test_missing_files_outlast_a_broken_run_and_go_with_their_refs(old, monkeypatch):
+    old.follow()
     old.work.commit("large", {"a.bin": pointer(b"elsewhere")})
-    old.push("main")
-    assert old.follow() == {}
+    old.push("main:large")
+    with monkeypatch.context() as patch:
+        patch.setattr(pulling._Pull, "_follow_head", None)  # comes after the refs are set
+        assert "internal error" in old.status().last_error
     assert is_in_step(old)
+    assert old.synced() == {}
     assert "serves no LFS there" in old.status().warning
+    old.push(":large")
+    assert old.status().warning == ""
+
+
+def test_a_source_with_another_history_deletes_nothing_unless_it_may_overwrite(old):
+    old.follow()
+    old.work.commit("second")
+    old.push("main", ":topic", ":v1")  # no value stays, but the history does
+    assert old.synced() == {}
+    assert is_in_step(old)
+    before = refs_of(old.here)
+    old.work.git("checkout", "--orphan", "fresh")
+    old.work.commit("readme")
+    old.push("fresh")
+    old.git("symbolic-ref", "HEAD", "refs/heads/fresh")
+    old.git("update-ref", "-d", MAIN)
+    for _ in range(2):
+        assert "shares no history" in old.status().last_error
+        assert refs_of(old.here) == before
+    old.client.mirrors.resume(old.path, overwrite=True)
+    assert old.synced() == {}
+    assert is_in_step(old)
 
 
 def test_its_changes_pass_the_gate(old, client, team):

@@ -8,7 +8,8 @@ from support.cli import runner as cli_runner
 from support.edge import TOKEN
 from support.fake_tier import EVICTS
 from support.git import git, refs_in, refs_of
-from support.importing import configure
+from support.importing import answer, configure
+from support.lfs_pointers import pointer
 from support.waiting import eventually
 
 import quorepo
@@ -77,6 +78,91 @@ def test_the_commands_and_a_new_credential(api, old, cli, tmp_path):
     assert stored(api, "hush-2") == 0
     old.work.commit("open again")
     old.work.git("push", old.here, "main")
+
+
+def empty_remote(old):
+    copy = old.served.root / "copy.git"
+    git("init", "--quiet", "--bare", str(copy))
+    git("-C", str(copy), "config", "http.receivepack", "true")
+    return copy, old.served.url("copy.git")
+
+
+def test_no_cutover_while_lfs_files_are_missing_unless_the_admin_accepts(api, old, cli):
+    old.work.commit("large", {"a.bin": pointer(b"lost")})
+    old.push("main")
+    old.follow()
+    old.client.mirrors.remove(old.path)
+    old.follow()  # a new mirror finds the gap too
+    told = [cli("sync", old.path), cli("status")]
+    assert [one.exit_code for one in told] == [7, 6]
+    assert all("incomplete" in one.stdout and "--accept-missing-lfs" in one.stderr for one in told)
+    eventually(lambda: old.path in finding(api), what="the finding")
+    assert cli("resume", old.path, "--accept-missing-lfs").exit_code == 0
+    assert [cli("sync", old.path).exit_code, cli("status").exit_code] == [0, 0]
+    eventually(lambda: not finding(api), what="health")
+    old.work.commit("larger", {"b.bin": pointer(b"lost later")})
+    old.push("main")
+    assert cli("sync", old.path).exit_code == 7
+
+
+def test_a_pattern_that_matches_nothing_is_not_ok(old, cli):
+    old.follow(refs=["main", "main,topic"])
+    old.client.mirrors.add(old.path, empty_remote(old)[1], "push", refs=["mian"])
+    told = cli("sync", old.path)
+    assert (told.exit_code, told.stdout.count("incomplete")) == (7, 2)
+    assert "the source matches 'main,topic';" in told.stderr
+    assert "the repository matches 'mian';" in told.stderr
+
+
+def test_the_advice_for_a_diverged_ref_works(old, cli):
+    old.follow()
+    old.work.git("commit", "--amend", "--message=rewritten")
+    old.push("main")
+    told = cli("sync", old.path)
+    assert (told.exit_code, "waiting for" in told.stderr) == (7, True)
+    advice = told.stderr.partition(": quorepo mirror ")[2].splitlines()[0]
+    assert [cli(*advice.split()).exit_code, cli("sync", old.path).exit_code] == [0, 0]
+    assert refs_of(old.here)[MAIN] == old.work.head()
+
+
+def test_a_push_mirror_sends_each_change_unasked(old, client):
+    copy, url = empty_remote(old)
+    client.repositories.create(old.path)
+    client.mirrors.add(old.path, url, "push")
+    assert old.synced() == {}
+    old.work.git("push", old.here, "main")
+    eventually(lambda: refs_in(copy) == {MAIN: old.first}, what="the push")
+
+
+def test_errors_name_their_cause(old, client, cli):
+    old.follow()
+    client.mirrors.add(old.path, empty_remote(old)[1], "push")
+    old.served.instead = lambda handler: answer(handler, 503) or True
+    for mirror in client.mirrors.sync(old.path):
+        assert "is down or has a fault (503); try again later" in mirror.status.last_error
+    for password in ("hush", "hu/sh"):
+        told = cli("add", old.path, old.url.replace("//", f"//bob:{password}@"), "--push").stderr
+        assert ("--authorization-file" in told, password in told) == (True, False)
+
+
+def test_an_unexpected_error_is_logged_and_stalls_no_other_mirror(api, old, monkeypatch, caplog):
+    mirrors, bad = api.under_test.edge.mirror_runner, f"{old.path}-bad"
+    waits = mirrors.permits.waits
+    monkeypatch.setattr(mirrors.permits, "waits", lambda m: 1 / 0 if m.path == bad else waits(m))
+    monkeypatch.setattr(runner, "counters", lambda *_: 1 / 0)
+    old.client.repositories.create(bad)
+    old.client.mirrors.add(bad, old.url, "push")
+    old.client.mirrors.add(old.path, old.url, "pull")
+    try:
+        eventually(lambda: refs_of(old.here).get(MAIN), what="the other mirror's run")
+        eventually(lambda: bad in finding(api), what="the finding")
+    finally:
+        monkeypatch.undo()
+    logged = [one.message for one in caplog.records if one.exc_info and one.name == runner.log.name]
+    assert sorted(logged) == [
+        "a mirror's right is not judged",
+        "push mirrors run only by their schedule",
+    ]
 
 
 def test_it_runs_by_its_schedule_in_one_process(old, monkeypatch):
@@ -205,11 +291,9 @@ def test_the_default_settings_refuse_http_and_private_addresses(api, old, client
 
 
 def test_idle_mirrors_load_no_evicted_repository(api, old, client, monkeypatch):
-    node, copy = api.under_test, old.served.root / "copy.git"
-    git("init", "--quiet", "--bare", str(copy))
-    git("-C", str(copy), "config", "http.receivepack", "true")
+    node, (copy, url) = api.under_test, empty_remote(old)
     old.follow()
-    client.mirrors.add(old.path, old.served.url("copy.git"), "push")
+    client.mirrors.add(old.path, url, "push")
     old.synced()
     if not EVICTS:
         monkeypatch.setattr(node.edge.loads, "is_on", True)

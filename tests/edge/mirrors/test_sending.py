@@ -115,6 +115,14 @@ def test_a_refused_ref_stops_no_other(pair):
     assert pair.there().keys() == {"main", "a", "c"}
 
 
+def test_a_long_refusal_ends_after_a_word(pair):
+    hook = pair.bare / "hooks/pre-receive"
+    hook.parent.mkdir(exist_ok=True)
+    hook.write_text("#!/bin/sh\nyes error: refusal | head -100; exit 1\n")
+    hook.chmod(0o755)
+    assert pair.send()[1][b"refs/heads/main"].endswith(" refusal refusal …)")
+
+
 def test_the_credential_follows_no_redirect_to_another_origin(pair, remote, tmp_path):
     with backend(tmp_path) as first:
         first.instead = lambda it: answer(it, 302, Location=remote.url(it.path[1:])) or True
@@ -128,7 +136,7 @@ def test_lfs_files_go_before_the_refs(pair, client, path):
     Lfs(address, path).upload(content)
     pair.work.commit("large", {"a.bin": pointer(content)})
     pair.push("main")
-    with pytest.raises(SourceFailed, match="serves no LFS"):
+    with pytest.raises(SourceFailed, match=r"serves no LFS.*the repository exists"):
         pair.send()
     assert pair.there() == {}
     client.repositories.create(f"{path}-2")
