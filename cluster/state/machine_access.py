@@ -246,7 +246,8 @@ def _of_mirror(context: Context, command: access_pb2.SetPolicy, path: str) -> Ap
     query = "SELECT record FROM policies WHERE kind = ? AND scope = ? AND name = ?"
     stored = context.connection.execute(query, (MIRROR, *key)).fetchone()
     if command.kind == MIRROR and stored and command.record and not command.mirror_digest:
-        return _exists(f"{path!a} has a pull mirror, or a mirror with this URL, already")
+        told = f"{path!a} has a pull mirror, or a mirror with this URL, already"
+        return _exists(f"{told}; `quorepo mirror resume` changes its credential or --overwrite")
     if command.kind == MIRROR and not command.mirror_digest:  # it begins or ends
         query = "DELETE FROM policies WHERE kind IN (?, ?) AND scope = ? AND name = ?"
         _write(context, query, MIRROR_STATE, MIRROR_ASKED, *key)

@@ -140,6 +140,8 @@ def test_errors_name_their_cause(old, client, cli):
     old.served.instead = lambda handler: answer(handler, 503) or True
     for mirror in client.mirrors.sync(old.path):
         assert "is down or has a fault (503); try again later" in mirror.status.last_error
+    with pytest.raises(errors.ApiError, match="already; `quorepo mirror resume`"):
+        client.mirrors.add(old.path, old.url, "pull", overwrite=True)
     for password in ("hush", "hu/sh"):
         told = cli("add", old.path, old.url.replace("//", f"//bob:{password}@"), "--push").stderr
         assert ("--authorization-file" in told, password in told) == (True, False)
