@@ -30,17 +30,16 @@ class Webhook(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     URL_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
-    REF_PATTERN_FIELD_NUMBER: _builtins.int
+    REF_PATTERNS_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     path: _builtins.str
     """empty: its repository was deleted"""
     url: _builtins.str
     """without the text of its query"""
-    ref_pattern: _builtins.str
-    """empty: all refs"""
     owner: _builtins.str
     """the user as whom it acts"""
     problem: _builtins.str
@@ -51,6 +50,14 @@ class Webhook(_message.Message):
     def events(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """push, repository"""
 
+    @_builtins.property
+    def ref_patterns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """empty: all refs"""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """only from AddWebhook: likely mistakes, such as a pattern that matches no ref"""
+
     def __init__(
         self,
         *,
@@ -58,14 +65,15 @@ class Webhook(_message.Message):
         path: _builtins.str = ...,
         url: _builtins.str = ...,
         events: _abc.Iterable[_builtins.str] | None = ...,
-        ref_pattern: _builtins.str = ...,
+        ref_patterns: _abc.Iterable[_builtins.str] | None = ...,
         owner: _builtins.str = ...,
         problem: _builtins.str = ...,
         repository_id: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "id", b"id", "owner", b"owner", "path", b"path", "problem", b"problem", "ref_pattern", b"ref_pattern", "repository_id", b"repository_id", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "id", b"id", "owner", b"owner", "path", b"path", "problem", b"problem", "ref_patterns", b"ref_patterns", "repository_id", b"repository_id", "url", b"url", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -128,7 +136,7 @@ class AddWebhookRequest(_message.Message):
     URL_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
-    REF_PATTERN_FIELD_NUMBER: _builtins.int
+    REF_PATTERNS_FIELD_NUMBER: _builtins.int
     REPLACES_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
@@ -137,13 +145,15 @@ class AddWebhookRequest(_message.Message):
     """without a user or a password; a query is never shown"""
     secret: _builtins.str
     """signs the requests; 16 to 1,024 characters"""
-    ref_pattern: _builtins.str
-    """such as main or refs/tags/*; empty: all refs"""
     replaces: _builtins.str
-    """the id of a webhook that gets these values and the caller as its owner, and keeps its waiting events"""
+    """the id of a webhook that gets the caller as its owner and the values that are not empty. It keeps the others, and its waiting events"""
     @_builtins.property
     def events(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """push, repository; empty: push"""
+
+    @_builtins.property
+    def ref_patterns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """up to 100, such as refs/heads/main or refs/tags/*; empty or `*`: all refs"""
 
     def __init__(
         self,
@@ -153,12 +163,12 @@ class AddWebhookRequest(_message.Message):
         url: _builtins.str = ...,
         secret: _builtins.str = ...,
         events: _abc.Iterable[_builtins.str] | None = ...,
-        ref_pattern: _builtins.str = ...,
+        ref_patterns: _abc.Iterable[_builtins.str] | None = ...,
         replaces: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "path", b"path", "ref_pattern", b"ref_pattern", "replaces", b"replaces", "request_id", b"request_id", "secret", b"secret", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "path", b"path", "ref_patterns", b"ref_patterns", "replaces", b"replaces", "request_id", b"request_id", "secret", b"secret", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

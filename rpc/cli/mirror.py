@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from quorepo.rpc.cli.access.callback import read_secret
 from quorepo.rpc.cli.access.reports import emit_change, emit_rows
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
@@ -20,7 +21,6 @@ from quorepo.rpc.cli.common.unit_options import Duration
 if TYPE_CHECKING:
     from quorepo.types import Mirror
 
-_FILE_CHARACTERS_MAX = 8192  # more than a node takes
 _COLUMNS = ("path", "direction", "url", "state", "success_time", "error_time")
 _authorization_option = click.option(
     "--authorization-file",
@@ -185,13 +185,7 @@ def remove(path: str, url: str, request_id: str | None, settings: Settings) -> N
 def _authorization(name: str | None) -> str | None:
     if name is None:
         return None
-    try:
-        with click.open_file(name, encoding="utf-8") as file:
-            return str(file.read(_FILE_CHARACTERS_MAX)).strip()
-    except (OSError, UnicodeDecodeError) as error:  # the name may be the secret by mistake
-        why = error.strerror if isinstance(error, OSError) else "it is no text"
-        message = f"cannot read --authorization-file: {why}; nothing was tried"
-        raise Failure(message, exit_code=EXIT_USAGE) from None
+    return read_secret(name, "--authorization-file", "give a file with the value of the header")
 
 
 def _state(mirror: Mirror) -> str:

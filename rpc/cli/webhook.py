@@ -13,12 +13,12 @@ from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.failures import Failure
 from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
-from quorepo.rpc.cli.common.output import emit_done
+from quorepo.rpc.cli.common.output import emit_done, note
 
 if TYPE_CHECKING:
-    from quorepo.types import Delivery
+    from quorepo.types import Delivery, Webhook
 
-_COLUMNS = ("id", "path", "url", "events", "ref_pattern", "owner", "problem")
+_COLUMNS = ("id", "path", "url", "events", "ref_patterns", "owner", "problem")
 _DELIVERY_COLUMNS = ("id", "time", "event", "repository", "ref", "state", "attempts", "error")
 _id_option = click.option(
     "--id",
@@ -41,13 +41,12 @@ def command() -> None:
 
 @command.command("add")
 @click.argument("path")
-@click.argument("url")
+@click.argument("url", default="")
 @click.option(
     "--secret-file",
     metavar="FILE",
     type=click.Path(allow_dash=True),
-    required=True,
-    help="Holds the text that signs the requests; - for standard input.",
+    help="Holds the 16 to 1,024 characters that sign the requests; - for standard input.",
 )
 @click.option(
     "--event",
@@ -57,34 +56,48 @@ def command() -> None:
     help="A kind of event to send; repeat it for both.  [default: push]",
 )
 @click.option(
-    "--ref", "ref_pattern", default="", metavar="PATTERN", help="Only pushes to these refs."
+    "--ref",
+    "ref_patterns",
+    multiple=True,
+    metavar="PATTERN",
+    help="Only pushes to these refs; repeat it for several. 'v*' means branches and tags, "
+    "'refs/heads/v*' only branches. * also matches /.  [default: '*']",
 )
 @click.option(
     "--replace",
     "replaces",
     default="",
     metavar="ID",
-    help="Give this webhook all these values and you as its owner. Its waiting events stay.",
+    help="Give this webhook the values that you name, and you as its owner. The rest stays.",
 )
 @request_id_option
 @common_options
-def add(path: str, url: str, secret_file: str, settings: Settings, **rest: Any) -> None:
+def add(path: str, url: str, secret_file: str | None, settings: Settings, **rest: Any) -> None:
     """Sends the events of PATH to URL, from now on.
 
     PATH is one repository (team/app), all below a path (team/), or all (/).
     @FILE reads the URL from a file; use it if the URL holds a token.
+    Only with --replace may you leave out URL and --secret-file.
 
     \b
     Example:
       quorepo webhook add team/ https://ci.example/hook --secret-file hook.secret
     """
-    secret = read_secret(secret_file)
+    if not rest["replaces"] and not (url and secret_file):
+        raise click.UsageError("a new webhook needs URL and --secret-file")
+    secret = "" if secret_file is None else read_secret(secret_file)
+    is_empty = secret_file is not None and not secret
     if url.startswith("@"):
         url = read_secret(url[1:], "the file of the URL", "give the URL, or @ and a file with it")
+        is_empty |= not url
+    if is_empty:  # with --replace, the former value would silently stay
+        raise click.UsageError("the file of the secret or of the URL is empty")
     with api_client(settings) as client:
         added = client.webhooks.add(path, url, secret=secret, **rest)
     done = "replaced" if rest["replaces"] else "added"
-    emit_done(dataclasses.asdict(added), settings.output, f"{done} webhook {added.id} on {path}")
+    emit_done(_fields(added), settings.output, f"{done} webhook {added.id} on {path}")
+    for warning in added.warnings:
+        note(f"warning: {warning}")
 
 
 @command.command("list")
@@ -100,10 +113,8 @@ def list_(path: str, settings: Settings) -> None:
       quorepo webhook list team/
     """
     with api_client(settings) as client:
-        found = [dataclasses.asdict(each) for each in client.webhooks.list(path)]
-    emit_rows(
-        [{**each, "events": list(each["events"])} for each in found], settings.output, _COLUMNS
-    )
+        found = [_fields(each) for each in client.webhooks.list(path)]
+    emit_rows(found, settings.output, _COLUMNS)
 
 
 @command.command("remove")
@@ -190,6 +201,11 @@ def skip(
     emit_change(change, {"path": path, "id": delivery}, settings.output, f"gave up {delivery}")
 
 
+def _fields(webhook: Webhook) -> dict[str, Any]:
+    fields = dataclasses.asdict(webhook).items()
+    return {name: list(value) if isinstance(value, tuple) else value for name, value in fields}
+
+
 def _document(delivery: Delivery) -> dict[str, Any]:
     return {**dataclasses.asdict(delivery), "time": delivery.time.isoformat(timespec="seconds")}
 
@@ -198,6 +214,6 @@ def _emit_sent(delivery: Delivery, output: str) -> None:
     if delivery.error:
         raise Failure(
             f"the receiver did not take {delivery.id}: {delivery.error}",
-            next_step="look at the receiver's log",
+            next_step="check the URL, and the receiver's log if the request got there",
         )
     emit_done(_document(delivery), output, f"the receiver took {delivery.id}")

@@ -16,10 +16,11 @@ class Webhook:
     path: str
     url: str
     events: tuple[str, ...]
-    ref_pattern: str
+    ref_patterns: tuple[str, ...]
     owner: str
     problem: str
     repository_id: str
+    warnings: tuple[str, ...]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -307,23 +307,24 @@ class ImportsSection(Section):
 
 
 class CallbacksSection(Section):
-    """HTTP requests to a forge (`quorepo access callback set`). Use the same values on all
-    nodes."""
+    """HTTP requests to a forge (`quorepo access callback set`), to issuers and to the receivers of
+    webhooks. Use the same values on all nodes."""
 
     allow_http: bool = Field(
         False,
-        description="Whether a callback or an issuer may use http://, where its tokens can be read "
-        "and its answers altered on the way.",
+        description="Whether a callback, a webhook or an issuer may use http://, where its tokens "
+        "can be read and its answers altered on the way.",
     )
     allow_private: bool = Field(
         False,
-        description="Whether a callback or an issuer may have an address that is not public "
-        "(loopback, link-local, private networks). Every admin of a repository can then make this "
-        "node send a POST to what it reaches.",
+        description="Whether a callback, a webhook or an issuer may have an address that is not "
+        "public (loopback, link-local, private networks). Every admin of a repository can then "
+        "make this node send a POST to what it reaches.",
     )
     ca_file: AbsolutePath | None = Field(
         None,
-        description="CA certificates (PEM) of callbacks and issuers, instead of this machine's.",
+        description="CA certificates (PEM) of callbacks, webhooks and issuers, instead of this "
+        "machine's.",
     )
     concurrent_max: int = Field(
         32,

@@ -248,6 +248,7 @@ from quorepo.rpc.edge.web.spots import Spots
 from quorepo.rpc.edge.webhooks.courier import Courier
 from quorepo.rpc.edge.webhooks.dispatch import Dispatch
 from quorepo.rpc.edge.webhooks.github_events import GithubEvents
+from quorepo.rpc.edge.webhooks.mistakes import Mistakes
 from quorepo.rpc.edge.webhooks.pages import AllPaths, Pages
 from quorepo.rpc.edge.writes.backlog_limit import BacklogLimit
 from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
@@ -677,8 +678,9 @@ class Edge:
             ),
             CallbackService(access_calls, self.directory, self.guard, config.callbacks),
             WebhookService(
-                access_calls, self.courier, self.directory, self.guard, self.owners,
-                self.webhook_pages, config.callbacks,
+                access_calls, self.courier, self.directory, self.guard,
+                Mistakes(self.reads, config.advertise, config.git.hidden_prefixes),
+                self.owners, self.webhook_pages, config.callbacks,
             ),
             MirrorService(
                 access_calls, self.access_changes, self.directory, self.guard, self.owners,

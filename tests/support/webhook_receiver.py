@@ -20,6 +20,8 @@ class Request(NamedTuple):
     status: int
     target: str  # the path and the query
     is_signed_with: Callable[[str], bool]
+    content: bytes
+    headers: dict[str, str]
 
 
 class Receiver(ThreadingHTTPServer):
@@ -54,7 +56,8 @@ class _Handler(BaseHTTPRequestHandler):
             digest = hmac.digest(secret.encode(), content, "sha256").hex()
             return headers["X-Hub-Signature-256"] == f"sha256={digest}"
 
-        request = Request(headers["X-GitHub-Delivery"], body, status, self.path, is_signed_with)
+        key = headers["X-GitHub-Delivery"]
+        request = Request(key, body, status, self.path, is_signed_with, content, dict(headers))
         with self.server.changed:
             self.server.requests.append(request)
             self.server.changed.notify_all()

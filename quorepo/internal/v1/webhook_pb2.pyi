@@ -28,31 +28,32 @@ class StoredWebhook(_message.Message):
     URL_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
-    REF_PATTERN_FIELD_NUMBER: _builtins.int
+    REF_PATTERNS_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     START_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """its query is a secret"""
     secret: _builtins.str
-    ref_pattern: _builtins.str
     owner: _builtins.bytes
     start: _builtins.bytes
     """the cursor until another is saved"""
     @_builtins.property
     def events(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def ref_patterns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
         url: _builtins.str = ...,
         secret: _builtins.str = ...,
         events: _abc.Iterable[_builtins.str] | None = ...,
-        ref_pattern: _builtins.str = ...,
+        ref_patterns: _abc.Iterable[_builtins.str] | None = ...,
         owner: _builtins.bytes = ...,
         start: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "owner", b"owner", "ref_pattern", b"ref_pattern", "secret", b"secret", "start", b"start", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "owner", b"owner", "ref_patterns", b"ref_patterns", "secret", b"secret", "start", b"start", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -14,7 +14,7 @@ from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
 from quorepo.rpc.cli.common.unit_options import Duration
 
-_FILE_CHARACTERS_MAX = 4096  # more than a node takes
+_FILE_CHARACTERS_MAX = 8192  # more than a node takes
 _COLUMNS = ("path", "url", "timeout_s", "fail_open", "authenticates", "remember_s", "renames")
 
 
@@ -118,7 +118,8 @@ def read_secret(
     """The error does not quote the name, which may be the secret itself by mistake."""
     try:
         with click.open_file(name, encoding="utf-8") as file:
-            return str(file.read(_FILE_CHARACTERS_MAX)).strip()
+            # Editors on Windows begin a file with a byte order mark.
+            return str(file.read(_FILE_CHARACTERS_MAX)).removeprefix("\ufeff").strip()
     except (OSError, UnicodeDecodeError) as error:
         why = error.strerror if isinstance(error, OSError) else "it is no text"
         raise Failure(

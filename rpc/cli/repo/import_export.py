@@ -3,6 +3,7 @@ out."""
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import dataclasses
 import hashlib
@@ -280,7 +281,7 @@ def _save(chunks: Iterator[bytes], file: str, path: str, settings: Settings) -> 
 
 def _read(file: str) -> str:
     try:
-        return Path(file).read_text(encoding="ascii").strip()
+        return Path(file).read_bytes().removeprefix(codecs.BOM_UTF8).decode("ascii").strip()
     except (OSError, UnicodeDecodeError) as error:
         raise Failure(
             f"cannot read {file!r}: {error}; nothing was tried", exit_code=EXIT_USAGE

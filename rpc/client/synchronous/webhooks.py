@@ -27,17 +27,18 @@ class Webhooks:
     def add(
         self,
         path: str,
-        url: str,
+        url: str = "",
         *,
-        secret: str,
-        events: Sequence[str] = ("push",),
-        ref_pattern: str = "",
+        secret: str = "",
+        events: Sequence[str] = (),
+        ref_patterns: Sequence[str] = (),
         replaces: str = "",
         request_id: str | None = None,
     ) -> Webhook:
-        """Adds a webhook to `team/app`, `team/` or `/`. `events`: "push", "repository".
+        """Adds a webhook to `team/app`, `team/` or `/`. `events`: "push" (default), "repository".
 
-        The webhook with the id `replaces` gets these values instead, and keeps its waiting events.
+        The webhook with the id `replaces` gets the given values instead. It keeps the other values
+        and its waiting events. Read `warnings` of the answer.
         """
         request = pb.AddWebhookRequest(
             request_id=codecs.request_uuid(request_id),
@@ -45,7 +46,7 @@ class Webhooks:
             url=url,
             secret=secret,
             events=[events] if isinstance(events, str) else events,
-            ref_pattern=ref_pattern,
+            ref_patterns=[ref_patterns] if isinstance(ref_patterns, str) else ref_patterns,
             replaces=replaces,
         )
         return taken(Webhook, self._calls.unary(request))

@@ -12,17 +12,20 @@ import hmac
 import io
 import json
 import logging
+import socket
 import ssl
+import string
 import unicodedata
 from collections.abc import AsyncIterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
 from typing import Annotated, Literal, TypeVar
-from urllib.parse import SplitResult, urlsplit
+from urllib.parse import SplitResult, quote, urlsplit
 from weakref import WeakValueDictionary
 
 import aiohttp
 from pydantic import AfterValidator, BaseModel, StrictBool, ValidationError
+from yarl import URL
 
 from quorepo.rpc.common.client_tls import client_context
 from quorepo.rpc.config.sections import CallbacksSection
@@ -224,7 +227,7 @@ class Sender:
         """Connects to the address that was judged; the name serves only the certificate."""
         async with session.request(
             "GET" if body is None else "POST",
-            url._replace(netloc=address).geturl(),
+            _target(url, address),
             data=None if body is None else io.BytesIO(body),
             allow_redirects=False,
             ssl=self._tls or True,
@@ -233,13 +236,25 @@ class Sender:
             if not bytes_max and HTTPStatus.OK <= response.status < HTTPStatus.MULTIPLE_CHOICES:
                 return b""
             if response.status != HTTPStatus.OK:
-                raise _Unusable(f"it answered with the status {response.status}, not 200")
+                why = f"it answered with the status {response.status}"
+                why += ", not 200" if bytes_max else ", not 2xx"
+                if HTTPStatus.MULTIPLE_CHOICES <= response.status < HTTPStatus.BAD_REQUEST:
+                    why += "; redirects are not followed"
+                raise _Unusable(why)
             content = bytearray()
             async for piece in response.content.iter_any():
                 content += piece
                 if len(content) > bytes_max:
                     raise _Unusable(f"its answer has more than {bytes_max} bytes")
             return bytes(content)
+
+
+def _target(url: SplitResult, address: str) -> URL:
+    """Keeps the query byte for byte, since it may be signed. aiohttp would decode some of it."""
+    base = URL(url._replace(netloc=address, query="", fragment="").geturl())
+    return (
+        URL(f"{base}?{quote(url.query, string.punctuation)}", encoded=True) if url.query else base
+    )
 
 
 def _reason(error: Exception, timeout_s: float, expected: type[Answer]) -> str:
@@ -259,6 +274,10 @@ def _reason(error: Exception, timeout_s: float, expected: type[Answer]) -> str:
         return f"its certificate is not trusted (callbacks.ca_file): {found}"
     if isinstance(error, aiohttp.ClientSSLError):
         return "the TLS handshake with it failed"
+    if isinstance(error.__cause__, ConnectionRefusedError):
+        return "it cannot be reached: the connection was refused"
+    if isinstance(error, socket.gaierror):
+        return "it cannot be reached: its name was not resolved"
     return "it cannot be reached" if isinstance(error, OSError) else "it sent no whole HTTP answer"
 
 

@@ -23,6 +23,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Place
 from quorepo.rpc.edge.webhooks import records
 from quorepo.rpc.edge.webhooks.courier import Courier, delivery_of
+from quorepo.rpc.edge.webhooks.mistakes import Mistakes
 from quorepo.rpc.edge.webhooks.pages import Due, Pages
 from quorepo.rpc.edge.webhooks.signatures import signing_key
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound, Unavailable
@@ -45,6 +46,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         courier: Courier,
         directory: Directory,
         guard: Guard,
+        mistakes: Mistakes,
         owners: Owners,
         pages: Pages,
         callbacks_config: CallbacksSection,
@@ -53,6 +55,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         self._courier = courier
         self._directory = directory
         self._guard = guard
+        self._mistakes = mistakes
         self._owners = owners
         self._pages = pages
         self._callbacks_config = callbacks_config
@@ -60,17 +63,27 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
     async def AddWebhook(self, request: pb.AddWebhookRequest, context: Context) -> pb.Webhook:
         """Sends no request: the address is judged at each use."""
         place = await self._guard.administered(caller(), request.path)
-        stored = _checked(request, self._callbacks_config)
-        stored.owner = self._owners.record(caller())
         request.request_id = str(request_uuid(request.request_id))
         if request.replaces:
-            former, stored.start, _ = await self._found(place, request.replaces)
-            scope, name = former.scope, former.id
+            former, start, _ = await self._found(place, request.replaces)
+            scope, name, kept = former.scope, former.id, former.stored
         else:
             scope, name = place.scopes[0], self._new_id(place, request.request_id)
-            stored.start = (await self._pages.stream()).cursor.packed()
+            start, kept = (await self._pages.stream()).cursor.packed(), StoredWebhook()
+        stored = StoredWebhook(
+            url=request.url or kept.url,
+            secret=request.secret or kept.secret,
+            events=sorted(set(request.events)) or kept.events or ["push"],
+            ref_patterns=checked_patterns(request.ref_patterns) or kept.ref_patterns,
+            owner=self._owners.record(caller()),
+            start=start,
+        )
+        _check(stored, self._callbacks_config)
         webhook = records.Webhook(scope, name, stored)
         shown, record = _shown(self._courier.path_of(webhook), webhook), stored.SerializeToString()
+        keys = [(place.scopes[0], other) for other in self._ids(place) if other != name]
+        others = [row[0] for row in await self._directory.many_rows(records.saved, keys)]
+        shown.warnings.extend(await self._mistakes.of(place, stored, others))
         policy = SetPolicy(kind=WEBHOOK, scope=scope, name=name, record=record, summary=shown.url)
         await self._access_calls.commit(request, context, ChangeAccess(set_policy=policy))
         return shown
@@ -137,12 +150,19 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
     async def SkipDelivery(
         self, request: pb.SkipDeliveryRequest, context: Context
     ) -> access_pb2.AccessChange:
-        """The delivering node notices the skip before its next attempt."""
+        """The delivering node notices the skip within a second."""
         place = await self._guard.administered(caller(), request.path)
         webhook, _, state = await self._found(place, request.webhook)
-        known = {state.lost.id, *(entry.delivery.id for entry in self._readable(state))}
-        if not request.delivery or request.delivery not in known:
+        # A repeat can be failing and finished at once. Then it counts as failing.
+        listed = [state.lost, *(entry.delivery for entry in self._readable(state))]
+        found = next((each for each in listed if each.id == request.delivery), None)
+        if not request.delivery or found is None:
             raise _unlisted()
+        if found.state == "delivered":
+            raise InvalidArgument(
+                f"{found.id} is delivered already",
+                next_step="look for a failing one: quorepo webhook deliveries",
+            )
         name = f"{webhook.id}/{request.delivery}"
         policy = SetPolicy(kind=WEBHOOK_SKIP, scope=webhook.scope, name=name, record=b"\1")
         change = ChangeAccess(set_policy=policy)
@@ -223,35 +243,28 @@ def _shown(path: str, webhook: records.Webhook) -> pb.Webhook:
         repository_id="" if webhook.scope.endswith("/") else webhook.scope,
         url=url + _HIDDEN_QUERY if query else url,
         events=stored.events,
-        ref_pattern=stored.ref_pattern,
+        ref_patterns=stored.ref_patterns,
         owner=owner_name(stored.owner),
     )
 
 
-def _checked(request: pb.AddWebhookRequest, config: CallbacksSection) -> StoredWebhook:
-    if request.url.endswith(_HIDDEN_QUERY):
+def _check(stored: StoredWebhook, config: CallbacksSection) -> None:
+    if stored.url.endswith(_HIDDEN_QUERY):
         raise InvalidArgument("url is as a listing shows it", next_step="give its real query")
-    if "#" in request.url:
+    if "#" in stored.url:
         raise InvalidArgument("url must not have a fragment")
     # A query is allowed here, and has to pass the checks of a path.
-    check_url(request.url.replace("?", "/"), "check the signature of the requests instead")
-    if urlsplit(request.url).scheme == "http" and not config.allow_http:
+    check_url(stored.url.replace("?", "/"), "check the signature of the requests instead")
+    if urlsplit(stored.url).scheme == "http" and not config.allow_http:
         raise InvalidArgument(
             "webhooks are sent over https only",
             next_step="use https://, or ask the operator for callbacks.allow_http",
         )
-    if not _SECRET_CHARACTERS_MIN <= len(request.secret) <= _SECRET_CHARACTERS_MAX:
+    if not _SECRET_CHARACTERS_MIN <= len(stored.secret) <= _SECRET_CHARACTERS_MAX:
         raise InvalidArgument(
             f"a secret has {_SECRET_CHARACTERS_MIN} to {_SECRET_CHARACTERS_MAX} characters",
             next_step="make one: openssl rand -hex 32",
         )
-    signing_key(request.secret.encode())
-    if not set(request.events) <= set(_EVENTS):
+    signing_key(stored.secret.encode())
+    if not set(stored.events) <= set(_EVENTS):
         raise InvalidArgument(f"the kinds of event are {' and '.join(_EVENTS)}")
-    checked_patterns([request.ref_pattern] if request.ref_pattern else [])
-    return StoredWebhook(
-        url=request.url,
-        secret=request.secret,
-        events=sorted(set(request.events)) or ["push"],
-        ref_pattern=request.ref_pattern,
-    )

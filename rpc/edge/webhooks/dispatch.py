@@ -164,8 +164,7 @@ class Dispatch:
                     if item in erased and "push" in box.webhook.stored.events:
                         box.note_loss("a purge", item.event.time.ToMilliseconds())
                     own = item._replace(before=_later(item.before, box.read_to))
-                    for due in self._pages.due(box.webhook, own):
-                        box.add(due)
+                    box.add(list(self._pages.due(box.webhook, own)))
         for box in takers:
             box.read_to = _later(page.end, box.read_to)
 

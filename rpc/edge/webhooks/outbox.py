@@ -27,6 +27,7 @@ log = logging.getLogger(__name__)
 _WAITING_MAX = 1000
 _PARALLEL_MAX = 32
 _PAUSE_S, _PAUSE_MAX_S = 0.5, 60.0
+_SKIP_POLL_S = 1.0
 _LISTED = 20
 
 
@@ -51,6 +52,7 @@ class Outbox:
         self._lost = state.lost
         self.stopped = state.stopped
         self._finished = deque(state.finished, _LISTED)
+        self._finished_before = {e.repository_id: e.delivery.id for e in reversed(state.finished)}
         self._waiting: dict[str, Due] = {}  # by id, in the order of the history
         self._failing: dict[str, WebhookState.Entry] = {}
         self._lanes: dict[str, tuple[deque[Due], asyncio.Task[None]]] = {}  # by repository
@@ -66,15 +68,20 @@ class Outbox:
         """Where another node must go on."""
         return next((due.before for due in self._waiting.values()), self.read_to)
 
-    def add(self, due: Due) -> None:
-        """Queues a delivery behind those of its repository."""
-        if due.id in self._waiting:
+    def add(self, dues: list[Due]) -> None:
+        """Queues the deliveries of one event behind those of its repository."""
+        if not dues:
             return
-        self._waiting[due.id] = due
-        key = due.event.repository_id
-        if key not in self._lanes:
-            self._lanes[key] = deque(), self._tasks.create_task(self._drain(key))
-        self._lanes[key][0].append(due)
+        key, ids = dues[0].event.repository_id, [due.id for due in dues]
+        # The saved cursor cannot stand inside an event. Only a repository's first event goes on
+        # in its middle: after a repeated event all later ones must follow, or an old tip is last.
+        last = self._finished_before.pop(key, "")
+        for due in dues[ids.index(last) + 1 if last in ids else 0 :]:
+            if due.id not in self._waiting:
+                self._waiting[due.id] = due
+                if key not in self._lanes:
+                    self._lanes[key] = deque(), self._tasks.create_task(self._drain(key))
+                self._lanes[key][0].append(due)
 
     def close(self) -> None:
         """Ends its requests."""
@@ -143,7 +150,13 @@ class Outbox:
                 log.warning("delivery failed", extra=told)
             delivery.state, delivery.error = "failing", why
             self._failing[due.id] = entry
-            await asyncio.sleep(pause_s * random.uniform(0.75, 1))  # noqa: S311
+            await self._pause(due, pause_s * random.uniform(0.75, 1))  # noqa: S311
             pause_s = min(2 * pause_s, _PAUSE_MAX_S)
         delivery.state = "skipped"
         return True
+
+    async def _pause(self, due: Due, left_s: float) -> None:
+        """A skip ends the pause."""
+        while left_s > 0 and due.id not in self._skips:
+            await asyncio.sleep(min(left_s, _SKIP_POLL_S))
+            left_s -= _SKIP_POLL_S

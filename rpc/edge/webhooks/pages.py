@@ -139,7 +139,7 @@ class Pages:
         key = f"{webhook.id} {event.repository_id} {event.group} {event.index} {event.kind} "
         key += f"{event.revision.counter} {event.time.ToMilliseconds()} "
         if event.kind == Event.KIND_REFS_CHANGED:
-            pattern = compile_patterns(stored.ref_pattern or "refs/*", with_tags=True)
+            pattern = compile_patterns(*(stored.ref_patterns or ["*"]), with_tags=True)
             for change in event.ref_changes if "push" in stored.events else ():
                 if pattern.match(change.name) and not is_hidden(change.name, self._hidden):
                     name = str(uuid.uuid5(_IDS, key + change.name.hex()))

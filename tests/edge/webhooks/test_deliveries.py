@@ -4,14 +4,16 @@ import asyncio
 import contextlib
 import logging
 import re
+import socket
 import subprocess
 import sys
 import time
 import uuid
 from pathlib import Path
-from urllib.parse import parse_qs, urlsplit
 
 import pytest
+import standardwebhooks
+from click.testing import CliRunner
 from support.access import add_user, create, delete, rename, revoke
 from support.edge import TOKEN
 from support.git import ENVIRONMENT, git
@@ -24,6 +26,9 @@ from support.webhook_receiver import ANSWER, SECRET, receiving
 import quorepo
 from quorepo import errors
 from quorepo.internal.v1.core_pb2 import CoreCondition, CoreStatus
+from quorepo.rpc.cli import mirror, webhook
+from quorepo.rpc.cli.access.callback import read_secret
+from quorepo.rpc.cli.repo import import_export
 from quorepo.rpc.edge.health.judgement import judge
 from quorepo.rpc.edge.webhooks import dispatch, outbox, records
 from quorepo.v1.cluster_pb2 import GetStatusResponse
@@ -110,14 +115,14 @@ def test_a_backlog_outlasts_its_node_and_delays_nobody(
     push(f"{team}/app", "b-before")
     receiver.status = lambda _: 307
     with receiving() as healthy:
-        client.webhooks.add(f"{team}/", receiver.url, secret=SECRET, ref_pattern="b*")
+        client.webhooks.add(f"{team}/", receiver.url, secret=SECRET, ref_patterns="b*")
         client.webhooks.add(f"{team}/app", healthy.url, secret=SECRET)
         with delivering(api):
             for name in ("b1", "b2", "other", "b3", "b4"):
                 push(f"{team}/app", name)
             assert names(healthy.wait(5)) == ["b1", "b2", "other", "b3", "b4"]
             [failing] = until(lambda: client.webhooks.deliveries(f"{team}/"))
-        assert "307" in failing.error
+        assert "307, not 2xx; redirects are not followed" in failing.error
         assert ANSWER.decode() not in failing.error
         receiver.status = lambda _: 202
         with delivering(api):
@@ -126,8 +131,11 @@ def test_a_backlog_outlasts_its_node_and_delays_nobody(
     assert {each.id for each in receiver.wait(1, 307)} == {taken[0].id} == {failing.id}
 
 
-def test_a_refused_event_holds_its_repository_until_a_skip(api, client, team, receiver, push):
+def test_a_refused_event_holds_its_repository_until_a_skip(
+    api, client, team, receiver, push, monkeypatch
+):
     folder = f"{team}/"
+    monkeypatch.setattr(outbox, "_PAUSE_S", 600)
     client.webhooks.add(folder, receiver.url, secret=SECRET)
     receiver.status = lambda body: 400 if body.get("ref") == "refs/heads/bad" else 202
     with delivering(api):
@@ -141,6 +149,96 @@ def test_a_refused_event_holds_its_repository_until_a_skip(api, client, team, re
         assert client.webhooks.redeliver(folder, delivery=bad.id).state == "delivered"
         assert receiver.wait(3)[2].id == bad.id
         assert client.webhooks.test(folder).state == "delivered"
+        [done, *_] = until(lambda: [d for d in client.webhooks.deliveries(folder) if not d.error])
+    with pytest.raises(errors.InvalidArgument, match="delivered already"):
+        client.webhooks.skip(folder, delivery=done.id)
+
+
+@pytest.fixture
+def add(endpoint):
+    environment = {"QUOREPO_ENDPOINT": endpoint, "QUOREPO_TOKEN": TOKEN}
+    return lambda *words, secret=SECRET: CliRunner().invoke(
+        webhook.add, words, input=secret.encode(), env=environment
+    )
+
+
+def test_each_ref_option_counts_and_a_replacement_keeps_what_it_does_not_name(
+    api, client, team, receiver, push, work, add
+):
+    folder, options = f"{team}/", "--ref main --ref heads/d* --event push --event repository"
+    add(folder, f"{receiver.url}?a=1", "--secret-file", "-", *options.split())
+    [before] = client.webhooks.list()
+    assert add(folder, "--replace", before.id).exit_code == 0
+    assert client.webhooks.test(folder).state == "delivered"
+    assert receiver.requests.pop().is_signed_with(SECRET)
+    rotation = folder, "--replace", before.id, "--secret-file", "-"
+    assert "is empty" in add(*rotation, secret="\n").output
+    assert add(*rotation, secret=f"\ufeff{SECRET.upper()}\r\n").exit_code == 0
+    assert list(client.webhooks.list()) == [before]
+    push(f"{team}/app", "main")
+    work.git("push", "--quiet", api.under_test.url(f"{team}/app"), "HEAD:refs/tags/d1")
+    for name in ("other", "dev"):
+        push(f"{team}/app", name)
+    with delivering(api):
+        _created, *taken = receiver.wait(3)
+    assert names(taken) == ["main", "dev"]
+    assert (taken[0].target, taken[0].is_signed_with(SECRET.upper())) == ("/hook?a=1", True)
+    assert client.webhooks.add(folder, replaces=before.id, ref_patterns="*").ref_patterns == ("*",)
+    assert "needs URL and --secret-file" in add(folder, receiver.url).output
+
+
+def test_likely_mistakes_are_warned_of(client, team, receiver, push, add):
+    push(path := f"{team}/app", "main")
+    expected = {
+        "main,dev": "use 'main' and 'dev'",
+        "{main,next}": "use 'main' and 'next'",
+        "origin/main": "'origin/main' matches no ref",
+        "HEAD": "no push changes 'HEAD'",
+        "heads/hidden/*": "only hidden refs",
+    }
+    told = add(path, receiver.url, "--secret-file", "-", *(f"--ref={each}" for each in expected))
+    assert [words for words in expected.values() if words not in told.output] == []
+    [first] = client.webhooks.list()
+    second = client.webhooks.add(path, receiver.url, secret=SECRET, events="repository")
+    assert f"webhook {first.id} sends to this URL too" in second.warnings[0]
+    changed = client.webhooks.add(path, f"{receiver.url}2", replaces=second.id, ref_patterns="m*")
+    [no_push, no_url] = changed.warnings
+    assert "only the event push" in no_push
+    assert "advertise.public_url" in no_url
+
+
+@pytest.mark.parametrize("read", [read_secret, mirror._authorization, import_export._read])
+def test_a_byte_order_mark_is_no_part_of_a_secret(tmp_path, read):
+    (file := tmp_path / "secret").write_bytes(b"\xef\xbb\xbfBearer abc\r\n")
+    assert read(str(file)) == "Bearer abc"
+
+
+def test_a_closed_port_is_named(client, team):
+    with socket.socket() as unheard:
+        unheard.bind(("127.0.0.1", 0))
+        url = f"http://127.0.0.1:{unheard.getsockname()[1]}/"
+        client.webhooks.add(f"{team}/", url, secret=SECRET)
+        assert "the connection was refused" in client.webhooks.test(f"{team}/").error
+
+
+@pytest.mark.parametrize("others_wait", [False, True])
+def test_the_next_node_goes_on_inside_a_push_unless_it_repeats_an_earlier_one(
+    api, client, team, receiver, push, work, others_wait
+):
+    folder, refused = f"{team}/", {"refs/heads/waits", "refs/heads/b3"}
+    client.webhooks.add(folder, receiver.url, secret=SECRET)
+    receiver.status = lambda body: 503 if body["ref"] in refused else 202
+    if others_wait:
+        push(f"{team}/other", "waits")
+    push(f"{team}/app", "early")
+    specs = [f"HEAD:refs/heads/b{number}" for number in (1, 2, 3, 4)]
+    work.git("push", "--quiet", api.under_test.url(f"{team}/app"), *specs)
+    with delivering(api):
+        until(lambda: "refs/heads/b3" in [each.ref for each in client.webhooks.deliveries(folder)])
+    refused.remove("refs/heads/b3")
+    expected = ["early", "b1", "b2", "b3", "b4"] if others_wait else ["b3", "b4"]
+    with delivering(api):
+        assert names(receiver.wait(3 + len(expected))[3:]) == expected
 
 
 def test_events_outlast_a_rename_and_a_deletion(api, client, team, receiver, push):
@@ -184,7 +282,7 @@ def test_a_new_url_and_secret_keep_the_backlog_and_no_query_is_shown(
     api, client, team, receiver, push, caplog
 ):
     caplog.set_level(logging.DEBUG)
-    folder, query = f"{team}/", "?token=a%2Bb%26c-unsaid&url=https%3A%2F%2Fgit%2Fapp"
+    folder, query = f"{team}/", "?token=a%2Bb%26c-unsaid&url=https%3A%2F%2Fgit%2fapp&odd=%7e[+]|%"
     receiver.status = lambda _: 401
     added = client.webhooks.add(folder, receiver.url + query, secret=SECRET)
     with delivering(api), receiving() as other:
@@ -201,7 +299,7 @@ def test_a_new_url_and_secret_keep_the_backlog_and_no_query_is_shown(
         taken = other.wait(2)
     assert (names(taken), taken[0].id) == (["b1", "b2"], refused.id)
     assert taken[0].is_signed_with(SECRET.upper())
-    assert parse_qs(urlsplit(refused.target).query) == parse_qs(query[1:])
+    assert refused.target == f"/hook{query}"
     shown += [rows(api, "access_history"), [vars(record) for record in caplog.records]]
     assert "unsaid" not in repr(shown)
 
@@ -224,7 +322,7 @@ def test_hidden_refs_are_not_told(api, client, team, receiver, push, work):
     client.webhooks.add(f"{team}/", receiver.url, secret=SECRET, events=["push", "repository"])
     push(path, "main")
     unseen = work.commit("unseen", {"unseen.txt": "1"})
-    client.webhooks.add(path, receiver.url, secret=SECRET, ref_pattern="hidden/*")
+    client.webhooks.add(path, receiver.url, secret=SECRET, ref_patterns="hidden/*")
     work.git("push", "--quiet", api.under_test.url(f"{team}-source"), "HEAD:refs/heads/main")
     client.operations.fetch_ref(
         path, "refs/heads/hidden/x", "main", source_repository=f"{team}-source"
@@ -394,7 +492,9 @@ def test_the_commands_of_the_page(api, client, endpoint, receiver, push, tmp_pat
     run(mending, DELIVERY=failing.id)
     assert receiver.wait(2)[1].id == failing.id
     run(ending, ID=next(iter(client.webhooks.list())).id)
-    assert receiver.wait(3)[2].is_signed_with((tmp_path / "hook.secret").read_text().strip())
+    ping, secret = receiver.wait(3)[2], (tmp_path / "hook.secret").read_text().strip()
+    assert ping.is_signed_with(secret)
+    standardwebhooks.Webhook(secret).verify(ping.content, ping.headers)
     assert not list(client.webhooks.list())
 
 

@@ -74,6 +74,7 @@ def test_a_rehearsal_is_silent_and_a_restore_goes_on(tmp_path, work):
                     "restore", "--from", str(archive), "--at", moment, "--config", config, "--yes"
                 )
             new.restart("n1", QUOREPO_BACKUP__URL=archive.as_uri())
+            new.wait_until_serving("n1")
             push(new, "new", "again")
             taken = receiver.wait(3)
     assert [each.body["ref"].rpartition("/")[2] for each in taken] == ["waiting", "new", "again"]

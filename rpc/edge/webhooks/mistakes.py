@@ -1,0 +1,59 @@
+"""Warnings of what a new webhook would silently not send, or send in vain."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+
+from quorepo.internal.v1.webhook_pb2 import StoredWebhook
+from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.config.listener_config import AdvertiseSection
+from quorepo.rpc.edge.access.ref_patterns import advice_on, is_literal, starts_of
+from quorepo.rpc.edge.access.rule_reach import count_matches
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.request.rights import Place
+from quorepo.rpc.edge.webhooks.records import Webhook
+
+_COUNTING_S = 1.0  # then no further pattern is counted
+
+
+class Mistakes:
+    """Lives in the edge's event loop."""
+
+    def __init__(
+        self, reads: Reads, advertise: AdvertiseSection, hidden: tuple[bytes, ...]
+    ) -> None:
+        self._reads = reads
+        self._advertise = advertise
+        self._hidden = hidden
+
+    async def of(self, place: Place, stored: StoredWebhook, others: list[Webhook]) -> list[str]:
+        """`others` are the other webhooks of the place."""
+        found = await self._reads.in_thread(lambda: list(self._idle(place, stored.ref_patterns)))
+        if stored.ref_patterns and "push" not in stored.events:
+            found.append("ref patterns limit only the event push, which this webhook does not send")
+        found += [
+            f"webhook {other.id} sends to this URL too; to change a webhook, use --replace ID"
+            for other in others
+            if other.stored.url == stored.url
+        ]
+        if not self._advertise.public_url:
+            found.append(
+                "advertise.public_url is not set, so the URLs in a body name the node that sends it"
+            )
+        return found
+
+    def _idle(self, place: Place, patterns: Sequence[str]) -> Iterator[str]:
+        ends = time.monotonic() + _COUNTING_S
+        for pattern in patterns:
+            rest = b"" if is_literal(pattern) else b"*"
+            if pattern == "HEAD":
+                yield "no push changes 'HEAD'; name the branch"
+            elif all(is_hidden(start + rest, self._hidden) for start in starts_of(pattern)):
+                yield f"{pattern!r} matches only hidden refs, which are never sent"
+            elif advice := advice_on(pattern):
+                yield f"{pattern!r} may match fewer refs than you mean; {advice}"
+            elif pattern != "*" and time.monotonic() < ends:
+                count, is_cut = count_matches(self._reads, place, pattern, self._hidden)
+                if not count and not is_cut:
+                    yield f"{pattern!r} matches no ref on {place.path!r} yet"
