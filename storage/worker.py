@@ -11,6 +11,7 @@ turns both into a refusal of that one job.
 
 from __future__ import annotations
 
+import gc
 import importlib
 import logging
 import os
@@ -25,6 +26,7 @@ from msgspec import Raw
 
 from quorepo.storage.errors import CorruptPack, FatalError, QuorepoError
 from quorepo.storage.garbage import collect_seldom, freeze_imports
+from quorepo.storage.git.fetch_jobs import forget_visible
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import LogLevel, configure_logging
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, configure_process_cache, process_cache
@@ -49,7 +51,7 @@ from quorepo.storage.workers.jobs import (
 INTERNAL_ERROR: Final = "InternalError"  # the class name of what is no QuorepoError
 
 # The first push or fetch must not wait for an import.
-_PRELOADED: Final = ("quorepo.storage.verify.ingest_job", "quorepo.storage.git.fetch_jobs")
+_PRELOADED: Final = ("quorepo.storage.verify.ingest_job",)
 _NICE: Final = 10
 
 logger = logging.getLogger(__name__)
@@ -83,7 +85,7 @@ def main() -> int:
 def _serve(requests: IO[bytes], answers: IO[bytes], limits: StorageLimits) -> int:
     for order, body in _each(requests):
         if order == encode(None):  # see WorkerPool.close_removed_packs
-            process_cache().let_removed_go()
+            _close_removed_packs()
             _send(answers, Ready())
             continue
         answer = _answer(order, body, limits, answers)
@@ -99,13 +101,19 @@ def _each(requests: IO[bytes]) -> Iterator[tuple[bytes, bytes]]:
     while True:
         left_s = look_at - time.monotonic()
         if left_s <= 0:
-            process_cache().let_removed_go()
+            _close_removed_packs()
             look_at = time.monotonic() + REMOVED_PACKS_S
         elif select.select([requests], [], [], left_s)[0]:
             order, body = read_body(requests), read_body(requests)
             if order is None or body is None:
                 return
             yield order, body
+
+
+def _close_removed_packs() -> None:
+    if process_cache().let_removed_go():
+        forget_visible()
+        gc.collect()  # jobs leave cycles that hold packs, and an idle process collects nothing
 
 
 def _answer(

@@ -157,6 +157,11 @@ class Derive(Job[None]):
                     write_pack_changes(objects, pack, context.progress)
 
 
+def forget_visible() -> None:
+    """Drops the kept walk, which holds its repository's packs open."""
+    _visible.clear()
+
+
 def _visible_objects(
     repository: PackSetDescription, reader: CommitReader, tips: list[bytes]
 ) -> VisibleObjects:

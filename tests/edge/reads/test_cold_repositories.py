@@ -3,7 +3,9 @@
 import concurrent.futures
 import contextlib
 import functools
+import os
 import subprocess
+from pathlib import Path
 
 import pytest
 from support.edge import edge_config, running_edge
@@ -210,3 +212,26 @@ def test_lfs_files_are_loaded_singly(server, tier, work, path):
     assert tier.requests == []
     assert lfs.download(b"a") == b"a"
     assert [len(one.lfs_oids) for one in tier.requests] == [1]
+
+
+def test_no_worker_keeps_the_room_of_an_evicted_pack(server, work, path, tmp_path):
+    for number in range(3):
+        work.commit("large", {f"large{number}": os.urandom(2**20)})
+        work.git("push", server.url(path), "main")
+    clone(server.url(path), tmp_path / "whole")
+    clone(server.url(path), tmp_path / "shallow", "--depth=1")
+    clone(server.url(path), tmp_path / "partial", "--filter=blob:none")
+    inodes = {
+        pack.stat().st_ino
+        for pack in server.core.tier.layout.repository(id_of(server, path)).glob("*/*/*.pack")
+    }
+
+    def mapped():
+        children = "".join(one.read_text() for one in Path("/proc/self/task").glob("*/children"))
+        maps = "".join(Path(f"/proc/{pid}/maps").read_text() for pid in children.split())
+        return inodes.intersection(int(line.split()[4]) for line in maps.splitlines())
+
+    assert mapped()
+    evict(server, path)
+    server.do(server.edge.workers.close_removed_packs())
+    assert not mapped()
