@@ -122,8 +122,17 @@ def _in_background(
 ) -> asyncio.Task[None]:
     """Runs `work` until `stack` ends."""
     task = asyncio.create_task(work, name=name)
+    task.add_done_callback(_tell_failure)
     stack.push_async_callback(_cancel, task)
     return task
+
+
+def _tell_failure(task: asyncio.Task[None]) -> None:
+    """Else nobody would learn of it until the edge stops."""
+    from quorepo.storage.logs import fields
+
+    if not task.cancelled() and (error := task.exception()) is not None:
+        log.error("background work failed", exc_info=error, extra=fields(work=task.get_name()))
 
 
 async def _cancel(task: asyncio.Task[None]) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state import access_lookups, caller_lookups
 from quorepo.cluster.state.access_lookups import GrantRow
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import (
@@ -32,6 +32,14 @@ def grants_on(directory: Directory, account: str, place: Place) -> list[GrantRow
 def role_on(directory: Directory, account: str, place: Place) -> Role:
     """The highest role among a user's grants on a place."""
     return highest(grant.role for grant in grants_on(directory, account, place))
+
+
+def former_role_on(directory: Directory, account: str, place: Place) -> Role:
+    """`role_on` a deleted repository, with the grants that ended with it."""
+    subjects = subjects_of(directory, account)
+    ended = directory.rows(caller_lookups.ended_grants, subjects, place.repository_id)
+    grants = deciding_grants([*ended, *grants_on(directory, account, place)], place)
+    return highest(grant.role for grant in grants)
 
 
 def granted_role(directory: Directory, identity: Identity, place: Place) -> Role:

@@ -142,17 +142,19 @@ class IssuerKeys:
         return attempts.running
 
     async def _attempt(self, url: str, attempts: _Attempts) -> None:
+        result = "failed"
         try:
             result = await self._refresh(url, attempts)
             attempts.failing_since = None
         except QuorepoError as error:
-            result = "failed"
-            if attempts.failing_since is None:
-                attempts.failing_since = time.monotonic()
             level = logging.WARNING if isinstance(error, InvalidArgument) else logging.INFO
             log.log(level, "issuer's keys not refreshed", extra=fields(url=url, why=error.message))
+        except Exception:  # if the rounds ended, every withdrawn key would work for ever
+            log.exception("issuer's keys not refreshed", extra=fields(url=url))
         finally:
             attempts.running = None
+        if result == "failed" and attempts.failing_since is None:
+            attempts.failing_since = time.monotonic()
         self._metrics.issuer_refreshes.labels(result).inc()
 
     async def _refresh(self, url: str, attempts: _Attempts) -> str:

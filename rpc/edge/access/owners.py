@@ -12,7 +12,7 @@ from quorepo.cluster.state import access_lookups
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.request.rights import Identity, Place
+from quorepo.rpc.edge.request.rights import Action, Identity, Place
 from quorepo.storage.errors import PermissionDenied, Unavailable
 
 
@@ -50,8 +50,10 @@ class Owners:
         expires_ms = 0 if self._guard.may(identity, "admin") else identity.expires_ms
         return json.dumps(_Owner(identity.user, created_ms, expires_ms)).encode()
 
-    def admin_of(self, record: bytes, place: Place) -> Identity:
+    def admin_of(self, record: bytes, place: Place, needs: Action | None = None) -> Identity:
         """The owner with the rights that it has now.
+
+        `needs`: a narrower grant can take this right from an admin of a folder above.
 
         Raises:
             PermissionDenied: the owner is no admin of the place any more; the message says why.
@@ -63,6 +65,8 @@ class Owners:
         identity = self._identity(owner)
         if not self._guard.administers(identity, place):
             raise _ended(owner, f"is no admin of {place.path!r} any more")
+        if needs and not self._guard.may(identity, needs, place):
+            raise _ended(owner, f"may not {needs} {place.path!r}, because of a narrower grant")
         return identity
 
     def timeline(self) -> int:

@@ -12,21 +12,12 @@ from sqlite3 import Connection
 from quorepo.cluster.state import access_lookups, caller_lookups
 from quorepo.cluster.state.caller_lookups import Selection
 from quorepo.cluster.state.rows import PathRow, RepositoryRow
-from quorepo.rpc.edge.access.grants import grants_on, subjects_of
+from quorepo.rpc.edge.access.grants import former_role_on, subjects_of
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.rights import (
-    ALLOWED,
-    ANONYMOUS,
-    ANYONE,
-    Identity,
-    Place,
-    Role,
-    deciding_grants,
-    highest,
-)
+from quorepo.rpc.edge.request.rights import ALLOWED, ANONYMOUS, ANYONE, Identity, Place, Role
 
 _JUDGED_AT_ONCE = 200  # paths: a few milliseconds of the event loop
 
@@ -61,11 +52,7 @@ class VisibleRepositories:
 
     def former_role(self, account: str, row: RepositoryRow) -> Role:
         """`Guard.role` on a deleted repository, with the grants that ended with it."""
-        place = deleted_at(row)
-        subjects = subjects_of(self._directory, account)
-        ended = self._directory.rows(caller_lookups.ended_grants, subjects, row.repository_id)
-        grants = deciding_grants([*ended, *grants_on(self._directory, account, place)], place)
-        return highest(grant.role for grant in grants)
+        return former_role_on(self._directory, account, deleted_at(row))
 
     async def readable_views(
         self, identity: Identity, after: str, limit: int, prefix: str

@@ -88,6 +88,9 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             for run in list(node.serving.upkeep):  # "prune team/app"
                 if not guard.may(identity, "read", self._directory.place(run.partition(" ")[2])):
                     node.serving.upkeep.remove(run)
+        for node in status.nodes:
+            if node.stuck_webhooks and guard.may(identity, "admin"):
+                node.stuck_webhooks[:] = self._cluster_status.stuck_webhooks()
         troubled = map(self._directory.place, self._cluster_status.troubled_mirror_paths())
         own = (place.path for place in troubled if guard.administers(identity, place))
         with contextlib.suppress(Unavailable):  # the status must come without a directory too

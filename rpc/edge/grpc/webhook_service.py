@@ -208,8 +208,8 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         return [
             entry
             for entry in (*state.failing, *state.finished)
-            if self._guard.may(
-                caller(), "read", Place(entry.delivery.repository or "/", entry.repository_id)
+            if self._courier.may_read(
+                caller(), Place(entry.delivery.repository or "/", entry.repository_id)
             )
         ]
 

@@ -73,6 +73,10 @@ class ClusterStatus:
         """`take` leaves them out, because they are only for their admins."""
         return list(dict.fromkeys(self._mirror_runner.troubled_paths))
 
+    def stuck_webhooks(self) -> list[str]:
+        """`take` says only that there are some, because the cluster page is for all readers."""
+        return self._node_reports.stuck_webhooks()
+
     async def take(
         self, timeout_s: float = CORE_TIMEOUT_S, *, this_node_only: bool = False
     ) -> cluster_pb2.GetStatusResponse:

@@ -62,13 +62,17 @@ class NodeReports:
         reports[self._node.name] = self._own_report()
         variants = list(dict.fromkeys(reports[name].users_digest for name in sorted(reports)))
         for node in nodes:
-            if node.name == self._node.name:
-                node.stuck_webhooks[:] = self._dispatch.stuck
+            if node.name == self._node.name and self._dispatch.stuck:
+                node.stuck_webhooks[:] = ["`quorepo webhook list [PATH]` tells their admins which"]
             if (report := reports.get(node.name)) is not None:
                 node.users_file_variant = variants.index(report.users_digest) + 1
                 node.users_file_unusable = report.users_file_unusable
                 node.file_users_only = report.file_users_only
                 node.failing_issuers[:] = report.failing_issuers
+
+    def stuck_webhooks(self) -> list[str]:
+        """With paths and owners, so only for an admin of `/`."""
+        return self._dispatch.stuck
 
     async def nodes_with_file_user(self, user: str) -> list[str]:
         """The nodes that answer and whose file lets a user in. Raises Unavailable.

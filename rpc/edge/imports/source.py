@@ -20,7 +20,14 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, cast
 from urllib.parse import urlsplit
 
-from quorepo.rpc.edge.imports.source_common import Failed, Tally, connections, failure_of, short
+from quorepo.rpc.edge.imports.source_common import (
+    Failed,
+    Tally,
+    connections,
+    failure_of,
+    short,
+    without_credential,
+)
 from quorepo.rpc.edge.imports.source_lfs import download_files
 from quorepo.rpc.edge.imports.source_push import serve_push
 from quorepo.storage.logs import LogLevel, configure_logging, fields
@@ -82,7 +89,8 @@ def _serve(request: dict[str, Any], send: Callable[[dict[str, Any]], None]) -> N
         else:
             send({"done": True, "received": _fetch(request, send)})
     except Failed as error:
-        send({"error": error.kind, "message": str(error), "limit": error.limit})
+        words = without_credential(request, str(error))
+        send({"error": error.kind, "message": words, "limit": error.limit})
     except MemoryError:
         words = (
             "what the source sends before its pack needs more memory than "

@@ -102,6 +102,13 @@ def _wrapped(error: BaseException) -> Iterator[BaseException]:
         seen = inner or seen.__cause__ or seen.__context__
 
 
+def without_credential(request: dict[str, Any], text: str) -> str:
+    """A server may quote the credential that it refuses, and its words are stored and logged."""
+    for secret in request["authorization"].split()[-1:]:
+        text = text.replace(secret, "***")
+    return text
+
+
 def short(error: BaseException) -> str:
     """An error in one line."""
     return " ".join(f"{type(error).__name__}: {error}".split())[:300]

@@ -15,7 +15,13 @@ from urllib.parse import urljoin
 import urllib3
 from urllib3.exceptions import HTTPError
 
-from quorepo.rpc.edge.imports.source_common import Failed, connections, failure_of, server_down
+from quorepo.rpc.edge.imports.source_common import (
+    Failed,
+    connections,
+    failure_of,
+    server_down,
+    without_credential,
+)
 from quorepo.rpc.edge.imports.source_lfs import origin_of
 from quorepo.storage.git.pktline import encode
 
@@ -146,10 +152,9 @@ def _packets(body: bytes) -> Iterator[bytes]:
 
 
 def _words(request: dict[str, Any], text: bytes) -> str:
-    """The remote's own words, as one short line. They may quote the credential."""
-    for secret in request["authorization"].split()[-1:]:
-        text = text.replace(secret.encode(), b"***")
-    line = " ".join(re.sub(rb"(?m)^error:", b"", text).decode(errors="replace").split())
+    """The remote's own words, as one short line."""
+    said = without_credential(request, text.decode(errors="replace"))
+    line = " ".join(re.sub(r"(?m)^error:", "", said).split())
     if len(line) > _CHARACTERS_TOLD:
         line = line[:_CHARACTERS_TOLD].rsplit(" ", 1)[0] + " …"
     return "".join(filter(str.isprintable, line))

@@ -7,7 +7,7 @@ import dataclasses
 from quorepo.cluster.state.mirror_lookups import mirrors_of
 from quorepo.rpc.edge.access.owners import Owners
 from quorepo.rpc.edge.access.silence import Silence
-from quorepo.rpc.edge.mirrors.records import Mirror
+from quorepo.rpc.edge.mirrors.records import PULL, Mirror
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.rights import Identity
@@ -34,7 +34,9 @@ class Permits:
         if mirror.record.timeline != self.owners.timeline():
             return _RESTORED
         try:
-            self.owners.admin_of(mirror.record.owner, mirror.place)
+            self.owners.admin_of(
+                mirror.record.owner, mirror.place, "write" if mirror.direction == PULL else "read"
+            )
         except PermissionDenied as error:
             return error.message
         return ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from quorepo.cluster.state import access_lookups
+from quorepo.rpc.edge.access.grants import former_role_on
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.owners import Owners
 from quorepo.rpc.edge.access.silence import Silence
@@ -81,6 +82,14 @@ class Courier:
                 raise
             return None
 
+    def may_read(self, identity: Identity, place: Place) -> bool:
+        """A grant that hid a repository ends with the deletion, and still hides the events."""
+        if not self._guard.may(identity, "read", place):
+            return False
+        if identity.role != "none" or self._path(place.repository_id):
+            return True
+        return former_role_on(self._directory, identity.account, place) != "none"
+
     async def send(self, webhook: Webhook, due: Due) -> bool:
         """False: the owner may not know of the event. Raises a QuorepoError that says why not."""
         event, key = Event(), due.event.repository_id
@@ -92,7 +101,7 @@ class Courier:
             return False
         for name in ("path", "old_path", "new_path"):
             path = getattr(event, name)
-            if path and not self._guard.may(owner, "read", Place(path, key)):
+            if path and not self.may_read(owner, Place(path, key)):
                 event.ClearField(name)
         view = await self._reads.find(event.path, consistency="local") if event.path else None
         if view is not None and view.repository_id != key:

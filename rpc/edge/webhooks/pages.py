@@ -135,9 +135,10 @@ class Pages:
     def due(self, webhook: Webhook, item: Item) -> Iterator[Due]:
         """The deliveries of an event that the webhook's scope covers."""
         event, stored = item.event, webhook.stored
+        # A webhook of another scope may have the same id, and its skips must not count here.
+        key = f"{webhook.scope} {webhook.id} {event.repository_id} {event.group} {event.kind} "
         # An index is used again after a restore, but not at the same time.
-        key = f"{webhook.id} {event.repository_id} {event.group} {event.index} {event.kind} "
-        key += f"{event.revision.counter} {event.time.ToMilliseconds()} "
+        key += f"{event.index} {event.revision.counter} {event.time.ToMilliseconds()} "
         if event.kind == Event.KIND_REFS_CHANGED:
             pattern = compile_patterns(*(stored.ref_patterns or ["*"]), with_tags=True)
             for change in event.ref_changes if "push" in stored.events else ():

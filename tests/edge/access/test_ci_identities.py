@@ -338,6 +338,13 @@ def test_a_broken_issuer_deletes_no_key(api, ci, app, monkeypatch):
     assert ci.name not in keys.failing()
 
 
+def test_an_unexpected_error_ends_no_round_and_reaches_health(api, ci, monkeypatch):
+    monkeypatch.setattr(issuer_keys, "_FAILING_S", 0)
+    monkeypatch.setattr(issuer_keys, "discovered_keys", lambda *_: 1 / 0)
+    refresh(api)
+    assert ci.name in api.under_test.edge.issuer_keys.failing()
+
+
 def test_a_refresh_undoes_no_change_of_its_issuer(api, client, ci):
     fixed = json.dumps(ci.documents["/jwks"])
     ci.rotate()

@@ -3,7 +3,7 @@
 import sqlite3
 
 import pytest
-from support.access import add_user, revoke
+from support.access import add_user, grant, revoke
 from support.cli import runner as cli_runner
 from support.edge import TOKEN
 from support.fake_tier import EVICTS
@@ -191,9 +191,9 @@ def test_it_waits_when_its_owner_loses_the_right(api, old, endpoint, team):
     assert old.synced() == {}
     assert next(iter(old.client.refs.log(old.path))).actor == owner.user
     revoke(api, owner.user, f"{team}/")
-    for grant in old.client.access.list(old.path):  # a creator is the repository's admin
-        if grant.subject == owner.user:
-            revoke(api, owner.user, grant.path)
+    for held in old.client.access.list(old.path):  # a creator is the repository's admin
+        if held.subject == owner.user:
+            revoke(api, owner.user, held.path)
     old.served.seen.clear()
     wait = arrives(old)
     assert "is no admin of" in old.status().waits
@@ -204,6 +204,30 @@ def test_it_waits_when_its_owner_loses_the_right(api, old, endpoint, team):
     wait()
     assert [mirror.owner for mirror in old.client.mirrors.list(old.path)] == ["admin"]
     eventually(lambda: not finding(api), what="health")
+
+
+@pytest.mark.parametrize(("direction", "role"), [("pull", "read"), ("push", "none")])
+def test_a_narrower_grant_holds_for_a_folders_admin(api, old, endpoint, team, direction, role):
+    owner = add_user(api, "admin", f"{team}/")
+    old.client.repositories.create(old.path)
+    grant(api, owner.user, role, old.path)
+    with quorepo.Client(endpoint, token=owner.token) as client:
+        client.mirrors.add(old.path, old.url, direction)
+    assert "because of a narrower grant" in old.status().waits
+    assert old.served.seen == []
+
+
+def test_a_credential_that_the_source_quotes_is_not_kept(old, client):
+    def quote(handler):
+        lines = ["# service=git-upload-pack\n", "", f"ERR bad {handler.headers['Authorization']}"]
+        body = "".join(f"{len(line) + 4:04x}{line}" if line else "0000" for line in lines)
+        kind = "application/x-git-upload-pack-advertisement"
+        return answer(handler, 200, body.encode(), Content_Type=kind) or True
+
+    old.served.instead = quote
+    client.repositories.create(old.path)
+    client.mirrors.add(old.path, old.url, "pull", authorization="Bearer hush-3")
+    assert "bad Bearer ***" in old.status().last_error
 
 
 def test_it_waits_in_a_new_timeline(api, old, monkeypatch):

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import standardwebhooks
 from click.testing import CliRunner
-from support.access import add_user, create, delete, rename, revoke
+from support.access import add_user, create, delete, grant, rename, revoke
 from support.edge import TOKEN
 from support.git import ENVIRONMENT, git
 from support.grpc_api import serving_api
@@ -29,9 +29,11 @@ from quorepo.internal.v1.core_pb2 import CoreCondition, CoreStatus
 from quorepo.rpc.cli import mirror, webhook
 from quorepo.rpc.cli.access.callback import read_secret
 from quorepo.rpc.cli.repo import import_export
+from quorepo.rpc.edge.grpc.webhook_service import WebhookService
 from quorepo.rpc.edge.health.judgement import judge
 from quorepo.rpc.edge.webhooks import dispatch, outbox, records
-from quorepo.v1.cluster_pb2 import GetStatusResponse
+from quorepo.v1.cluster_pb2 import GetStatusRequest, GetStatusResponse
+from quorepo.v1.cluster_pb2_grpc import ClusterServiceStub
 
 PAGE = Path(__file__).parents[3] / "docs" / "webhooks.md"
 OPEN = {"allow_http": True, "allow_private": True}
@@ -268,14 +270,55 @@ def test_a_webhook_stops_with_its_owners_right(api, client, endpoint, team, rece
     status.nodes.add(name=edge.config.node.name, reachable=True, member="voter")
     edge.node_reports.add_reports(status.nodes, CoreStatus())
     assert "webhook_stuck" in {problem.kind for problem in judge(status).problems}
+    assert team not in str(status)  # the cluster page shows this one
     assert added.id in finding
     assert "is no admin" in finding
+    for token, is_told in ((TOKEN, True), (add_user(api, "read", "/").token, False)):
+        status = api.call(ClusterServiceStub(api.channel).GetStatus, GetStatusRequest(), token)
+        [told] = [one.what for one in judge(status).problems if one.kind == "webhook_stuck"]
+        assert [word in told for word in (added.id, added.owner, team)] == [is_told] * 3
     assert not receiver.requests
     taken_over = client.webhooks.add(f"{team}/", receiver.url, secret=SECRET, replaces=added.id)
     assert (taken_over.id, taken_over.owner) == (added.id, "admin")
     with delivering(api):
         assert names(receiver.wait(1)) == ["late"]
         until(lambda: not edge.dispatch.stuck)
+
+
+def test_a_deletion_uncovers_no_event(api, client, endpoint, team, receiver, push):
+    folder, owner = f"{team}/", add_user(api, "admin", f"{team}/")
+    create(api, shut := f"{team}/shut")
+    grant(api, owner.user, "none", shut)
+    client.webhooks.add(folder, receiver.url, secret=SECRET, ref_pattern="unseen")
+    with quorepo.Client(endpoint, token=owner.token) as own, receiving() as theirs:
+        added = own.webhooks.add(folder, theirs.url, secret=SECRET)
+        [roots] = [each.id for each in own.webhooks.list(folder) if each.id != added.id]
+        for path, name in ((shut, "unseen"), (f"{team}/open", "seen")):
+            push(path, name)
+            delete(api, path)
+        with delivering(api):
+            until(lambda: all(client.webhooks.deliveries(folder, one) for one in (roots, added.id)))
+        assert names(theirs.requests) == ["seen"]
+        assert not own.webhooks.deliveries(folder, roots)
+
+
+def test_a_skip_holds_for_no_other_webhook_of_the_same_id(
+    api, client, endpoint, team, receiver, push, monkeypatch
+):
+    """The id follows from the request id, which is free again once the log has forgotten it."""
+    monkeypatch.setattr(WebhookService, "_new_id", lambda *_: "0" * 12)
+    create(api, path := f"{team}/app")
+    client.webhooks.add(f"{team}/", receiver.url, secret=SECRET)
+    receiver.status = lambda _: 503
+    with quorepo.Client(endpoint, token=add_user(api, "admin", path).token) as own:
+        own.webhooks.add(path, receiver.url, secret=SECRET)
+        push(path, "main")
+        with delivering(api):
+            [failing] = until(lambda: own.webhooks.deliveries(path))
+        own.webhooks.skip(path, delivery=failing.id)
+    receiver.status = lambda _: 202
+    with delivering(api):
+        assert names(receiver.wait(1)) == ["main"]
 
 
 def test_a_new_url_and_secret_keep_the_backlog_and_no_query_is_shown(
