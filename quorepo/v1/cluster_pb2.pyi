@@ -431,7 +431,7 @@ class NodeStatus(_message.Message):
 
     @_builtins.property
     def stuck_webhooks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """only of the node that answers: id, path and cause of the first ten"""
+        """only of the node that answers; an admin of `/` gets id, path and cause of the first ten"""
 
     @_builtins.property
     def failing_issuers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -289,7 +289,7 @@ def test_a_deletion_uncovers_no_event(api, client, endpoint, team, receiver, pus
     folder, owner = f"{team}/", add_user(api, "admin", f"{team}/")
     create(api, shut := f"{team}/shut")
     grant(api, owner.user, "none", shut)
-    client.webhooks.add(folder, receiver.url, secret=SECRET, ref_pattern="unseen")
+    client.webhooks.add(folder, receiver.url, secret=SECRET, ref_patterns=["unseen"])
     with quorepo.Client(endpoint, token=owner.token) as own, receiving() as theirs:
         added = own.webhooks.add(folder, theirs.url, secret=SECRET)
         [roots] = [each.id for each in own.webhooks.list(folder) if each.id != added.id]
