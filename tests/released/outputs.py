@@ -136,10 +136,20 @@ lfs files team/lfs
 lfs locks team/lfs
 lfs unlock team/lfs {prefix}.bin
 """
+SINCE_LEVEL_9 = """
+repo create {prefix}/g --default-branch main
+ref fetch {prefix}/g refs/heads/main --from {prefix}/a:main
+file put {prefix}/a README {folder}/README --branch main --message Third --author {ada}
+merge {prefix}/g main --from {prefix}/a:main --author {ada}
+repo expire {prefix}/g --in 30d
+repo usage {prefix}/
+top --once
+profile n1 --for 0.2s --file {folder}/profile.json
+"""
 
 
 def commands_of(level: int) -> str:
-    later = {6: SINCE_LEVEL_6, 7: SINCE_LEVEL_7, 8: SINCE_LEVEL_8}
+    later = {6: SINCE_LEVEL_6, 7: SINCE_LEVEL_7, 8: SINCE_LEVEL_8, 9: SINCE_LEVEL_9}
     return COMMANDS + "".join(lines.lstrip() for since, lines in later.items() if level >= since)
 
 

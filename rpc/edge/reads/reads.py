@@ -149,7 +149,7 @@ class Reads:
 
     async def has_tier(self) -> bool:
         """Whether this node's state has a tier. Raises Unavailable if there is no state yet."""
-        return await self.quickly(GROUP_STORAGE, lambda state: tier_of(state) is not None)
+        return await self.in_group(GROUP_STORAGE, tier_of) is not None
 
     def layout(self, group: int) -> GroupLayout:
         """Where a group's files lie on this node."""
