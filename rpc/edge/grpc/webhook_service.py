@@ -67,6 +67,12 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         if request.replaces:
             former, start, _ = await self._found(place, request.replaces)
             scope, name, kept = former.scope, former.id, former.stored
+            # Else any admin of the path could get signed requests that the old receiver takes.
+            if request.url and not request.secret and _bare(request.url) != _bare(kept.url):
+                raise InvalidArgument(
+                    "a webhook's secret does not follow it to another URL",
+                    next_step="give the secret too (--secret-file)",
+                )
         else:
             scope, name = place.scopes[0], self._new_id(place, request.request_id)
             start, kept = (await self._pages.stream()).cursor.packed(), StoredWebhook()
@@ -232,6 +238,10 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
 
 def _unlisted() -> NotFound:
     return NotFound("the webhook lists no such delivery", next_step="quorepo webhook deliveries")
+
+
+def _bare(url: str) -> str:
+    return url.partition("?")[0]
 
 
 def _shown(path: str, webhook: records.Webhook) -> pb.Webhook:

@@ -203,7 +203,9 @@ def test_likely_mistakes_are_warned_of(client, team, receiver, push, add):
     [first] = client.webhooks.list()
     second = client.webhooks.add(path, receiver.url, secret=SECRET, events="repository")
     assert f"webhook {first.id} sends to this URL too" in second.warnings[0]
-    changed = client.webhooks.add(path, f"{receiver.url}2", replaces=second.id, ref_patterns="m*")
+    with pytest.raises(errors.InvalidArgument, match="secret does not follow"):
+        client.webhooks.add(path, f"{receiver.url}2", replaces=second.id)
+    changed = client.webhooks.add(path, f"{receiver.url}?2", replaces=second.id, ref_patterns="m*")
     [no_push, no_url] = changed.warnings
     assert "only the event push" in no_push
     assert "advertise.public_url" in no_url
