@@ -318,6 +318,7 @@ class _Core:
         self._service.storer = Storer(cached, cluster_id)
         if settings.tier_stores is not None:
             self._service.tier = TierState(evictor, self._metrics, settings.tier_url)
+            packs.make_room = loader.make_room
         stack.push_async_callback(loader.close)
         self._background.spawn(evictor.run(), "evict")
         return loader

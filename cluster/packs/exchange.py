@@ -127,6 +127,8 @@ class PackExchange:
         self._rng = rng or random.Random()  # noqa: S311 - jitter, not a secret
         self._check_replacement = check_replacement
         self._check_space = check_space  # raises StorageFull when so many bytes may not come in
+        # With a tier: returns when evictions have freed so many bytes, or cannot.
+        self.make_room: Callable[[int], Awaitable[None]] | None = None
         self.lacks_room: set[int] = set()  # groups whose last pack had no room on this disk
         self._arrivals: dict[tuple[int, bytes], asyncio.Future[None]] = {}
         self._coming: set[_IncomingPack] = set()
@@ -529,8 +531,18 @@ class PackExchange:
         check_room: Callable[[int], None] = functools.partial(self._check_room, header.group)
         if header.growing:  # no entry waits for the file, so a refusal is not this replica's state
             check_room = self._check_space
-        # What was promised room before has to fit as well, or both would end half way.
-        check_room(size + sum(incoming.missing_bytes for incoming in self._coming))
+
+        def needed_bytes() -> int:
+            # What was promised room before has to fit as well, or both would end half way.
+            return size + sum(incoming.missing_bytes for incoming in self._coming)
+
+        try:
+            check_room(needed_bytes())
+        except StorageFull:
+            if self.make_room is None:
+                raise
+            await self.make_room(needed_bytes())
+            check_room(needed_bytes())
         writer = writer_for(layout, header)
         incoming = _IncomingPack(
             writer, self._files.write, self._limits.batch_bytes, size, check_room

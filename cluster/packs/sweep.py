@@ -167,14 +167,15 @@ class Sweeper:
 
     async def cut_behind(self, group: int, digests: set[bytes]) -> None:
         """Cuts the log behind the last entry that names one of the packs, as far as it may."""
-        named, _ = await self._named_by_log(group, 0)
+        named, _ = await self.named_by_log(group)
         if last := max((named.get(digest, 0) for digest in digests), default=0):
             await self._cut_log(group, last + 1)
 
-    async def let_go(self, group: int, digests: set[bytes]) -> set[bytes]:
+    async def let_go(
+        self, group: int, digests: set[bytes], named: Mapping[bytes, int], scanned: int
+    ) -> set[bytes]:
         """Drops those packs from `DurablePacks` that neither the log nor a snapshot needs, and
-        returns them. The caller holds the group's lock."""
-        named, scanned = await self._named_by_log(group, 0)
+        returns them. The caller holds the group's lock, and has just asked `named_by_log`."""
         free = digests - named.keys() - self._sent(group)
         found = [_Found("stored", frozenset({one})) for one in free]
         gone = await asyncio.wrap_future(
@@ -185,7 +186,7 @@ class Sweeper:
     async def _sweep_found(self, group: int, found: list[_Found]) -> int:
         """Removes the files that neither the log nor a snapshot needs, page by page."""
         layout, store = self._layouts[group], self._stores[group]
-        named, scanned = await self._named_by_log(group, 0)
+        named, scanned = await self.named_by_log(group)
         kept = named.keys() | self._wanted(group)
         found = await asyncio.to_thread(_without, found, kept)
         elsewhere = await asyncio.to_thread(
@@ -199,7 +200,7 @@ class Sweeper:
 
         removed = 0
         for start in range(0, len(found), _PAGE_ITEMS):
-            named, scanned = await self._named_by_log(group, scanned)
+            named, scanned = await self.named_by_log(group, scanned)
             kept.update(named)
             page = await let_go(_without(found[start : start + _PAGE_ITEMS], kept), scanned)
             removed += await asyncio.to_thread(self._remove, layout, page)
@@ -245,7 +246,7 @@ class Sweeper:
 
     # ---- what the journal names; on the Raft thread, in pieces
 
-    async def _named_by_log(self, group: int, scanned: int) -> tuple[dict[bytes, int], int]:
+    async def named_by_log(self, group: int, scanned: int = 0) -> tuple[dict[bytes, int], int]:
         """`_named_in` for the entries behind index `scanned`, and the last index read."""
         named: dict[bytes, int] = {}
         loop = asyncio.get_running_loop()

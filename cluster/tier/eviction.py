@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import functools
 import logging
 import math
@@ -21,7 +22,7 @@ from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.cold_folders import evict_packs, folder_of, last_uses, pack_sizes
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in
-from quorepo.storage.errors import NotFound, QuorepoError, Unavailable
+from quorepo.storage.errors import NO_ROOM, NotFound, QuorepoError, Unavailable
 from quorepo.storage.git.peeled_file import keep_peeled
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import describe
@@ -37,6 +38,8 @@ _AWAITED_SHARE_MAX = 0.5  # the same while a load waits for room
 _SWEEP_INTERVAL_S = 60.0
 _REPLACED_KEPT_S = 3600.0  # for readers that began before the replacement
 _REPLACED_KEPT_S_MIN = 10.0  # when nothing else can go: a reader's retry is better than a full disk
+_PASSING = {*NO_ROOM, errno.EMFILE, errno.ENFILE}  # any other error of the disk ends the core
+_NOTHING_CAN_GO = "its files are in use, or not stored yet, or the log still needs them"
 
 _Sizes = dict[bytes, int]  # of files, by name
 
@@ -49,8 +52,9 @@ class Evictor:
     ) -> None:
         """`lock` keeps the group's log uncut and its state in force."""
         self._disk, self._sweeper, self._lock, self._cluster_id = disk, sweeper, lock, cluster_id
-        self.problem = ""  # why the last round failed
-        self.awaited_bytes = 0  # that loads wait for
+        self.problem = ""  # why the last round failed, or freed nothing on a full disk
+        self.awaited_bytes = 0  # that loads and writes wait for
+        self.promised_bytes = 0  # that earlier downloads had yet to write at a waiter's last look
         self._is_exhausted = False  # the last round found nothing that could go
         self._queue: list[tuple[float, Unit]] = []  # the least recently used unit last
         self._listed_at = self._swept_at = self._last_resort_at = -math.inf
@@ -66,20 +70,29 @@ class Evictor:
             if time.monotonic() < patient_until and not (self.awaited_bytes or disk.space.low()):
                 continue
             try:
-                while (lacking := disk.lacking_bytes() + self.awaited_bytes) > 0:
+                while (lacking := self._lacking_bytes()) > 0:
                     if not await self._round(lacking):
                         break
-            except QuorepoError as error:
-                if self.problem != error.message:
-                    log.warning("nothing can be evicted", extra=fields(error=str(error)))
-                self.problem = error.message
+            except Exception as error:  # the node serves without evictions, so it must live on
+                if isinstance(error, OSError) and error.errno not in _PASSING:
+                    raise
+                is_ours = isinstance(error, QuorepoError)
+                problem = error.message if isinstance(error, QuorepoError) else "see its log"
+                if self.problem != problem:
+                    told = fields(error=str(error))
+                    log.warning("nothing can be evicted", extra=told, exc_info=not is_ours)
+                self.problem = problem
                 await asyncio.sleep(_RETRY_S)
             else:
-                self.problem = ""
+                self.problem = _NOTHING_CAN_GO if self._is_exhausted and disk.space.low() else ""
 
     def is_cramped(self) -> bool:
         """Whether the disk is short of room, and nothing could be evicted."""
-        return self._is_exhausted and self._disk.lacking_bytes() + self.awaited_bytes > 0
+        return self._is_exhausted and self._lacking_bytes() > 0
+
+    def _lacking_bytes(self) -> int:
+        awaited = self.awaited_bytes and self.awaited_bytes + self.promised_bytes
+        return self._disk.lacking_bytes() + awaited
 
     async def evict_now(self, repository_id: str) -> core_pb2.CoreEvictResponse:
         """Evicts a repository's packs and LFS files, whatever their leases. Raises Unavailable."""
@@ -179,17 +192,20 @@ class Evictor:
             if isinstance(unit, str):
                 await disk.disk_threads.read(prepare_listings, disk.reader, disk.layout, unit)
         await self._sweeper.cut_behind(disk.group, names)
-        async with self._lock, disk.evicting:
+        async with self._lock, contextlib.AsyncExitStack() as stack:
             # Read again, because the cut may have taken a new push of a file that was released.
             stored = await disk.read(functools.partial(stored_among, names=names))
             keep_only({file.digest for file in stored}, "a file is not stored yet")
             await asyncio.to_thread(disk.sync_state)  # E1
+            journal = await self._sweeper.named_by_log(disk.group)
+            # Only now, because a long journal takes seconds, and each lease waits for this lock.
+            await stack.enter_async_context(disk.evicting)
             idle = {unit: sizes for unit, sizes in units.items() if not disk.leases.is_used(unit)}
             keep_only({name for sizes in idle.values() for name in sizes}, "it is in use")  # E3
             paths = [disk.layout.lfs_path(unit) for unit in idle if isinstance(unit, bytes)]
             inodes = dict(await asyncio.to_thread(with_inodes, *paths))
             why_named = "the log still names a file, for the backup or for a node that catches up"
-            keep_only(await self._sweeper.let_go(disk.group, names), why_named)  # E2
+            keep_only(await self._sweeper.let_go(disk.group, names, *journal), why_named)  # E2
             evicted = await disk.disk_threads.write(self._unlink, idle, names, inodes)
         return evicted, why
 
@@ -200,12 +216,17 @@ class Evictor:
         disk, stores = self._disk, self._disk.stores
         if (tier := await disk.read(tier_of)) is None:
             raise Unavailable("the tier is not enabled")
-        await disk.store_threads.read(stores.check, tier.tier_id, self._cluster_id)
+        await disk.look_threads.read(stores.check, tier.tier_id, self._cluster_id)
 
         def is_there(file: log_pb2.PackAddition) -> bool:
             return stores.has_copy(file) or stores.heal(file, self._paths(owners, file.digest))
 
-        seen = await asyncio.gather(*(disk.store_threads.read(is_there, one) for one in files))
+        looks = [asyncio.create_task(disk.look_threads.read(is_there, one)) for one in files]
+        try:
+            seen = await asyncio.gather(*looks)
+        finally:  # after a failure, thousands of looks would each wait for the store's timeout
+            for look in looks:
+                look.cancel()
         return {file.digest for file, is_seen in zip(files, seen, strict=True) if is_seen}
 
     def _paths(self, owners: Mapping[bytes, Unit], name: bytes) -> Sequence[Path]:

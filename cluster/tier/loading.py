@@ -16,7 +16,7 @@ import shutil
 import sqlite3
 import time
 import uuid
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from pathlib import Path
 
 from quorepo.cluster.packs.exchange import PackExchange
@@ -42,6 +42,7 @@ log = logging.getLogger(__name__)
 
 _ANSWER_S = 1.0
 _ROOM_WAIT_S = 40.0  # longer than a lease
+_WRITE_WAIT_S = 15.0  # longer than the lease on a short disk
 _ROOM_LOOK_S = 0.1
 _HOLDERS_MAX = 100  # that are asked for a link: a cold repository may have 100,000 cold forks
 _FIRST_USE_AGE_S = 86_400.0  # a unit that was used once goes before those of the last day
@@ -66,11 +67,7 @@ class _Load:
         return self.lfs_oids or (self.repository_id,)
 
     def loaded_bytes(self) -> int:
-        loaded = self.done_bytes
-        for folder in list(self.folders):
-            with contextlib.suppress(FileNotFoundError):
-                loaded += sum(path.stat().st_size for path in folder.iterdir())
-        return min(loaded, self.total_bytes)
+        return min(self.done_bytes + _bytes_in(self.folders), self.total_bytes)
 
 
 class Loader:
@@ -88,11 +85,15 @@ class Loader:
         self._arriving: dict[bytes, asyncio.Event] = {}  # by name: forks share one download
         self._healing: set[asyncio.Task[None]] = set()
         self._coming_bytes = 0
+        self._folders: set[Path] = set()  # of all downloads under way
         for folder in disk.layout.quarantine.glob(_FOLDER.format("*")):  # of a core that died
             shutil.rmtree(folder)
 
     async def answer(self, request: core_pb2.LoadRequest) -> core_pb2.LoadResponse:
         """Begins or joins a load, and returns its end or its progress."""
+        if request.room_bytes:
+            await self.make_room(request.room_bytes)
+            return core_pb2.LoadResponse()
         key = request.repository_id, tuple(request.digests), tuple(request.lfs_oids)
         if key not in self._running:
             load = _Load(*key)
@@ -162,6 +163,13 @@ class Loader:
         async with self._room_for(size):
             return
 
+    async def make_room(self, size: int) -> None:
+        """`await_room` for a write that a client waits for. The caller looks at the disk again."""
+        with contextlib.suppress(Unavailable):
+            if not self._evictor.problem and await self._disk.read(tier_of):
+                async with self._room_for(size, _WRITE_WAIT_S):
+                    return
+
     async def close(self) -> None:
         tasks = [*(task for _, task in self._running.values()), *self._healing]
         for task in tasks:
@@ -176,7 +184,7 @@ class Loader:
                 used_s = time.time() - (_FIRST_USE_AGE_S if load.total_bytes else 0)
                 await asyncio.to_thread(disk.note_use, disk.leases.begin_uses(load.units), used_s)
                 disk.leases.grant(load.units, seconds := disk.lease_s(), generation)
-        except (Unavailable, StorageFull) as error:
+        except QuorepoError as error:  # L3
             return core_pb2.LoadResponse(problem=error.message)
         finally:
             del self._running[load.repository_id, load.digests, load.lfs_oids]
@@ -243,10 +251,10 @@ class Loader:
             arrived.set()
 
     @contextlib.asynccontextmanager
-    async def _room_for(self, size: int) -> AsyncIterator[None]:
+    async def _room_for(self, size: int, wait_s: float = 0.0) -> AsyncIterator[None]:
         """Waits for evictions rather than touch the reserve."""
-        space, deadline = self._disk.space, time.monotonic() + _ROOM_WAIT_S
-        while space.low() or space.free_bytes() - space.reserve_bytes < self._coming_bytes + size:
+        space, deadline = self._disk.space, time.monotonic() + (wait_s or _ROOM_WAIT_S)
+        while not self._fits(size):
             if time.monotonic() > deadline or size > space.total_bytes() - space.reserve_bytes:
                 raise Unavailable("the disk of this node has no room for it, even after evictions")
             self._evictor.awaited_bytes += size
@@ -259,6 +267,15 @@ class Loader:
             yield
         finally:
             self._coming_bytes -= size
+
+    def _fits(self, size: int) -> bool:
+        space = self._disk.space
+        room = space.free_bytes() - space.reserve_bytes
+        promised = self._coming_bytes
+        if room < promised + size:  # the written part of a download has left the free room already
+            promised = max(0, promised - _bytes_in(self._folders))
+        self._evictor.promised_bytes = promised
+        return not space.low() and room >= promised + size
 
     async def _fetch(self, load: _Load, file: log_pb2.PackAddition) -> None:
         disk = self._disk
@@ -288,7 +305,9 @@ class Loader:
         disk.held.discard(disk.group, file.digest)
         try:
             await self._packs.fetch(self._sources(disk.group, ""), pack_header(disk.group, need))
-        except Unavailable as error:
+        except StorageFull:
+            raise
+        except QuorepoError as error:  # also a peer's damaged copy
             raise failure from error
         if not await disk.disk_threads.write(self._place, load, file, None):
             raise failure
@@ -319,6 +338,7 @@ class Loader:
         folder = layout.quarantine / _FOLDER.format(uuid.uuid4().hex)
         folder.mkdir(mode=0o700)
         load.folders.add(folder)
+        self._folders.add(folder)
         try:
             if oid := lfs_oid(file.digest):
                 download(file, [folder / "lfs"])
@@ -332,6 +352,7 @@ class Loader:
                 raise Unavailable("its files were removed while they were loaded")
         finally:
             load.folders.discard(folder)
+            self._folders.discard(folder)
             shutil.rmtree(folder)
 
     def _quarantine(self, _: _Load, file: log_pb2.PackAddition, downloaded: Path) -> bool:
@@ -396,6 +417,14 @@ class Loader:
             if not is_live and not deleted:  # the caller's view is older than a replacement
                 retire_packs(layout, [(repository_id, digest)])
         return True
+
+
+def _bytes_in(folders: Collection[Path]) -> int:
+    total = 0
+    for folder in list(folders):
+        with contextlib.suppress(FileNotFoundError):
+            total += sum(path.stat().st_size for path in folder.iterdir())
+    return total
 
 
 def _size(file: log_pb2.PackAddition) -> int:

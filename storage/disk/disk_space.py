@@ -180,6 +180,10 @@ class DiskReserve:
         self._look()
         return bool(self._full)
 
+    def look_again(self) -> None:
+        """The next answer is measured anew, because the caller knows that room was freed."""
+        self._looked_at = float("-inf")
+
     def check_new(self, size_bytes: int = 0) -> None:
         """Raises StorageFull when `size_bytes` of something new would not leave the reserve."""
         if self.lack() == "inodes":

@@ -52,6 +52,8 @@ class FakeTier:
 
     async def load(self, request: core_pb2.LoadRequest, timeout_s: float) -> core_pb2.LoadResponse:
         self.requests.append(request)
+        if request.room_bytes:
+            return core_pb2.LoadResponse()
         return await self.bring_back(request)
 
     async def bring_back(self, request: core_pb2.LoadRequest) -> core_pb2.LoadResponse:

@@ -82,8 +82,11 @@ class LoadRequest(_message.Message):
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     DIGESTS_FIELD_NUMBER: _builtins.int
     LFS_OIDS_FIELD_NUMBER: _builtins.int
+    ROOM_BYTES_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     repository_id: _builtins.str
+    room_bytes: _builtins.int
+    """If set, nothing is loaded. The answer is empty, and comes when evictions have made this much room, or cannot."""
     @_builtins.property
     def digests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The packs of the caller's view, which may be older than the state. The core also loads the packs that the state has now."""
@@ -99,10 +102,11 @@ class LoadRequest(_message.Message):
         repository_id: _builtins.str = ...,
         digests: _abc.Iterable[_builtins.bytes] | None = ...,
         lfs_oids: _abc.Iterable[_builtins.bytes] | None = ...,
+        room_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digests", b"digests", "group", b"group", "lfs_oids", b"lfs_oids", "repository_id", b"repository_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digests", b"digests", "group", b"group", "lfs_oids", b"lfs_oids", "repository_id", b"repository_id", "room_bytes", b"room_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -92,7 +92,7 @@ class SeparateForks:
         content = Content(source.object_format, list(refs.items()), choice.head, source.revision)
         await new.check_refs(content)
         new.check_room()
-        self.disk.check_new(sum(pack.pack_bytes for pack in source.pack_rows))
+        await self.reads.loads.make_room(self.disk, sum(row.pack_bytes for row in source.pack_rows))
         async with Upload(self.reads.layout(source.group), self.disk) as upload:
             async with self.push_slots.take():
                 job = PackReached(list(dict.fromkeys(refs.values())), upload.path)

@@ -169,6 +169,7 @@ class LfsFiles:
     ) -> None:
         if (refusal := self._too_large(file)) is not None:
             raise refusal
+        await self.reads.loads.make_room(self.disk, file.size)
         origin = self.origins.new(actor)
         with Phase("store"):
             await self.lfs_uploads.add(view.group, view.repository_id, *file, pieces, origin)
@@ -263,8 +264,11 @@ class LfsFiles:
         return exceeded(self.limits, "lfs_file_bytes_max", f"the LFS file has {file.size} bytes")
 
     def _no_room(self, file: LfsFile) -> StorageFull | None:
+        disk = self.disk
+        # With a tier the upload asks for its room, so a mere question evicts nothing.
+        may_fit = self.reads.loads.is_on and file.size <= disk.total_bytes() - disk.reserve_bytes
         try:
-            self.disk.check_new(file.size)
+            disk.check_new(0 if may_fit else file.size)
         except StorageFull as error:
             return error
         return None

@@ -21,8 +21,9 @@ from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.shared_calls import SharedCalls, Tell
+from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import AbsentPack, DamagedPack, Unavailable
+from quorepo.storage.errors import AbsentPack, DamagedPack, StorageFull, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import PackSetDescription
 
@@ -32,6 +33,7 @@ _LOOK_S = 0.5  # whether a renewal is due, or a tier was enabled
 _UNLEASED_MS = 6000  # stands for a lease of files that are here, while the core does not answer
 _REPLACED_MAX = 1000  # digests that a busy repository's lease keeps for readers of older views
 _CALL_TIMEOUT_S = 10.0
+_ROOM_TIMEOUT_S = 20.0  # longer than the core waits for evictions
 _WARM_TIMEOUT_S = 1.0  # for the lease of files that are here
 _NEXT_STEP = "try again; if it persists, tell the operator: quorepo tier status"
 
@@ -161,6 +163,17 @@ class Loads:
         if self.is_on and oids and (task := asyncio.current_task()) is not None:
             self._lfs_readers[task] = group, oids
             task.add_done_callback(lambda ended: self._lfs_readers.pop(ended, None))
+
+    async def make_room(self, disk: DiskReserve, size_bytes: int) -> None:
+        """`disk.check_new`, after evictions if it needs them. Raises StorageFull, Unavailable."""
+        try:
+            disk.check_new(size_bytes)
+        except StorageFull:
+            if not self.is_on:
+                raise
+            await self._core.load(core_pb2.LoadRequest(room_bytes=size_bytes or 1), _ROOM_TIMEOUT_S)
+            disk.look_again()
+            disk.check_new(size_bytes)
 
     def give_up(self, group: int, repository_id: str) -> None:
         """The next reader asks the core again."""

@@ -183,10 +183,10 @@ class PackSwitch:
         Raises StorageFull, before anything is built, when a pack as large as those it replaces
         would not leave the reserve of this node's disk. Loads the packs if one is evicted.
         """
-        self._disk.check_new(replaced_bytes)
+        loads = self._reads.loads
+        await loads.make_room(self._disk, replaced_bytes)
         worker = self._short_worker if is_short else self._long_worker
         # Packs that are here get no lease, because a lease counts as a use.
-        loads = self._reads.loads
         async with (
             contextlib.nullcontext() if loads.is_here(repository) else loads.held(repository)
         ):

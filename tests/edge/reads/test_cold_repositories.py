@@ -17,6 +17,7 @@ from support.raw_http import request
 from support.waiting import eventually
 
 from quorepo.rpc.edge.fetch import fetch
+from quorepo.storage.errors import StorageFull
 from quorepo.v1 import commit_pb2, ref_pb2, repository_pb2
 
 
@@ -235,3 +236,27 @@ def test_no_worker_keeps_the_room_of_an_evicted_pack(server, work, path, tmp_pat
     evict(server, path)
     server.do(server.edge.workers.close_removed_packs())
     assert not mapped()
+
+
+@pytest.mark.parametrize("write", ["optimize", "separate fork", "LFS upload"])
+def test_a_write_that_exceeds_the_free_room_asks_for_evictions(
+    server, tier, client, work, cold, monkeypatch, write
+):
+    work.commit("a second pack")
+    work.git("push", server.url(cold), "main")
+
+    def asked():
+        return [request.room_bytes for request in tier.requests if request.room_bytes]
+
+    def check_new(size_bytes=0):
+        if size_bytes and not asked():
+            raise StorageFull("the disk of this node is full")
+
+    monkeypatch.setattr(server.edge.disk, "check_new", check_new)
+    if write == "optimize":
+        server.do(server.edge.upkeep.optimize(cold, server.edge.origins.new("ada")))
+    elif write == "separate fork":
+        client.repositories.fork(cold, f"{cold}-copy", separate=True)
+    else:
+        Lfs(server.address, cold).upload(b"large")
+    assert len(asked()) == 1

@@ -84,6 +84,7 @@ class CachedReplica(SweptReplica):
     async def stop(self):
         await self.loader.close()
         await self.disk.store_threads.close()
+        await self.disk.look_threads.close()
         await self.disk.disk_threads.close()
         self._apply.stop()
         self.disk.close()

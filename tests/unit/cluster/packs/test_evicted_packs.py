@@ -188,6 +188,7 @@ async def test_a_snapshot_names_the_unstored_packs_and_its_sender_keeps_them(
     assert (await source.open(peer_pb2.OpenSnapshotRequest(group=GROUP))).pack_count == 1
     replica.apply(stored(THREE))
     source.is_cramped, now_s = lambda: is_cramped, kept_s - 1
-    assert await sweeper.let_go(GROUP, {ONE, THREE}) == {ONE}
+    journal = await sweeper.named_by_log(GROUP)
+    assert await sweeper.let_go(GROUP, {ONE, THREE}, *journal) == {ONE}
     now_s = kept_s
-    assert await sweeper.let_go(GROUP, {THREE}) == {THREE}
+    assert await sweeper.let_go(GROUP, {THREE}, *journal) == {THREE}

@@ -367,6 +367,24 @@ async def test_pack_ends_where_the_disk_fills_while_it_arrives(lab: Lab) -> None
     await assert_lacks(two, LARGE)
 
 
+async def test_a_pack_without_room_waits_for_evictions(lab: Lab) -> None:
+    one, two = await lab.node("n1"), await lab.node("n2")
+    LARGE.put(one.layout)
+    freed: list[int] = []
+
+    def check(size_bytes: int) -> None:
+        if size_bytes > sum(freed):
+            raise StorageFull("below the reserve")
+
+    async def make_room(size_bytes: int) -> None:
+        freed.append(size_bytes)
+
+    two.packs._check_space, two.packs.make_room = check, make_room
+    await one.packs.stage(two.peer, LARGE.header)
+    assert_holds(two, LARGE)
+    assert not two.packs.lacks_room
+
+
 async def test_room_for_one_pack_is_not_promised_to_two(lab: Lab) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     other = make_pack(LARGE.pack[::-1], LARGE.index)

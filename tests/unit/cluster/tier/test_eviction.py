@@ -1,7 +1,9 @@
 """The evictor's rules and its order, on real folders."""
 
 import asyncio
+import errno
 import itertools
+import threading
 import time
 
 import pytest
@@ -9,7 +11,7 @@ from support.every_failpoint import at_every_failpoint
 from support.state.cached_replica import FILE_BYTES
 from support.state.swept_replica import GROUP
 
-from quorepo.cluster.tier import cached_disk
+from quorepo.cluster.tier import cached_disk, eviction
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.errors import Unavailable
 
@@ -166,3 +168,83 @@ async def test_an_eviction_that_is_killed_at_any_unlink_loses_nothing(replica):
         assert replica.held.has(GROUP, digest) == (survived == 0)
         await replica.load("a")
         assert replica.has("a", digest)
+
+
+async def until(condition):
+    async with asyncio.timeout(20):
+        while not condition():
+            await asyncio.sleep(0.01)
+
+
+async def test_a_full_disk_without_a_file_that_may_go_is_a_problem_until_one_may(replica):
+    replica.push("a", "young")
+    replica.disk_bytes = 0
+    async with replica.evicting():
+        await until(lambda: "not stored yet" in replica.evictor.problem)
+        await replica.store_all("a")
+        await until(lambda: not replica.evictor.problem)
+    assert not replica.low()
+
+
+@pytest.mark.parametrize(
+    "error", [OSError(errno.ENOSPC, "/a/path"), RuntimeError("can't start new thread at /a/path")]
+)
+async def test_the_evictor_outlives_a_round_that_fails(replica, monkeypatch, error):
+    def fail(*_):
+        raise error
+
+    await replica.stored("a")
+    replica.disk_bytes = 0
+    monkeypatch.setattr(eviction, "_RETRY_S", 0.01)
+    async with replica.evicting():
+        with monkeypatch.context() as patch:
+            patch.setattr(replica.evictor._sweeper, "cut_behind", fail)
+            await until(lambda: replica.evictor.problem)
+            assert "/a/path" not in replica.evictor.problem
+        await until(lambda: not replica.low())
+
+
+async def test_an_eviction_waits_for_no_download(replica):
+    await replica.stored("a")
+    ended = threading.Event()
+    for _ in range(cached_disk._STORE_THREADS):
+        replica.disk.store_threads.soon(ended.wait)
+    try:
+        assert (await asyncio.wait_for(replica.evictor.evict_now("a"), 10)).evicted_bytes
+    finally:
+        ended.set()
+
+
+async def test_a_store_that_fails_is_not_asked_for_the_other_files(replica, monkeypatch):
+    for number in range(cached_disk._LOOK_THREADS + 3):
+        replica.push("a", f"pack {number}")
+    await replica.store_all("a")
+    count, timed_out = itertools.count(), threading.Event()
+
+    def has_copy(file):
+        if next(count):
+            timed_out.wait(20)
+        raise cached_disk.StoreFails("the store does not answer")
+
+    monkeypatch.setattr(replica.stores, "has_copy", has_copy)
+    with pytest.raises(Unavailable):
+        await replica.evictor.evict_now("a")
+    await replica.disk.read(lambda state: None)  # the cancellations reach the threads' queue
+    timed_out.set()
+    await replica.disk.look_threads.close()
+    assert next(count) <= cached_disk._LOOK_THREADS + 1
+
+
+async def test_no_lease_waits_while_an_eviction_reads_the_journal(replica, monkeypatch):
+    await replica.stored("a")
+    await replica.stored("warm")
+    sweeper, leases = replica.evictor._sweeper, []
+    read = sweeper.named_by_log
+
+    async def named_by_log(group):
+        leases.append((await asyncio.wait_for(replica.load("warm"), 10)).lease_ms)
+        return await read(group)
+
+    monkeypatch.setattr(sweeper, "named_by_log", named_by_log)
+    assert (await replica.evictor.evict_now("a")).evicted_bytes
+    assert min(leases) > 0

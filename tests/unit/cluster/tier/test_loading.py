@@ -15,6 +15,7 @@ from support.state.swept_replica import GROUP
 from quorepo.cluster.backup.archive.blob_copies import Blob
 from quorepo.cluster.tier import cached_disk, loading
 from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.storage.errors import CorruptPack
 
 
 @contextlib.asynccontextmanager
@@ -230,3 +231,39 @@ async def test_a_failed_load_names_its_cause_and_leaves_nothing(replica, fault, 
     assert (lost_leases(replica, "a"), list(replica.layout.quarantine.iterdir())) == (["a"], [])
     await replica.load("a")
     assert replica.has("a", digest)
+
+
+async def test_a_peer_with_a_damaged_copy_does_not_hide_the_cause(replica):
+    await replica.cold("a")
+    replica.fetch = mock.AsyncMock(side_effect=CorruptPack("its digest differs"))
+    with replica.unmounted(replica.backup), replica.unmounted(replica.tier):
+        assert (await replica.load("a")).problem.endswith("is not mounted")
+
+
+async def test_the_written_part_of_a_download_takes_its_room_only_once(replica, monkeypatch):
+    monkeypatch.setattr(loading, "_ROOM_WAIT_S", 0.3)
+    await replica.cold("large")
+    await replica.cold("next")
+    async with during_download(replica, "large"):
+        replica.disk_bytes = FILE_BYTES  # the free room beside the written bytes
+        assert (await replica.load("next")).lease_ms
+
+
+async def test_evictions_make_room_beside_a_download_that_has_not_begun(replica, monkeypatch):
+    monkeypatch.setattr(loading, "_ROOM_WAIT_S", 5)
+    await replica.cold("cold")
+    idle = await replica.stored("idle")
+    replica.disk_bytes = 2 * FILE_BYTES
+    async with replica.evicting(), replica.loader._room_for(FILE_BYTES):
+        assert (await replica.load("cold")).lease_ms
+    assert not replica.has("idle", idle)
+
+
+async def test_a_write_gets_room_and_does_not_wait_for_an_evictor_that_cannot_help(replica):
+    idle, request = await replica.stored("idle"), core_pb2.LoadRequest(room_bytes=FILE_BYTES)
+    replica.disk_bytes, replica.evictor.problem = FILE_BYTES, "the store does not answer"
+    await asyncio.wait_for(replica.loader.answer(request), 5)
+    replica.evictor.problem = ""
+    async with replica.evicting():
+        await replica.loader.answer(request)
+    assert not replica.has("idle", idle)
