@@ -166,7 +166,8 @@ class Loader:
     async def make_room(self, size: int) -> None:
         """`await_room` for a write that a client waits for. The caller looks at the disk again."""
         with contextlib.suppress(Unavailable):
-            if not self._evictor.problem and await self._disk.read(tier_of):
+            tier = await self._disk.read(tier_of)
+            if tier is not None and not self._evictor.problem:
                 async with self._room_for(size, _WRITE_WAIT_S):
                     return
 

@@ -70,6 +70,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         future, rng = self.create_future(), self._node.rng
 
         def run() -> None:
+            if future.cancelled():  # no thread had begun it
+                return
             try:
                 future.set_result(function(*args))
             except (QuorepoError, OSError) as error:
