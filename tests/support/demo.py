@@ -70,7 +70,10 @@ class Demo:
         self.start()
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, failure: object, *_: object) -> None:
+        if failure:  # the demo does not find a node that is still starting, and `stop` would wait
+            for process in self._restarted.values():
+                process.terminate()
         self.stop()
 
     def start(self) -> None:

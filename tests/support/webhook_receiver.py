@@ -41,7 +41,9 @@ class Receiver(ThreadingHTTPServer):
             return [each for each in self.requests if each.status == status]
 
         with self.changed:
-            assert self.changed.wait_for(lambda: len(found()) >= count, 20), self.requests
+            assert self.changed.wait_for(
+                lambda: len(self.requests) >= count and len(found()) >= count, 20
+            ), self.requests[-20:]
             return found()
 
 

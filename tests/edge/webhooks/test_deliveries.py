@@ -32,6 +32,7 @@ from quorepo.rpc.cli.repo import import_export
 from quorepo.rpc.edge.grpc.webhook_service import WebhookService
 from quorepo.rpc.edge.health.judgement import judge
 from quorepo.rpc.edge.webhooks import dispatch, outbox, records
+from quorepo.types import RefUpdate
 from quorepo.v1.cluster_pb2 import GetStatusRequest, GetStatusResponse
 from quorepo.v1.cluster_pb2_grpc import ClusterServiceStub
 
@@ -405,7 +406,7 @@ def test_a_superseded_site_sends_nothing(api, client, team, receiver, push, monk
 
 
 @pytest.mark.parametrize("count", [5, pytest.param(10_000, marks=pytest.mark.slow)])
-def test_each_ref_of_an_import_or_a_push_arrives_once(
+def test_each_ref_of_an_import_or_a_transaction_arrives_once(
     api, client, team, receiver, work, tmp_path, count
 ):
     client.webhooks.add(f"{team}/", receiver.url, secret=SECRET)
@@ -417,10 +418,12 @@ def test_each_ref_of_an_import_or_a_push_arrives_once(
     )
     with backend(bare.parent) as source:
         imported(api, f"{team}/imported", source.url("app.git"))
-    git("push", "--quiet", "--all", api.under_test.url(f"{team}/pushed"), cwd=bare)
+    git("push", "--quiet", api.under_test.url(f"{team}/pushed"), "main", cwd=bare)
+    # The time of `git push` over HTTP grows with the square of its refs, in git itself.
+    client.refs.update(f"{team}/pushed", [RefUpdate(f"refs/heads/{b}", head, "") for b in branches])
     with delivering(api):
-        for step in range(0, 2 * count, 500):
-            taken = receiver.wait(min(step + 500, 2 * count))
+        for step in range(0, 2 * count, 100):
+            taken = receiver.wait(min(step + 100, 2 * count))
     assert len({each.id for each in taken}) == len(taken)
     for name in ("imported", "pushed"):
         own = [each for each in taken if each.body["repository"]["name"] == name]
