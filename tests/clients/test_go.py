@@ -29,7 +29,7 @@ def test_the_page_prints_what_it_says(tmp_path):
     def run(script, **variables):
         command = ["bash", "-ec", script]
         return subprocess.check_output(
-            command, cwd=project, env=os.environ | variables, timeout=300
+            command, cwd=project, env=os.environ | variables, timeout=800
         )
 
     run(

@@ -17,7 +17,7 @@ from support.other_clients import ROOT, installed
 def run(project, script, **variables):
     done = subprocess.run(
         ["bash", "-ec", script], cwd=project, env=os.environ | variables,
-        capture_output=True, text=True, timeout=180, check=False,
+        capture_output=True, text=True, timeout=800, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout

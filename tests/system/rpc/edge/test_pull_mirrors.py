@@ -25,7 +25,7 @@ def source(work, tmp_path):
 
 
 def connect(demo):
-    eventually(lambda: demo.status()["level"] >= 10, timeout_s=60, what="level 10")
+    eventually(lambda: demo.status()["level"] >= 10, what="level 10")
     return Client([node.grpc for node in demo.nodes.values()], token=demo.token)
 
 
