@@ -337,7 +337,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
             return core_pb2.LoadResponse(problem=self._not_serving(request.group))
         answer = await self.loader.answer(request)
         if answer.problem and self.tier is not None:
-            self.tier.note_failed_load(answer.problem)
+            self.tier.note_failed_load(answer)
         return answer
 
     async def RenewLeases(

@@ -8,7 +8,7 @@ import random
 import sqlite3
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from quorepo.cluster.backup.archive.blob_copies import (
     PIECE_BYTES,
@@ -22,7 +22,7 @@ from quorepo.cluster.backup.archiver.archiver_node import OwnNode
 from quorepo.cluster.state.machine import load_position
 from quorepo.cluster.state.tier_lookups import Tier, holders_of, stored_after, stored_among
 from quorepo.cluster.tier.cached_disk import StoreFails
-from quorepo.cluster.tier.stores import TierAndArchive, for_everybody
+from quorepo.cluster.tier.stores import TierAndArchive, for_everybody, require_timeline
 from quorepo.cluster.tier.storing import places
 from quorepo.internal.v1 import archiver_pb2, log_pb2
 from quorepo.storage.disk.layout import GroupLayout
@@ -31,18 +31,26 @@ from quorepo.storage.logs import fields
 log = logging.getLogger(__name__)
 
 _SAMPLE_FILES, _SAMPLE_BYTES = 100, 1024**3  # that one check reads
-_LOST_MAX, _HOLDERS_MAX = 100, 10  # in the report
+_HOLDERS_MAX = 10  # in the report
 
 _File = log_pb2.PackAddition
+Lost = dict[bytes, list[str]]  # the repositories of each lost file
 
 
 class Check:
     """One pass over the stored files, for one thread. A step that fails may be repeated."""
 
     def __init__(
-        self, node: OwnNode, stores: TierAndArchive, layout: GroupLayout, tier: Tier, cluster: str
+        self,
+        node: OwnNode,
+        stores: TierAndArchive,
+        layout: GroupLayout,
+        tier: Tier,
+        cluster: str,
+        lost: Lost,
     ) -> None:
-        self.result = archiver_pb2.TierCheck()
+        """Keeps `lost` current for the files that it examines."""
+        self.result, self._lost = archiver_pb2.TierCheck(), lost
         self._node, self._stores, self._layout = node, stores, layout
         self._tier, self._cluster_id = tier, cluster
         self._after = b""
@@ -60,7 +68,7 @@ class Check:
         self._stores.check(self._tier.tier_id, self._cluster_id)  # an empty mount has lost nothing
         with for_everybody():
             suspects = list(self._unlisted(page) if page else self._damaged())
-        self._heal_all(suspects)
+        self._heal_all([file.digest for file in suspects])
         if not page:
             self.result.ended_ms = time.time_ns() // 1_000_000
             return False
@@ -70,6 +78,11 @@ class Check:
         self._after = page[-1].digest
         self.result.files += len(page)
         return True
+
+    def examine(self, names: Sequence[bytes]) -> None:
+        """Checks only these files. Raises StoreFails, CoreAway."""
+        self._stores.check(self._tier.tier_id, self._cluster_id)
+        self._heal_all(names)
 
     def _list(self, folder: str) -> tuple[dict[str, int], set[str]]:
         """The sizes and the marks in one of 512 folders, so that memory stays small."""
@@ -102,7 +115,7 @@ class Check:
         copy, lacking = lacking_pieces(tier, blob)
         return not lacking and is_sound(tier, blob, copy)
 
-    def _heal_all(self, files: Sequence[_File]) -> None:
+    def _heal_all(self, names: Sequence[bytes]) -> None:
         loaded: set[str | bytes] = set()
 
         def heal(item: tuple[_File, list[str]]) -> tuple[_File, list[str], bool] | None:
@@ -111,20 +124,21 @@ class Check:
                     return None
             return *item, self._heal(item[0], item[1][0], loaded)
 
-        needed = self._node.read(self._layout.group, lambda state: _needed(state, files))
+        needed = self._node.read(self._layout.group, lambda state: _needed(state, names))
         ends = list(filter(None, by_size(heal, needed, lambda item: item[0])))
         if any(not is_healed for _, _, is_healed in ends):  # or the whole tier has just vanished
             self._stores.check(self._tier.tier_id, self._cluster_id)
+        for name in set(names) - {file.digest for file, _, is_healed in ends if not is_healed}:
+            self._lost.pop(name, None)
         for file, holders, is_healed in ends:
             if is_healed:
                 log.warning("a file of the tier was written anew", extra=fields(file=file.digest))
                 self.result.healed_files += 1
             else:
-                told = fields(file=file.digest, repositories=holders)
-                log.error("a stored file is lost", extra=told)
-                self.result.lost_files += 1
-                if len(self.result.lost) < _LOST_MAX:
-                    self.result.lost.add(name=file.digest, repository_ids=holders)
+                if file.digest not in self._lost:
+                    told = fields(file=file.digest, repositories=holders)
+                    log.error("a stored file is lost", extra=told)
+                self._lost[file.digest] = holders
 
     def _heal(self, file: _File, holder: str, loaded: set[str | bytes]) -> bool:
         """From this disk, a marked copy, the archive, or a peer's disk."""
@@ -135,8 +149,10 @@ class Check:
                 return True
         try:
             with for_everybody("backup"):
-                if self._stores.archive and tier.put_from(self._stores.archive, blob):
-                    return True
+                if archive := self._stores.archive:
+                    if tier.put_from(archive, blob):
+                        return True
+                    require_timeline(archive)
         except StoreFails as error:
             failure = error
         unit = holder if file.index_digest else file.digest  # one load brings all packs
@@ -151,11 +167,19 @@ class Check:
         return is_healed
 
 
-def _needed(state: sqlite3.Connection, files: Sequence[_File]) -> list[tuple[_File, list[str]]]:
+def forget_unneeded(state: sqlite3.Connection, lost: Lost, names: Sequence[bytes]) -> None:
+    """Ends the loss of those files that no repository has any more. Asks no store."""
+    holders = {file.digest: ids for file, ids in _needed(state, names)}
+    lost.update(holders)
+    for name in set(names) - holders.keys():
+        del lost[name]
+
+
+def _needed(state: sqlite3.Connection, names: Iterable[bytes]) -> list[tuple[_File, list[str]]]:
     """Leaves out the files that no repository has: an expiry or a purge may be deleting them."""
     now_ms = load_position(state).log_time_ms
     held = (
         (file, holders_of(state, file.digest, now_ms, _HOLDERS_MAX))
-        for file in stored_among(state, (file.digest for file in files))
+        for file in stored_among(state, names)
     )
     return [item for item in held if item[1]]

@@ -48,6 +48,7 @@ _HOLDERS_MAX = 100  # that are asked for a link: a cold repository may have 100,
 _FIRST_USE_AGE_S = 86_400.0  # a unit that was used once goes before those of the last day
 _PRUNE_LEASES = 20  # a checked prune waits so many leases for the slowest replica
 _FOLDER = "load-{}"  # in quarantine
+_LOST = "neither the store, a backup nor a reachable node has a sound copy"
 
 
 @dataclasses.dataclass(slots=True)
@@ -61,6 +62,7 @@ class _Load:
     total_bytes: int = 0
     done_bytes: int = 0
     folders: set[Path] = dataclasses.field(default_factory=set)  # of the downloads under way
+    lost: list[bytes] = dataclasses.field(default_factory=list)  # every copy was bad
 
     @property
     def units(self) -> Sequence[Unit]:
@@ -186,7 +188,8 @@ class Loader:
                 await asyncio.to_thread(disk.note_use, disk.leases.begin_uses(load.units), used_s)
                 disk.leases.grant(load.units, seconds := disk.lease_s(), generation)
         except QuorepoError as error:  # L3
-            return core_pb2.LoadResponse(problem=error.message)
+            problem = _LOST if load.lost else error.message
+            return core_pb2.LoadResponse(problem=problem, lost_names=load.lost)
         finally:
             del self._running[load.repository_id, load.digests, load.lfs_oids]
         size = load.total_bytes
@@ -297,9 +300,11 @@ class Loader:
         self, load: _Load, file: log_pb2.PackAddition, failure: StoreFails
     ) -> str:
         disk = self._disk
-        with contextlib.suppress(StoreFails):  # the tier's failure is the cause that counts
+        try:
             await disk.store_threads.write(self._download, load, file, disk.stores.download_backup)
             return "backup"
+        except StoreFails as error:  # the tier's failure is the cause that counts
+            are_both_bad = isinstance(failure, BadCopy) and isinstance(error, BadCopy)
         need = PackNeed(
             load.repository_id, file.digest, file.index_digest, file.pack_bytes, file.index_bytes
         )
@@ -309,6 +314,8 @@ class Loader:
         except StorageFull:
             raise
         except QuorepoError as error:  # also a peer's damaged copy
+            if are_both_bad:
+                load.lost.append(file.digest)
             raise failure from error
         if not await disk.disk_threads.write(self._place, load, file, None):
             raise failure

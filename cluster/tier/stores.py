@@ -143,9 +143,19 @@ class TierAndArchive:
 
     def download_backup(self, file: log_pb2.PackAddition, targets: Sequence[Path]) -> None:
         if not self._backup_section.url:
-            raise StoreFails("there is no backup")
+            raise BadCopy("there is no backup")
         with for_everybody("backup"):
-            _download(self._archive, file, targets)
+            try:
+                _download(self._archive, file, targets)
+            except ArchiveDamaged:
+                require_timeline(self._archive)
+                raise
+
+
+def require_timeline(archive: Archive) -> None:
+    """Raises ArchiveUnusable for an empty mount, which has lost nothing."""
+    if not timeline_numbers(archive):
+        raise ArchiveUnusable("the place at backup.url has no archive")
 
 
 def _download(store: Archive, file: log_pb2.PackAddition, targets: Sequence[Path]) -> None:

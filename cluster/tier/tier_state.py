@@ -8,7 +8,9 @@ from prometheus_client import Counter
 
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.tier.eviction import Evictor
-from quorepo.internal.v1 import archiver_pb2
+from quorepo.internal.v1 import archiver_pb2, core_pb2
+
+_SUSPECTS_MAX = 100
 
 
 class TierState:
@@ -23,8 +25,14 @@ class TierState:
         self._told.report.CopyFrom(report)
         self._called_at = time.monotonic()
 
-    def note_failed_load(self, problem: str) -> None:
-        self._told.load_problem, self._told.load_failed_ms = problem, time.time_ns() // 1_000_000
+    def note_failed_load(self, answer: core_pb2.LoadResponse) -> None:
+        """The archiver reports a loss, because it also sees the loss end."""
+        told, now_ms = self._told, time.time_ns() // 1_000_000
+        if not answer.lost_names:
+            told.load_problem, told.load_failed_ms = answer.problem, now_ms
+        told.suspects.update({name.hex(): now_ms for name in answer.lost_names})
+        for name in sorted(told.suspects, key=told.suspects.__getitem__)[:-_SUSPECTS_MAX]:
+            del told.suspects[name]
 
     def describe(self) -> archiver_pb2.CoreTier:
         metrics = self._metrics

@@ -6,6 +6,7 @@ The first thread only talks to the core, so a store that hangs does not look lik
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import math
 import sqlite3
@@ -19,7 +20,7 @@ from quorepo.cluster.backup.archive.faults import ArchiveRefused, ArchiveUnusabl
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
 from quorepo.cluster.state.tier_lookups import Tier, tier_of
 from quorepo.cluster.tier.cached_disk import StoreFails
-from quorepo.cluster.tier.checking import Check
+from quorepo.cluster.tier.checking import Check, Lost, forget_unneeded
 from quorepo.cluster.tier.stores import TierAndArchive
 from quorepo.cluster.tier.uploader import Uploader
 from quorepo.internal.v1 import archiver_pb2
@@ -35,6 +36,7 @@ _RETRY_S_MAX = 5.0
 _ID_INTERVAL_S = _PEERS_INTERVAL_S = 30.0
 _CHECK_INTERVAL_S = 86_400.0
 _LOST_PAUSE_S_MIN, _LOST_PAUSE_FACTOR = 30.0, 20  # a node or the backup may bring lost files back
+_LOST_MAX = 100  # in the report
 
 
 class _Role(NamedTuple):
@@ -59,9 +61,12 @@ class TierTasks:
         self._reached_ms = 0
         self._id_due_at = self._peers_due_at = self._check_due_at = -math.inf
         self._check: Check | None = None  # under way
-        self._check_began_at = 0.0
         self._checked_in = (0, 0)  # the term and the epoch
         self._checked: archiver_pb2.TierCheck | None = None
+        self._lost: Lost = {}  # only the thread of `check` changes it
+        self._lost_due_at = -math.inf
+        self._suspects: set[tuple[str, int]] = set()  # of the core's loads
+        self._examined: set[tuple[str, int]] = set()
 
     def run(self) -> NoReturn:
         """Runs until the process is killed, which is safe at any moment."""
@@ -77,6 +82,7 @@ class TierTasks:
     def look(self) -> bool:
         """Learns this node's role. A superseded cluster has none."""
         status = self._node.status()
+        self._suspects = set(status.tier.suspects.items())
         own = next((one for one in status.groups if one.group == self._layout.group), None)
         if own is None or status.condition.superseded_by or status.condition.awaits_archive:
             self._role = None
@@ -110,28 +116,45 @@ class TierTasks:
 
     def check(self) -> bool:
         """Each day, and in each new term or epoch: a recovery or an expiry may have left gaps."""
-        if not (role := self._role) or not role.leading_term:
+        if role := self._role:
+            self._follow_losses(role)
+        else:
+            self._lost.clear()
+        if not role or not role.leading_term:
             self._check, self._checked, self._checked_in = None, None, (0, 0)
             return False
         period = role.leading_term, role.tier.epoch
         is_due = self._check is None and time.monotonic() >= self._check_due_at
         if is_due or period != self._checked_in:
-            self._check = Check(self._node, self._stores, self._layout, role.tier, role.cluster_id)
-            self._checked_in, self._check_began_at = period, time.monotonic()
+            self._check, self._checked_in = self._new_check(role), period
         if self._check is None:
             return False
         if self._check.step():
             return True
-        self._checked, now = self._check.result, time.monotonic()
-        self._check = None
-        pause_s = max(_LOST_PAUSE_S_MIN, _LOST_PAUSE_FACTOR * (now - self._check_began_at))
-        self._check_due_at = now + _CHECK_INTERVAL_S
-        if self._checked.lost_files:
-            self._check_due_at = min(self._check_due_at, now + pause_s)
+        self._checked, self._check = self._check.result, None
+        self._check_due_at = time.monotonic() + _CHECK_INTERVAL_S
         return False
 
+    def _new_check(self, role: _Role) -> Check:
+        return Check(self._node, self._stores, self._layout, role.tier, role.cluster_id, self._lost)
+
+    def _follow_losses(self, role: _Role) -> None:
+        """On every node: examines at once the files that a load missed, and later the lost ones."""
+        lost, suspects, began = self._lost, self._suspects, time.monotonic()
+        if shown := list(itertools.islice(lost, _LOST_MAX)):
+            self._node.read(self._layout.group, lambda state: forget_unneeded(state, lost, shown))
+        if new := {bytes.fromhex(name) for name, _ in suspects - self._examined} - lost.keys():
+            self._new_check(role).examine(sorted(new))
+        self._examined = suspects
+        if not shown:
+            self._lost_due_at = began + _LOST_PAUSE_S_MIN
+        elif began >= self._lost_due_at:
+            self._new_check(role).examine(sorted(lost))
+            now = time.monotonic()
+            self._lost_due_at = now + max(_LOST_PAUSE_S_MIN, _LOST_PAUSE_FACTOR * (now - began))
+
     def report(self) -> archiver_pb2.TierReport:
-        checked, role = self._checked, self._role
+        checked, role, lost = self._checked, self._role, self._lost.copy()
         problems = {one.what: one for one in list(self._problems.values())}  # tasks share causes
         report = archiver_pb2.TierReport(
             problems=problems.values(),
@@ -147,14 +170,10 @@ class TierTasks:
                 next_step="quorepo cluster verify repairs files that this node's disk has lost; "
                 "the node's log shows other causes",
             )
-        if checked and checked.lost_files:
-            report.problems.add(
-                tells_of_loss=True,
-                what=f"{checked.lost_files} stored files are lost: neither the tier, the backup "
-                "nor a reachable node has them",
-                next_step="start all nodes, or bring the objects back into the store; quorepo tier "
-                "status names the repositories",
-            )
+        if lost:
+            report.check.lost_files = len(lost)
+            for name, holders in itertools.islice(lost.items(), _LOST_MAX):
+                report.check.lost.add(name=name, repository_ids=holders)
         return report
 
     def _repeat(self, step: Callable[[], bool]) -> None:

@@ -323,10 +323,10 @@ class TierStatus(_message.Message):
     backlog_age_s: _builtins.float
     """how long the oldest file has waited"""
     lost_files: _builtins.int
-    """stored files without a sound copy, by the leader's last check"""
+    """stored files of which a load or the leader's check found no sound copy"""
     @_builtins.property
     def lost_repositories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """paths, or ids of deleted ones; of the first 100 files, only for admins"""
+        """paths, or `PATH (deleted, ID)`; of the first 100 files, only for admins"""
 
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___TierNode]:

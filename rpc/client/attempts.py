@@ -82,6 +82,8 @@ class Attempts:
         self._failures = 0
         self._bad_disks = 0
         self._old_nodes = 0
+        self._failed_loads = 0
+        self._of_load: ApiError | None = None  # the last answer that told of a load
         self._certainty: Certainty[ApiError] = Certainty()
 
     def time_left_s(self) -> float:
@@ -100,6 +102,11 @@ class Attempts:
         """
         self._bad_disks += error.reason in _OF_ONE_DISK
         self._old_nodes += error.reason == "NODE_TOO_OLD"
+        if "load" in error.metadata:
+            self._failed_loads += error.metadata["load"] == "failed"
+            self._of_load = error
+        elif error.reason != "TRANSPORT":
+            self._of_load = None
         uncertain = error.conclusion == "unknown" and self.changes
         if uncertain:
             self._certainty.note_unknown(error)
@@ -123,6 +130,8 @@ class Attempts:
         """The error of a call whose time is over."""
         if not self._certainty.is_certain():
             return self._unknown(self._certainty.doubt)
+        if self._of_load is not None:  # it says more than a timeout, or a node that is down
+            return self._of_load
         if isinstance(last, Unavailable) or last.reason != "TRANSPORT":
             return last
         return Unavailable(
@@ -163,6 +172,10 @@ class Attempts:
             return self._bad_disks < self._nodes
         if error.reason == "NODE_TOO_OLD":  # another node may be upgraded
             return self._old_nodes < self._nodes
+        if error.metadata.get("load") == "failed":  # another node may have the files
+            return self._failed_loads < self._nodes
+        if error.metadata.get("load") == "running":  # a last, short attempt would end in doubt
+            return self.time_left_s() > _DELAY_S_MAX
         if isinstance(error, Unavailable):
             return "tier" not in error.metadata  # an operator wants the cause now
         return error.reason == "TRANSPORT" and error.code in _TRANSPORT_CODES

@@ -40,6 +40,7 @@ class FakeTier:
 
     def __init__(self, data_dir: Path) -> None:
         self.problem = ""
+        self.lost_names: list[bytes] = []
         self.is_slow = False
         self.lease_ms = 30_000
         self.requests: list[core_pb2.LoadRequest] = []
@@ -66,7 +67,7 @@ class FakeTier:
                 files += self.layout.pack_paths(request.repository_id, digest)
         cold = [file for file in files if not file.exists() and (self._store / file.name).exists()]
         if cold and self.problem:
-            return core_pb2.LoadResponse(problem=self.problem)
+            return core_pb2.LoadResponse(problem=self.problem, lost_names=self.lost_names)
         if cold and self.is_slow:
             await asyncio.sleep(0.05)
             return core_pb2.LoadResponse(loaded_bytes=2**20, total_bytes=2**22)

@@ -27,7 +27,7 @@ from quorepo.cluster.backup.archive.replay import oldest_moment
 from quorepo.cluster.backup.archive.upkeep.trial_report import last_verification
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
-from quorepo.cluster.backup.archiver.led_group import LedGroup, PacksLost
+from quorepo.cluster.backup.archiver.led_group import LedGroup, PacksLost, StoredFilesLost
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
 from quorepo.cluster.backup.archiver.trial_schedule import NoVerdict
 from quorepo.cluster.backup.backup_config import BackupSection
@@ -242,10 +242,12 @@ class Archiver:
 
 def _problem_of(error: Exception, url: str) -> archiver_pb2.ArchiverProblem:
     look = "quorepo backup status shows the cause to admins"
-    if isinstance(error, ArchiveUnusable | ArchiveDamaged | PacksLost):
+    if isinstance(error, ArchiveUnusable | ArchiveDamaged | PacksLost | StoredFilesLost):
         what = str(error).removesuffix(f"; {error.next_step}").replace(url, "the archive")
         return archiver_pb2.ArchiverProblem(
-            what=what, next_step=error.next_step or "check the store; quorepo backup verify"
+            what=what,
+            next_step=error.next_step or "check the store; quorepo backup verify",
+            tells_of_loss=isinstance(error, StoredFilesLost),
         )
     if isinstance(error, ArchiveRefused):
         what, step = error.cause, error.next_step

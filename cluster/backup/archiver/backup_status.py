@@ -108,7 +108,8 @@ def _of_nodes(
             yield _warning("backup_failing", what, f"look at the log of {node}")
         for one in {problem.what: problem for problem in report.problems}.values():
             what, detail = f"backup on {node}: {one.what}", one.detail if for_admin else ""
-            yield _warning("backup_failing", what, one.next_step, detail)
+            kind = "backup_gap" if one.tells_of_loss else "backup_failing"
+            yield _warning(kind, what, one.next_step, detail)
 
 
 def _of_gap(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import math
+import sqlite3
 import time
 from collections.abc import Callable, Sequence
 
@@ -21,6 +22,8 @@ from quorepo.cluster.backup.archiver.log_upload import LogUpload
 from quorepo.cluster.backup.archiver.needed_objects import NeededObjects, ObjectLost, PackPurged
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
 from quorepo.cluster.backup.backup_config import BackupSection
+from quorepo.cluster.state.machine import load_position
+from quorepo.cluster.state.tier_lookups import holder_of, stored_among
 from quorepo.internal.v1 import archiver_pb2
 from quorepo.storage.errors import Rejected
 from quorepo.storage.logs import fields
@@ -30,10 +33,15 @@ logger = logging.getLogger(__name__)
 _ROUNDS_PER_CHECK = 30
 _CHECK_INTERVAL_S_MAX = 60.0
 _SMALL_BASE_BYTES = 1024**2  # such a base need not wait for the log to outweigh it
+_LOADS_MAX = 10  # after one base; the tier's check finds the other files
 
 
 class PacksLost(Rejected):
     """Neither this disk nor the archive has a pack that the state names."""
+
+
+class StoredFilesLost(Rejected):
+    """The tier lacks the files too. They refuse no wish, because the archive has all the rest."""
 
 
 class LedGroup:
@@ -62,6 +70,7 @@ class LedGroup:
         self._broken_ms = view.progress.broken_ms
         self._breaks = 0
         self._lost: dict[tuple[str, bytes], set[int]] = {}  # with the files that were of no use
+        self._lost_stored: set[bytes] = set()  # those of them that the tier should have
         self._granted: list[bytes] = []
         self._checked_at = -math.inf
         self._answered_failure_ms = 0
@@ -86,6 +95,8 @@ class LedGroup:
 
     def keep_restorable(self, wishes: Sequence[archiver_pb2.BackupWish]) -> None:
         """Checks the archive and writes a base, if either is due. Then grants the wishes."""
+        if self._lost_stored:
+            self._node.read(self._log.group, self._forget_unneeded)
         waiting = [wish for wish in wishes if wish.archive and wish.id not in self._granted]
         pause_s = min(_ROUNDS_PER_CHECK * self._config.segment_interval_s, _CHECK_INTERVAL_S_MAX)
         if waiting or time.monotonic() - self._checked_at >= pause_s or self._is_base_due():
@@ -99,14 +110,39 @@ class LedGroup:
             if breaks != self._breaks:
                 return  # a new gap: the next step checks again
             self._checked_at = time.monotonic()
-            self._broken_ms = (self._broken_ms or now_ms()) if self._lost else 0
-        if self._lost:
+            self._broken_ms = (self._broken_ms or now_ms()) if self._lost_packs() else 0
+        if count := self._lost_packs():
             raise PacksLost(
-                f"{len(self._lost)} packs of group {self._log.group} are neither on this node's "
+                f"{count} packs of group {self._log.group} are neither on this node's "
                 "disk nor in the archive",
                 next_step="quorepo cluster verify repairs them from other nodes",
             )
         self._granted = [wish.id for wish in wishes if wish.archive]
+        if self._lost_stored:
+            raise StoredFilesLost(
+                f"the archive and the tier lack {len(self._lost_stored)} of the stored files, so "
+                "their repositories cannot be restored; the backup of the others goes on",
+                next_step="quorepo tier status names the repositories; when the files are back, "
+                "run quorepo backup now",
+            )
+
+    def _lost_packs(self) -> int:
+        return sum(digest not in self._lost_stored for _, digest in self._lost)
+
+    def _forget_unneeded(self, state: sqlite3.Connection) -> None:
+        log_ms = load_position(state).log_time_ms
+        gone = {name for name in self._lost_stored if not holder_of(state, name, log_ms)}
+        self._lost_stored -= gone
+        self._lost = {key: files for key, files in self._lost.items() if key[1] not in gone}
+
+    def _load_lost(self) -> None:
+        """A peer may have a stored file. If none has, the load makes the tier report the loss."""
+        group, known = self._log.group, self._lost_stored
+        holders = {digest: holder for holder, digest in self._lost if self._open_tier}
+        stored = self._node.read(group, lambda state: stored_among(state, holders))
+        self._lost_stored = {file.digest for file in stored}
+        for name in sorted(self._lost_stored - known)[:_LOADS_MAX]:
+            self._node.load(group, holders[name], name)
 
     def _note_broken(self) -> None:
         self._broken_ms = self._broken_ms or now_ms() - self.view.behind_ms
@@ -161,6 +197,8 @@ class LedGroup:
             return "a verification failed"
         if any(self._files(*key) - useless for key, useless in self._lost.items()):
             return "lost packs may be back"
+        if wishes and self._lost_stored:
+            return "lost files may be back in the tier"
         if wishes and self._lost and self._upload.index > self._needed.stamp.log_index:
             return "lost packs may no longer be needed"
         return "it is due" if self._is_base_due() else ""
@@ -186,6 +224,7 @@ class LedGroup:
             )
         # A file may have come back during the base, so it is useless only at its second failure.
         self._lost = {k: self._files(*k) if k in self._lost else set() for k in written.lost}
+        self._load_lost()
         self._adopt(written.stamp).check(index, again=False)
         self._answered_failure_ms = verified_ms  # the verifier's clock may be ahead
         took_s = round(time.monotonic() - started, 3)

@@ -149,7 +149,7 @@ class ArchiverProblem(_message.Message):
     """for admins"""
     next_step: _builtins.str
     tells_of_loss: _builtins.bool
-    """the tier's check has found lost files"""
+    """the archive lacks stored files that the tier has lost too"""
     @_builtins.property
     def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """ids of the wishes that met it, if waiting does not help"""
@@ -473,7 +473,7 @@ Global___LostFile: _TypeAlias = LostFile  # noqa: Y015
 
 @_typing.final
 class TierCheck(_message.Message):
-    """The last comparison of the tier with the stored files."""
+    """The last comparison of the tier with the stored files, and the files that are lost now."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -525,12 +525,10 @@ class TierReport(_message.Message):
     backlog_bytes_max: _builtins.int
     """this node's limit"""
     @_builtins.property
-    def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiverProblem]:
-        """lost files are one of them"""
-
+    def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiverProblem]: ...
     @_builtins.property
     def check(self) -> Global___TierCheck:
-        """only on the storage group's leader, after its first check"""
+        """on the storage group's leader after its first check, and on a node that knows lost files"""
 
     def __init__(
         self,
@@ -555,6 +553,26 @@ class CoreTier(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class SuspectsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     REPORT_FIELD_NUMBER: _builtins.int
     SILENT_MS_FIELD_NUMBER: _builtins.int
     EVICTION_PROBLEM_FIELD_NUMBER: _builtins.int
@@ -566,6 +584,7 @@ class CoreTier(_message.Message):
     EVICTIONS_FIELD_NUMBER: _builtins.int
     EVICTED_BYTES_FIELD_NUMBER: _builtins.int
     URL_FIELD_NUMBER: _builtins.int
+    SUSPECTS_FIELD_NUMBER: _builtins.int
     silent_ms: _builtins.int
     """since the archiver's last call; it calls every few seconds"""
     eviction_problem: _builtins.str
@@ -584,6 +603,10 @@ class CoreTier(_message.Message):
     def report(self) -> Global___TierReport:
         """not set before the archiver's first call"""
 
+    @_builtins.property
+    def suspects(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """For the archiver: the last files of which loads found every copy bad. By name in hex, with the time."""
+
     def __init__(
         self,
         *,
@@ -598,10 +621,11 @@ class CoreTier(_message.Message):
         evictions: _builtins.int = ...,
         evicted_bytes: _builtins.int = ...,
         url: _builtins.str = ...,
+        suspects: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["report", b"report"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted_bytes", b"evicted_bytes", "eviction_problem", b"eviction_problem", "evictions", b"evictions", "failed_loads", b"failed_loads", "load_failed_ms", b"load_failed_ms", "load_problem", b"load_problem", "loaded_bytes", b"loaded_bytes", "loads", b"loads", "report", b"report", "silent_ms", b"silent_ms", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted_bytes", b"evicted_bytes", "eviction_problem", b"eviction_problem", "evictions", b"evictions", "failed_loads", b"failed_loads", "load_failed_ms", b"load_failed_ms", "load_problem", b"load_problem", "loaded_bytes", b"loaded_bytes", "loads", b"loads", "report", b"report", "silent_ms", b"silent_ms", "suspects", b"suspects", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -120,6 +120,7 @@ class LoadResponse(_message.Message):
     LOADED_BYTES_FIELD_NUMBER: _builtins.int
     TOTAL_BYTES_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    LOST_NAMES_FIELD_NUMBER: _builtins.int
     lease_ms: _builtins.int
     """not 0: everything is here, and stays for this long"""
     loaded_bytes: _builtins.int
@@ -127,6 +128,10 @@ class LoadResponse(_message.Message):
     """0: nothing had to be loaded"""
     problem: _builtins.str
     """why the load failed, for every user: it names no URL and no path"""
+    @_builtins.property
+    def lost_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """with a problem: the files of which every copy was bad"""
+
     def __init__(
         self,
         *,
@@ -134,10 +139,11 @@ class LoadResponse(_message.Message):
         loaded_bytes: _builtins.int = ...,
         total_bytes: _builtins.int = ...,
         problem: _builtins.str = ...,
+        lost_names: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_ms", b"lease_ms", "loaded_bytes", b"loaded_bytes", "problem", b"problem", "total_bytes", b"total_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_ms", b"lease_ms", "loaded_bytes", b"loaded_bytes", "lost_names", b"lost_names", "problem", b"problem", "total_bytes", b"total_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,6 +7,7 @@ from click.core import ParameterSource
 
 from quorepo.rpc.cli.backup.status import backup_document
 from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.failures import EXIT_FOUND, Failure
 from quorepo.rpc.cli.common.options import Settings, common_options
 from quorepo.rpc.cli.common.output import emit_done
 
@@ -21,7 +22,7 @@ def command(settings: Settings, base: bool) -> None:
 
     The leaders upload what is waiting, check that the store still has every object that a restore
     needs, and replace what it lost. Without --timeout the command waits ten minutes. Only for
-    admins.
+    admins. If a tier has lost files, the command archives all the rest and exits with 6.
 
     \b
     Examples:
@@ -33,4 +34,9 @@ def command(settings: Settings, base: bool) -> None:
     with api_client(settings) as client:
         status = client.backup.now(base=base, timeout_s=wait_s)
     sentence = f"everything acknowledged so far is in {status.url} (timeline {status.timeline})"
+    gaps = [one for one in status.problems if (one.kind, one.severity) == ("backup_gap", "warning")]
+    if gaps:
+        sentence += ", except lost files"
     emit_done(backup_document(status), settings.output, sentence)
+    if gaps:
+        raise Failure(gaps[0].what, next_step=gaps[0].next_step, exit_code=EXIT_FOUND)

@@ -57,7 +57,7 @@ _DEFAULT_DATA_DIR = "demo-data"
     multiple=True,
     metavar="SECTION.KEY=VALUE",
     help="A value for every node's configuration file, until the next start; may be repeated. "
-    "Sections: raft, storage, limits, workers, git, callbacks, imports, backup.",
+    "Sections: raft, storage, limits, workers, git, callbacks, imports, backup, tier.",
 )
 @click.option(
     "--restore-from",

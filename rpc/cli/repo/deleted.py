@@ -190,7 +190,7 @@ def _lines(rows: list[dict[str, Any]], since: datetime) -> str:
 
 
 @click.command("purge")
-@click.argument("path", required=False, default="")
+@click.argument("path", metavar="[PATH|REPOSITORY_ID]", required=False, default="")
 @click.option("--id", "repository_id", default="", help="The repository's id, instead of PATH.")
 @click.option("--dry-run", is_flag=True, help="Name the repository and its forks; change nothing.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
@@ -210,6 +210,10 @@ def purge(path: str, repository_id: str, dry_run: bool, yes: bool, settings: Set
     if bool(path) == bool(repository_id):
         raise click.UsageError("give either PATH or --id")
     with api_client(settings) as client:
+        if _REPOSITORY_ID.fullmatch(path) and not any(
+            one.path == path for one in client.repositories.list_deleted()
+        ):
+            repository_id, path = path, ""
         plan = client.repositories.purge(repository_id, path=path, dry_run=True)
         name = f"{plan.path} ({plan.repository_id})"
         _tell_copies(plan)

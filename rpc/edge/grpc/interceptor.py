@@ -313,8 +313,7 @@ class Methods(grpc.GenericRpcHandler):
         if facts.name in _WAITING_METHODS:
             visit.phases.enter("idle", time.perf_counter())
         visit.is_read = facts.audited_as_read
-        if change is not None:
-            visit.deadline = asyncio.get_running_loop().time() + time_left_s(context, math.inf)
+        visit.deadline = asyncio.get_running_loop().time() + time_left_s(context, math.inf)
         return visit
 
     async def _guests_path(self, request: Any) -> str:

@@ -140,13 +140,23 @@ class TierService(tier_pb2_grpc.TierServiceServicer):
         add_reports(tier, status, for_admin=is_admin)
         files = (file for view in status.views for file in view.tier.report.check.lost)
         if is_admin and (lost := {one for file in files for one in file.repository_ids}):
-            tier.lost_repositories[:] = await self._reads.in_group(
-                GROUP_DIRECTORY,
-                lambda state: sorted(
-                    path for one in lost for path in paths_of(state, one) or [one]
-                ),
-            )
+            tier.lost_repositories[:] = await self._names_of(lost)
         return tier
+
+    async def _names_of(self, repository_ids: set[str]) -> list[str]:
+        """Paths. A deleted repository also gets its id, because its path may be in use again."""
+
+        def former(state: Connection) -> dict[str, str]:
+            query = "SELECT deleted_path FROM repositories WHERE repository_id = ?"
+            rows = ((one, row[0]) for one in repository_ids for row in state.execute(query, (one,)))
+            return {one: f"{path} (deleted, {one})" for one, path in rows if path}
+
+        def names(state: Connection) -> list[str]:
+            paths = (paths_of(state, one) or [deleted.get(one, one)] for one in repository_ids)
+            return sorted(path for some in paths for path in some)
+
+        deleted = await self._reads.in_group(GROUP_STORAGE, former)
+        return await self._reads.in_group(GROUP_DIRECTORY, names)
 
     def _require_url(self) -> None:
         if not self._config.tier.url:

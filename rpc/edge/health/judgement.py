@@ -47,6 +47,12 @@ _MEANINGS = {
     "degraded": "everything is served, but act before the next failure",
     "unavailable": "pushes or reads are not served",
 }
+_TIER_MEANINGS = {  # of "degraded", the worst first
+    "tier_lost": "stored files are lost, and their repositories cannot be read",
+    "tier_full": "some nodes refuse pushes",
+    "tier_loads_fail": "reads of cold repositories have failed",
+    "tier_failing": "the tier fails, so cold repositories may not be served",
+}
 _ORDER: tuple[Severity, ...] = ("critical", "warning", "info")
 _NOT_SERVED = frozenset(
     {
@@ -127,7 +133,9 @@ class Judgement:
     @property
     def meaning(self) -> str:
         """What the verdict means."""
-        return _MEANINGS[self.verdict]
+        kinds = {problem.kind for problem in self.problems if self.verdict == "degraded"}
+        of_tier = (text for kind, text in _TIER_MEANINGS.items() if kind in kinds)
+        return next(of_tier, _MEANINGS[self.verdict])
 
     @property
     def served(self) -> str:
@@ -196,7 +204,7 @@ def _is_given_up(status: cluster_pb2.GetStatusResponse) -> bool:
 
 
 def _verdict(problems: Iterable[Problem]) -> Verdict:
-    """`degraded`: everything is served, but an operator should act."""
+    """`degraded`: the cluster serves, but an operator should act."""
     if any(p.severity == "critical" and p.kind in _NOT_SERVED for p in problems):
         return "unavailable"
     return "degraded" if any(p.severity != "info" for p in problems) else "healthy"
@@ -741,7 +749,10 @@ def _next_failure(status: cluster_pb2.GetStatusResponse) -> str:
     if spare == 0:
         working = [v for v in worst.voters if v not in (*worst.silent, *worst.idle)]
         return f"without any one of {', '.join(working)} pushes and up-to-date clones stop"
-    return f"any {'one node' if spare == 1 else f'{spare} nodes'} may fail: pushes and clones go on"
+    going_on = "pushes and clones go on"
+    if refusing := refusing_pushes(status.tier):
+        going_on = f"clones go on, but pushes are refused already at {', '.join(refusing)}"
+    return f"any {'one node' if spare == 1 else f'{spare} nodes'} may fail: {going_on}"
 
 
 def _size(size_bytes: int) -> str:

@@ -12,6 +12,11 @@ from quorepo.v1 import tier_pb2 as pb
 
 SAME_SECTION = "give every node the same [tier] section, and restart the nodes one at a time"
 
+_AFTER_A_LOSS = (
+    "empty no disk, and start all nodes; quorepo tier status names the repositories to admins. "
+    "Bring the objects back into the store, or else replace the repositories from clones: "
+    'docs/tier.md, "When files are lost"'
+)
 _SILENT_MS_MAX = 30_000
 _FAILED_LOAD_SHOWN_MS = 300_000
 _BACKLOG_SHARE_MAX = 0.75  # the uploader hurries from a half on
@@ -73,8 +78,16 @@ def add_reports(
             evicted_bytes=told.evicted_bytes,
             backlog_bytes_max=told.report.backlog_bytes_max,
         )
-        tier.lost_files = max(tier.lost_files, told.report.check.lost_files)
         tier.problems.extend(_of_node(view, for_admin))
+    checks = [view.tier.report.check for view in views]  # several nodes may know one loss
+    named = {file.name for check in checks for file in check.lost}
+    tier.lost_files = max([len(named), *(check.lost_files for check in checks)])
+    if tier.lost_files:
+        files = (
+            "1 stored file is" if tier.lost_files == 1 else f"{tier.lost_files} stored files are"
+        )
+        what = f"{files} lost: neither the tier, a backup nor a reachable node has a sound copy"
+        tier.problems.add(kind="tier_lost", severity="critical", what=what, next_step=_AFTER_A_LOSS)
     limits = filter(None, (node.backlog_bytes_max for node in tier.nodes))
     tier.backlog_bytes_max = min(limits, default=0)
     tier.problems.extend(
@@ -103,8 +116,6 @@ def _of_node(view: core_pb2.CoreNodeView, for_admin: bool) -> Iterator[pb.TierPr
         yield _problem("tier_failing", what, f"look at the log of {node}")
     for one in told.report.problems:
         problem = _problem("tier_failing", f"tier on {node}: {one.what}", one.next_step)
-        if one.tells_of_loss:
-            problem.kind, problem.severity, problem.what = "tier_lost", "critical", one.what
         problem.detail = one.detail if for_admin else ""
         yield problem
     if told.eviction_problem:

@@ -20,6 +20,7 @@ from typing import Any
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.request.phases import Phase
+from quorepo.rpc.edge.request.visits import current_visit
 from quorepo.rpc.edge.shared_calls import SharedCalls, Tell
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
@@ -35,6 +36,7 @@ _REPLACED_MAX = 1000  # digests that a busy repository's lease keeps for readers
 _CALL_TIMEOUT_S = 10.0
 _ROOM_TIMEOUT_S = 20.0  # longer than the core waits for evictions
 _WARM_TIMEOUT_S = 1.0  # for the lease of files that are here
+_PATIENCE = 0.8  # of a caller's time; the answer must still reach the caller
 _NEXT_STEP = "try again; if it persists, tell the operator: quorepo tier status"
 
 
@@ -124,7 +126,8 @@ class Loads:
                 self.on_loaded(repository)
 
         with Phase("load"):  # the core goes on when the last waiter leaves
-            await self._loading.run((key, repository.packs), load, tell)
+            async with _in_time(is_cold=not self.is_here(repository)):
+                await self._loading.run((key, repository.packs), load, tell)
 
     @contextlib.asynccontextmanager
     async def held(self, repository: PackSetDescription) -> AsyncIterator[None]:
@@ -265,13 +268,37 @@ class Loads:
                     return self._granted(time.monotonic(), _UNLEASED_MS)
                 raise
             if response.problem:
-                raise Unavailable(
-                    f"cold storage is unavailable: {response.problem}", next_step=_NEXT_STEP
-                )
+                raise _failure(response)
             if response.lease_ms:
                 return self._granted(asked, response.lease_ms)
             is_warm = False
             tell(_progress(response))
+
+
+def _failure(response: core_pb2.LoadResponse) -> Unavailable:
+    """The metadata makes the client ask each node only once."""
+    what, step = "cold storage is unavailable", _NEXT_STEP
+    if response.lost_names:
+        what, step = "files of this repository are lost", "tell the operator: quorepo tier status"
+    return Unavailable(f"{what}: {response.problem}", next_step=step, load="failed")
+
+
+@contextlib.asynccontextmanager
+async def _in_time(*, is_cold: bool) -> AsyncIterator[None]:
+    """Tells a caller with a deadline why it waited: a store may be slow, or hang."""
+    visit = current_visit()
+    left_s = visit.deadline - asyncio.get_running_loop().time() if visit and is_cold else math.inf
+    try:
+        async with asyncio.timeout(_PATIENCE * left_s if left_s < math.inf else None) as limit:
+            yield
+    except TimeoutError:
+        if not limit.expired():
+            raise
+        raise Unavailable(
+            "the node is still loading from cold storage",
+            next_step=f"allow a longer timeout, or {_NEXT_STEP}",
+            load="running",
+        ) from None
 
 
 def _progress(response: core_pb2.LoadResponse) -> str:

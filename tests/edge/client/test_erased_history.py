@@ -111,6 +111,7 @@ def test_a_purge_needs_a_deletion_an_admin_and_a_yes(api, client, endpoint, run)
         other.repositories.purge(deleted)
     assert "team/fork shares its objects" in run(f"repo purge {APP}", False)
     assert not run(f"repo purge {APP} --dry-run -o json")["purged"]
+    assert run(f"repo purge {deleted} --dry-run -o json")["path"] == APP
     assert len(list(client.repositories.list_deleted())) == 1
     assert run(f"repo purge {APP} --yes -o json")["repository_id"] == deleted
     assert "taken back any more" in run(f"repo undelete {deleted}", False)

@@ -42,8 +42,8 @@ def app(tiered, tmp_path):
     return path, push
 
 
-def client_of(api, token=TOKEN):
-    return quorepo.Client(str(api.under_test.edge.config.listen.grpc), token=token)
+def client_of(api, token=TOKEN, **options):
+    return quorepo.Client(str(api.under_test.edge.config.listen.grpc), token=token, **options)
 
 
 def test_a_node_without_a_url_names_the_cause(api, tmp_path):
@@ -140,6 +140,45 @@ def test_only_an_admin_learns_the_lost_repositories(tiered, admin, app, monkeypa
         assert reader.tier.status().lost_files == 1
         told = f"{reader.tier.status()} {reader.cluster.status()}"
     assert [word for word in (app[0], "hidden") if word in told] == []
+
+
+def test_a_deleted_repository_with_lost_files_is_named_by_path_and_id(
+    tiered, admin, app, monkeypatch
+):
+    core, repository_id = tiered.under_test.core, admin.repositories.get(app[0]).repository_id
+    plain = core.status
+
+    async def status(*arguments, **options):
+        told = await plain(*arguments, **options)
+        check = {"lost_files": 1, "lost": [{"name": b"x", "repository_ids": [repository_id]}]}
+        for node in ("n1", "n2"):
+            told.views.add(node=node, groups=[{}], tier={"report": {"check": check}})
+        return told
+
+    admin.repositories.delete(app[0])
+    monkeypatch.setattr(core, "status", status)
+    told = admin.tier.status()
+    assert told.lost_repositories == (f"{app[0]} (deleted, {repository_id})",)
+    assert (told.lost_files, [one.kind for one in told.problems].count("tier_lost")) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [
+        ({"problem": "down"}, "cold storage is unavailable: down; try again"),
+        ({"problem": "none", "lost_names": [b"x"]}, "are lost: none; tell the operator"),
+        ({"is_slow": True}, "still loading from cold storage"),
+    ],
+)
+def test_the_client_gets_the_cause_of_a_load(tiered, admin, app, monkeypatch, fault, cause):
+    tier = tiered.under_test.core.tier
+    admin.tier.evict(app[0])
+    for name, value in fault.items():
+        monkeypatch.setattr(tier, name, value)
+    tier.requests.clear()
+    with client_of(tiered, timeout_s=2) as client, pytest.raises(errors.Unavailable, match=cause):
+        client.commits.get(app[0], "main")
+    assert tier.is_slow or len(tier.requests) == 1
 
 
 def test_the_cluster_page_shows_the_tier_and_calls_the_disk_a_cache(tiered, api):

@@ -228,6 +228,7 @@ async def test_a_failed_load_names_its_cause_and_leaves_nothing(replica, fault, 
     with replica.unmounted(replica.backup), replica.unmounted(broken):
         answer = await replica.load("a")
     assert answer.problem.endswith(cause)
+    assert not answer.lost_names  # the backup may have the file
     assert (lost_leases(replica, "a"), list(replica.layout.quarantine.iterdir())) == (["a"], [])
     await replica.load("a")
     assert replica.has("a", digest)
@@ -267,3 +268,9 @@ async def test_a_write_gets_room_and_does_not_wait_for_an_evictor_that_cannot_he
     async with replica.evicting():
         await replica.loader.answer(request)
     assert not replica.has("idle", idle)
+
+
+async def test_a_load_that_finds_every_copy_bad_names_the_lost_file(replica):
+    digest = await replica.cold("a")
+    with replica.unmounted(replica.backup / "packs"), replica.unmounted(replica.tier / "packs"):
+        assert (await replica.load("a")).lost_names == [digest]

@@ -1,12 +1,23 @@
 """What health, the doctor and the configuration make of the tier's facts."""
 
+from unittest import mock
+
 import pytest
+from click.testing import CliRunner
 from support.edge import edge_config
 
+from quorepo import errors
 from quorepo.cluster.backup.archive.tier_store import TierStore
+from quorepo.cluster.backup.archiver.archiver_tasks import _problem_of
+from quorepo.cluster.backup.archiver.backup_status import backup_status
+from quorepo.cluster.backup.archiver.led_group import StoredFilesLost
+from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.internal.v1 import core_pb2
+from quorepo.rpc.cli.backup import now
+from quorepo.rpc.cli.common.failures import EXIT_FOUND
 from quorepo.rpc.cli.doctor.archive_checks import check_tier
 from quorepo.rpc.cli.doctor.findings import Machine
+from quorepo.rpc.client.attempts import Attempts
 from quorepo.rpc.edge.health.judgement import KINDS, judge
 from quorepo.rpc.edge.health.tier_status import add_reports
 from quorepo.v1 import cluster_pb2
@@ -46,7 +57,7 @@ def reporting(**report):
         ({**WELL, "url": "file:///hidden2"}, {}, "tier_differs"),
         ({**WELL, "silent_ms": 31_000}, {}, "tier_failing"),
         (reporting(problems=[{"what": "down", "next_step": "mend"}]), {}, "tier_failing"),
-        (reporting(problems=[{"tells_of_loss": True, "next_step": "mend"}]), {}, "tier_lost"),
+        (reporting(check={"lost_files": 1}), {}, "tier_lost"),
         ({**WELL, "eviction_problem": "down"}, {}, "tier_no_room"),
         ({**WELL, "load_failed_ms": NOW_MS - 1000}, {}, "tier_loads_fail"),
         ({**WELL, "load_failed_ms": NOW_MS - 400_000}, {}, ""),
@@ -59,6 +70,8 @@ def test_each_trouble_has_one_finding(second, figures, kind):
     assert (judgement.verdict == "healthy") == (not kind)
     assert all(one.next_step and one.kind in KINDS for one in judgement.problems)
     assert "hidden" not in str(judgement)
+    if kind in ("tier_lost", "tier_failing", "tier_loads_fail", "tier_full"):
+        assert "everything is served" not in judgement.meaning
 
 
 def test_a_cluster_without_a_backup_is_healthy_and_is_told_of_its_one_copy():
@@ -73,6 +86,33 @@ def test_a_cluster_without_a_backup_is_healthy_and_is_told_of_its_one_copy():
 def test_a_node_above_its_limit_is_not_said_to_take_pushes(new, pushes, verdict):
     judgement = judged(reporting(backlog_bytes_max=2000), new_backlog_bytes=new)
     assert ([one.pushes for one in judgement.services], judgement.verdict) == (pushes, verdict)
+
+
+def test_the_client_asks_each_node_once_for_a_load_and_keeps_the_cause():
+    failed = errors.Unavailable(
+        "down", reason="UNAVAILABLE", code="UNAVAILABLE", metadata={"load": "failed"}
+    )
+    silent = errors.Unavailable("no answer", reason="TRANSPORT", code="DEADLINE_EXCEEDED")
+    attempts = Attempts(60, 60, nodes=2)
+    for error in (failed, silent):
+        attempts.failed(error)
+    assert attempts.gave_up(silent) is failed
+    with pytest.raises(errors.Unavailable, match="down"):
+        attempts.failed(failed)
+
+
+def test_backup_now_does_not_call_an_archive_with_lost_files_whole(monkeypatch):
+    problem = _problem_of(StoredFilesLost("it lacks files", next_step="mend"), URL)
+    backup = {"url": URL, "problems": [problem]}
+    told = core_pb2.CoreStatus(groups=[{}], views=[{"groups": [{}], "backup": backup}])
+    opened = mock.MagicMock()
+    answer = opened.return_value.__enter__.return_value.backup.now
+    answer.return_value = backup_status(told, BackupSection(url=URL))
+    monkeypatch.setattr(now, "api_client", opened)
+    monkeypatch.setattr(now, "backup_document", lambda status: {})
+    result = CliRunner().invoke(now.command, standalone_mode=False)
+    assert "except lost files" in result.output
+    assert result.exception.exit_code == EXIT_FOUND
 
 
 def test_the_doctor_reads_the_tier(tmp_path):

@@ -7,6 +7,7 @@ import time
 from unittest import mock
 
 import pytest
+from prometheus_client import CollectorRegistry
 from support.backup.archives import flip_byte
 from support.backup.played_core import Node, back_up
 from support.backup.s3_servers import fake_s3, seaweedfs, use_keys
@@ -21,13 +22,15 @@ from quorepo.cluster.backup.archive.timelines import claim
 from quorepo.cluster.backup.archive.upkeep.archive_expiry import expire, plan_expiry
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway
-from quorepo.cluster.backup.archiver.led_group import PacksLost
+from quorepo.cluster.backup.archiver.led_group import StoredFilesLost
 from quorepo.cluster.backup.backup_config import StoreSection
+from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.state.tier_lookups import stored_after, stored_among, tier_of
 from quorepo.cluster.tier import stores, tier_tasks, uploader
 from quorepo.cluster.tier.stores import TierAndArchive
+from quorepo.cluster.tier.tier_state import TierState
 from quorepo.cluster.tier.tier_tasks import TierTasks
-from quorepo.internal.v1 import archive_pb2, core_pb2, log_pb2
+from quorepo.internal.v1 import archive_pb2, archiver_pb2, core_pb2, log_pb2
 
 
 class TierNode(Node):
@@ -93,6 +96,15 @@ class TierNode(Node):
             if len(name) == 32:
                 for path in self.layout.quarantine_paths(name):
                     path.unlink()
+
+    def lose(self, name):
+        self.evict(name)
+        for store in ("tier", "archive"):
+            self.piece(name, store).unlink()
+
+    def purge(self):
+        self.machine.apply(log_pb2.DeleteRepository(repository_id=REPOSITORY, retention_ms=10**12))
+        assert not self.machine.rejection(log_pb2.PurgeRepository(repository_id=REPOSITORY))
 
     def merge(self, *parts):
         """Replaces the packs by one that no segment holds."""
@@ -401,10 +413,25 @@ def test_a_backup_that_begins_after_the_tier_takes_evicted_files_from_it(node):
         back_up(led)
     (tier / "away").rename(tier / "tier")
     flip_byte(node.piece(names[0]))
-    with pytest.raises(PacksLost, match="1 packs"):
+    with pytest.raises(StoredFilesLost, match="lack 1 of"):
         back_up(led)
     flip_byte(node.piece(names[0]))
-    back_up(led, base=True)
+    back_up(led)
+    node.check_restores()
+
+
+def test_a_lost_stored_file_refuses_no_wish_and_is_reported_until_the_purge(node):
+    name = node.push()
+    node.enable(backup=True).run()
+    led = back_up(node.lead(open_tier=lambda: node.tier), base=True)
+    node.lose(name)
+    for wish_id in (b"first", b"second"):
+        with pytest.raises(StoredFilesLost, match="quorepo tier status"):
+            led.keep_restorable([archiver_pb2.BackupWish(id=wish_id, archive=True)])
+        assert (led.progress().granted, led.progress().broken_ms) == ([wish_id], 0)
+    assert node.loaded == [name]
+    node.purge()
+    node.tick(led)
     node.check_restores()
 
 
@@ -438,12 +465,31 @@ def test_a_new_leader_names_a_lost_file_with_its_repositories_until_it_is_back(n
     node.evict(name)
     node.piece(name).rename(node.folder / "kept")
     node.told.groups[0].term += 1
-    assert "1 stored files are lost" in node.run()
+    node.run()
     (lost,) = node.tasks.report().check.lost
     assert (lost.name, set(lost.repository_ids), node.loaded) == (name, {REPOSITORY, fork}, [name])
     (node.folder / "kept").rename(node.piece(name))
     later(60)
     assert not node.run()
+    assert not node.tasks.report().check.lost_files
+
+
+def test_a_follower_reports_a_loss_after_a_load_and_until_the_purge(node):
+    name = node.push()
+    node.enable(backup=True).run()
+    node.lose(name)
+    node.told.groups[0].role = "voter"
+    core = TierState(mock.Mock(problem=""), ClusterMetrics(CollectorRegistry()), "")
+    core.note_failed_load(core_pb2.LoadResponse(problem="lost", lost_names=[name]))
+    node.told.tier.CopyFrom(core.describe())
+    assert not node.told.tier.load_failed_ms  # that finding would advise another try
+    for _ in range(2):
+        node.run()
+        assert [one.repository_ids for one in node.tasks.report().check.lost] == [[REPOSITORY]]
+    assert node.loaded == [name]
+    node.purge()
+    node.run()
+    assert not node.tasks.report().check.lost_files
 
 
 def test_a_file_is_not_called_lost_while_the_archive_fails(node):
@@ -453,6 +499,9 @@ def test_a_file_is_not_called_lost_while_the_archive_fails(node):
     node.piece(name).unlink()
     (node.folder / "archive").rename(node.folder / "away")
     assert "the backup's store refuses" in node.start().run()
+    (node.folder / "archive").mkdir()
+    assert "not mounted" in node.run()
+    assert not node.tasks.report().check.lost_files
     (node.folder / "away").rename(node.folder / "archive")
     assert not node.run()
     assert node.has(node.tier, name)
