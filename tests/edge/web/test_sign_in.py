@@ -86,7 +86,7 @@ def test_a_wrong_token_is_refused_and_logged(browser, caplog):
     assert (shown.status, "unknown token" in shown.text, browser.cookies) == (403, True, {})
     assert "login refused" in caplog.text
     assert "not-the-token" not in shown.text + caplog.text
-    assert browser.post("/-/sign-in", token="x" * 20_000).status == 400
+    assert browser.post("/-/sign-in", token="x" * 30_000).status == 400
     assert browser.post("/-/sign-in", {"Content-Encoding": "gzip"}, token=TOKEN).status == 400
 
 
