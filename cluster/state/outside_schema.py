@@ -1,8 +1,7 @@
-"""The tables of level 10, about receivers, servers and stores outside the cluster: state format 8.
-Pure, see machine.py.
+"""Level 10, for receivers, servers and stores outside the cluster. Pure, see machine.py.
 
-A group's first entry that writes one of them adds them all, so every replica migrates at the same
-index.
+Only the tier needs new tables: state format 8. `EnableTier` adds them, so every replica migrates at
+the same index. Webhooks, mirrors and bindings are rows of `policies`.
 """
 
 from __future__ import annotations
@@ -15,10 +14,7 @@ from quorepo.cluster.state.work_schema import add_work_tables
 OUTSIDE_FORMAT = 8
 OUTSIDE_LEVEL = 10
 
-_STATEMENTS = (
-    *TIER_STATEMENTS,
-    f"PRAGMA user_version={OUTSIDE_FORMAT}",
-)  # fmt: skip
+_STATEMENTS = (*TIER_STATEMENTS, f"PRAGMA user_version={OUTSIDE_FORMAT}")
 
 
 def has_outside_tables(connection: sqlite3.Connection) -> bool:
