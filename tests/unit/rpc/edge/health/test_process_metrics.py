@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import subprocess
 import sys
@@ -59,6 +60,7 @@ def test_workers_count_together_and_their_time_stays_when_they_end():
 
 
 def test_the_edge_tells_of_itself():
+    gc.collect()  # or it may close an earlier test's files between the two looks
     found = read(ProcessMetrics())
     with open(os.devnull):
         more = read(ProcessMetrics())
