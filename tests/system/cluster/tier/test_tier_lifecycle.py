@@ -49,7 +49,9 @@ def check_export(demo, config, folder):
     run_quorepo("node", "export", *config, str(folder / "export"))
     git("fsck", "--strict", cwd=folder / "export/app.git")
     assert [one.read_bytes() for one in folder.glob("export/app.git/lfs/*/*/*/*")] == [b"app"]
-    away = {f"QUOREPO_{name}__URL": (folder / "away").as_uri() for name in ("TIER", "BACKUP")}
+    away = {
+        f"QUOREPO_{name}__URL": (folder / "away" / name).as_uri() for name in ("TIER", "BACKUP")
+    }
     failed = run_quorepo(
         "node", "export", *config, str(folder / "2"), environment=away, check=False
     )
