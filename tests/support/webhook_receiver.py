@@ -5,10 +5,13 @@ from __future__ import annotations
 import contextlib
 import hmac
 import json
+import socket
 import threading
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, NamedTuple
+
+from support.waiting import PATIENCE_S
 
 SECRET = "a secret of the receiver"
 ANSWER = b"words of the receiver"
@@ -33,6 +36,26 @@ class Receiver(ThreadingHTTPServer):
         self.status: Callable[[dict[str, Any]], int] = lambda _: 202
         self.requests: list[Request] = []
         self.changed = threading.Condition()
+        self._open: set[socket.socket] = set()
+
+    def process_request(self, request: Any, client_address: Any) -> None:
+        with self.changed:
+            self._open.add(request)
+        super().process_request(request, client_address)
+
+    def shutdown_request(self, request: Any) -> None:
+        super().shutdown_request(request)
+        with self.changed:
+            self._open.discard(request)
+            self.changed.notify_all()
+
+    def settle(self) -> None:
+        """Answers what a sender that has stopped left on its way, before a test changes answers."""
+        with socket.create_connection(("127.0.0.1", self.server_port)) as last:
+            last.shutdown(socket.SHUT_WR)
+            last.recv(1)  # connections are accepted in order
+        with self.changed:
+            assert self.changed.wait_for(lambda: not self._open, PATIENCE_S)
 
     def wait(self, count: int, status: int = 202) -> list[Request]:
         """The requests that got this status, once there are `count` of them."""
@@ -42,7 +65,7 @@ class Receiver(ThreadingHTTPServer):
 
         with self.changed:
             assert self.changed.wait_for(
-                lambda: len(self.requests) >= count and len(found()) >= count, 20
+                lambda: len(self.requests) >= count and len(found()) >= count, PATIENCE_S
             ), self.requests[-20:]
             return found()
 
@@ -73,11 +96,16 @@ class _Handler(BaseHTTPRequestHandler):
         pass
 
 
+LISTENING: set[Receiver] = set()
+
+
 @contextlib.contextmanager
 def receiving() -> Iterator[Receiver]:
     with Receiver() as receiver:
         threading.Thread(target=receiver.serve_forever, args=(0.02,), daemon=True).start()
+        LISTENING.add(receiver)
         try:
             yield receiver
         finally:
+            LISTENING.remove(receiver)
             receiver.shutdown()

@@ -21,7 +21,8 @@ from support.grpc_api import serving_api
 from support.http_backend import backend, bare_clone
 from support.importing import imported
 from support.levels import raise_level
-from support.webhook_receiver import ANSWER, SECRET, receiving
+from support.waiting import PATIENCE_S
+from support.webhook_receiver import ANSWER, LISTENING, SECRET, receiving
 
 import quorepo
 from quorepo import errors
@@ -70,8 +71,12 @@ def running(api, function):
         api.under_test.do(stop())
 
 
+@contextlib.contextmanager
 def delivering(api):
-    return running(api, api.under_test.edge.dispatch.run)
+    with running(api, api.under_test.edge.dispatch.run):
+        yield
+    for each in LISTENING:
+        each.settle()
 
 
 @pytest.fixture
@@ -104,7 +109,7 @@ def rows(api, table):
 
 
 def until(question):
-    ends = time.monotonic() + 10
+    ends = time.monotonic() + PATIENCE_S
     while not (answer := question()):
         assert time.monotonic() < ends
         time.sleep(0.02)

@@ -42,6 +42,11 @@ def _binding(demo: Demo, path: str) -> dict[str, Any]:
     return {"issuer_name": name, "binding": {"name": "ci", **binding}}
 
 
+def _webhook(demo: Demo, path: str) -> dict[str, Any]:
+    made = _made(demo, path, "WebhookService/AddWebhook")
+    return {"path": made["path"], "webhook": made["answer"].id}
+
+
 def _token() -> dict[str, Any]:
     """A call can be repeated only if its caller made the token."""
     return {"token": {"sha256": os.urandom(32)}}
@@ -97,9 +102,7 @@ FIELDS: dict[str, Callable[[Demo, str], dict[str, Any]]] = {
         "url": demo.nodes["n1"].http.replace("http:", "https:"),
         "secret": unique("a-long-secret"),
     },
-    "WebhookService/RemoveWebhook": lambda demo, path: {
-        "path": _made(demo, path, "WebhookService/AddWebhook")["path"]
-    },
+    "WebhookService/RemoveWebhook": _webhook,
     "MirrorService/AddMirror": lambda demo, path: {
         "mirror": {
             "path": path,
