@@ -22,10 +22,11 @@ def _loads_packs_if_it_evicts():
     assert FakeTier.loaded_in_all or not EVICTS, "this run was to evict, but nothing was loaded"
 
 
-@pytest.fixture(autouse=True)
-def _skipped_if_it_needs_a_warm_disk(request):
-    if EVICTS and request.node.originalname in NEED_A_WARM_DISK:
-        pytest.skip("needs its files on the disk")
+def pytest_collection_modifyitems(config, items):
+    if EVICTS:
+        left = [item for item in items if item.originalname in NEED_A_WARM_DISK]
+        config.hook.pytest_deselected(items=left)
+        items[:] = [item for item in items if item not in left]
 
 
 @pytest.fixture(autouse=True)

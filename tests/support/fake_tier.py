@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import os
 import threading
+from collections.abc import Container
 from pathlib import Path
 
 from quorepo.cluster.state.reader import StateReader
@@ -100,14 +101,14 @@ class FakeTier:
         names = [file.digest for _, file in batch.files]
         return log_pb2.Stored(tier_id=batch.tier.tier_id, epoch=batch.tier.epoch, names=names)
 
-    def take_away(self, repository_id: str) -> None:
-        """Evicts the repository's packs and all LFS files, whatever leases there are."""
+    def take_away(self, repository_id: str, held: Container[str] = ()) -> None:
+        """Evicts the repository's packs, and all LFS files whose oids are not `held`."""
         layout = self.layout
         with contextlib.closing(StateReader(layout)) as reader:
             prepare_listings(reader, layout, repository_id)
         self._store.mkdir(exist_ok=True)
         packs = layout.repository(repository_id).glob("objects/pack/pack-*")
-        for file in (*packs, *layout.lfs.glob("??/*")):
+        for file in (*packs, *(one for one in layout.lfs.glob("??/*") if one.name not in held)):
             if not (self._store / file.name).exists():
                 (self._store / file.name).hardlink_to(file)
             file.unlink()
@@ -129,7 +130,8 @@ def evict_after_every_request(edge: Edge, tier: FakeTier) -> None:
                     continue
                 used.remove(repository_id)
                 edge.loads.give_up(tier.layout.group, repository_id)
-                tier.take_away(repository_id)
+                readers = edge.loads._lfs_readers.values()
+                tier.take_away(repository_id, {oid.hex() for _, oids in readers for oid in oids})
             edge.reads.close_removed_packs()
 
     def is_leased(repository: PackSetDescription) -> bool:

@@ -208,6 +208,7 @@ class _Transfer:
         wanted = list(sizes)
         for start in range(0, len(wanted), _FILES_PER_BATCH):
             batch = wanted[start : start + _FILES_PER_BATCH]
+            self._parts.reads.loads.hold_lfs(view.group, batch)  # the process opens them by name
             async with contextlib.AsyncExitStack() as opened:
                 for oid in batch:  # loads an evicted file
                     await opened.enter_async_context(files.open_in(view, oid))
