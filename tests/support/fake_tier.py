@@ -30,7 +30,9 @@ NEED_A_WARM_DISK = {
     "test_a_large_dead_file_is_worth_an_automatic_prune",
     "test_a_lost_file_is_reported_and_never_passes_for_a_whole_one",
     "test_a_separate_fork_holds_nothing_else",
+    "test_fork_shares_its_packs_until_it_diverges",
     "test_the_requests_of_a_clone_share_the_work_despite_pushes",
+    "test_what_is_small_is_answered_at_once_and_still_new",
 }
 
 
