@@ -23,10 +23,11 @@ from quorepo.storage.packs.pack_set import PackSetDescription
 
 EVICTS = os.environ.get("QUOREPO_TEST_EVICTS") == "1"
 
-# They read or damage stored files themselves, count reads (a load repeats one), or wait for
-# automatic upkeep, which loads nothing.
+# They read or damage stored files themselves, count reads (a load repeats one), wait for
+# automatic upkeep, which loads nothing, or for a negotiation, which a cold clone skips.
 NEED_A_WARM_DISK = {
     "test_a_broken_download_never_looks_complete",
+    "test_a_fetch_whose_packs_were_replaced_looks_again",
     "test_a_large_dead_file_is_worth_an_automatic_prune",
     "test_a_lost_file_is_reported_and_never_passes_for_a_whole_one",
     "test_a_separate_fork_holds_nothing_else",
