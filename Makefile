@@ -28,7 +28,7 @@ EVICTING_TESTS := $(addprefix tests/edge/, \
     fetch/test_git_fetch.py ssh/test_git_over_ssh.py grpc/test_grpc_objects.py web/test_history_pages.py \
     lfs/test_lfs_transfers.py mirrors/test_sending.py)
 
-.PHONY: lock demo test test-all test-rest test-lowest test-evicting clients test-clients promtool seaweedfs browser check generate clean simulate
+.PHONY: lock demo test test-all test-rest test-lowest test-evicting clients test-clients promtool seaweedfs browser kubernetes check generate clean simulate
 
 # $(call install,ENVIRONMENT,LOCK,ARGUMENTS OF PIP). The build backend comes first and from the lock too:
 # for an isolated build pip would take the newest.
@@ -111,6 +111,10 @@ seaweedfs:
 # axe-core, and in CI Chromium, for tests/browser.
 browser:
 	tests/browser/install.sh
+
+# helm, kubectl, etcd and the servers of Kubernetes, for tests/kubernetes.
+kubernetes:
+	tests/kubernetes/install.sh
 
 # Fresh schedules of the simulator on two cores (tests/simulation/README.md). SIMULATE_ARGS="--count 20000".
 simulate: export PYTHONPATH := tests

@@ -131,7 +131,8 @@ def ci_with(folder, rules):
     for name in (".ci/run", "tests/support/leave_nothing.py"):
         (folder / name).parent.mkdir(parents=True)
         shutil.copy2(ROOT / name, folder / name)
-    (folder / "Makefile").write_text(f"{' '.join(CI_STEPS)} promtool seaweedfs browser:\n{rules}\n")
+    targets = [*CI_STEPS, "promtool", "seaweedfs", "browser", "kubernetes"]
+    (folder / "Makefile").write_text(f"{' '.join(targets)}:\n{rules}\n")
     return str(folder / ".ci/run")
 
 
