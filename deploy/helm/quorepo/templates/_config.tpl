@@ -1,0 +1,78 @@
+{{/*
+A value in TOML. Helm holds every number as a float, and toToml would write 2147483648 as
+2.147483648e+09. JSON writes whole numbers whole, and its strings and lists are valid TOML.
+*/}}
+{{- define "quorepo.tomlValue" -}}
+{{- if kindIs "map" . -}}
+{{- $pairs := list -}}
+{{- range $key, $value := . -}}
+{{- $pairs = append $pairs (printf "%s = %s" (toJson $key) (include "quorepo.tomlValue" $value)) -}}
+{{- end -}}
+{ {{ join ", " $pairs }} }
+{{- else -}}
+{{ toRawJson . }}
+{{- end -}}
+{{- end }}
+
+{{/* The keys that the chart sets. None depends on `replicas`, so growing restarts no pod. */}}
+{{- define "quorepo.ownConfig" -}}
+{{- $names := include "quorepo.names" . | fromJson -}}
+{{- $any := ternary "[::]" "0.0.0.0" .Values.ipv6 -}}
+node:
+  data_dir: /var/lib/quorepo/data
+cluster:
+  bootstrap_expect: 3
+  join:
+    {{- range until 3 }}
+    - {{ include "quorepo.fullname" $ }}-{{ . }}.{{ include "quorepo.peersHost" $ }}:7423
+    {{- end }}
+  bootstrap_secret_file: /etc/quorepo/secrets/bootstrap-secret
+  # kubernetes_record: {{ include "quorepo.fullname" . }}-cluster
+  tls:
+    ca_file: /var/lib/quorepo/tls/ca.pem
+    ca_key_file: /var/lib/quorepo/tls/ca.key
+    certificate_file: /var/lib/quorepo/tls/node.pem
+    key_file: /var/lib/quorepo/tls/node.key
+listen:
+  http: "{{ $any }}:7420"
+  grpc: "{{ $any }}:7421"
+  metrics: "{{ $any }}:7422"
+  peer: "{{ $any }}:7423"
+  raft: "{{ $any }}:7424"
+  {{- if .Values.ssh.enabled }}
+  ssh: "{{ $any }}:7425"
+  {{- end }}
+{{- with include "quorepo.publicUrl" . }}
+advertise:
+  public_url: {{ . | quote }}
+{{- end }}
+auth:
+  tokens_file: /etc/quorepo/secrets/tokens
+{{- range $listener, $takesSecret := dict "http" true "grpc" .Values.tls.api }}
+{{ $listener }}:
+  tls:
+    {{- if and $takesSecret (include "quorepo.tlsSecretName" $) }}
+    certificate_file: /etc/quorepo/tls/tls.crt
+    key_file: /etc/quorepo/tls/tls.key
+    {{- if $.Values.tls.api }}
+    ca_file: /etc/quorepo/tls/ca.crt
+    {{- end }}
+    {{- else }}
+    names: {{ concat $names.inside $names.outside | toJson }}
+    {{- end }}
+{{- end }}
+metrics:
+  tls:
+    # Prometheus connects to a pod's address, and expects this name.
+    names: [{{ include "quorepo.peersHost" . }}]
+{{- end }}
+
+{{- define "quorepo.toml" -}}
+{{- $config := mergeOverwrite (deepCopy .Values.config) (include "quorepo.ownConfig" . | fromYaml) -}}
+{{- range $section, $keys := $config }}
+[{{ $section }}]
+{{- range $key, $value := $keys }}
+{{ $key }} = {{ include "quorepo.tomlValue" $value }}
+{{- end }}
+{{ end -}}
+{{- end }}

@@ -1,0 +1,86 @@
+{{- $name := include "quorepo.fullname" . -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "quorepo.metadata" (list . "") | nindent 2 }}
+spec:
+  replicas: {{ .Values.replicas }}
+  serviceName: {{ $name }}-peers
+  # No pod is ready before a majority runs.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels:
+      {{- include "quorepo.nodeLabels" . | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- merge (include "quorepo.nodeLabels" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+      annotations:
+        checksum/config: {{ include "quorepo.toml" . | sha256sum | quote }}
+        {{- with .Values.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+    spec:
+      {{- include "quorepo.pod" . | nindent 6 }}
+      serviceAccountName: {{ $name }}
+      terminationGracePeriodSeconds: 90
+      {{- with .Values.affinity }}
+      affinity: {{ toJson . }}
+      {{- end }}
+      topologySpreadConstraints:
+        {{- range $key, $rule := dict "topology.kubernetes.io/zone" .Values.spread.zones "kubernetes.io/hostname" .Values.spread.hosts }}
+        - topologyKey: {{ $key }}
+          whenUnsatisfiable: {{ $rule }}
+          maxSkew: 1
+          labelSelector:
+            matchLabels:
+              {{- include "quorepo.nodeLabels" $ | nindent 14 }}
+        {{- end }}
+      containers:
+        - name: quorepo
+          {{- include "quorepo.container" . | nindent 10 }}
+          args: [serve]
+          {{- include "quorepo.nodeEnv" (list . "") | nindent 10 }}
+          ports:
+            - {name: git, containerPort: 7420}
+            - {name: api, containerPort: 7421}
+            - {name: metrics, containerPort: 7422}
+            - {name: peer, containerPort: 7423}
+            - {name: raft, containerPort: 7424}
+            {{- if .Values.ssh.enabled }}
+            - {name: ssh, containerPort: 7425}
+            {{- end }}
+          startupProbe:
+            httpGet: {path: /healthz, port: git, scheme: HTTPS}
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 900
+          livenessProbe:
+            httpGet: {path: /healthz, port: git, scheme: HTTPS}
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: git, scheme: HTTPS}
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 3
+          resources: {{ toJson .Values.resources }}
+          volumeMounts:
+            {{- include "quorepo.nodeMounts" . | nindent 12 }}
+      volumes:
+        {{- include "quorepo.nodeVolumes" . | nindent 8 }}
+  # Kubernetes refuses every change here, so no label names a version. The claims outlive the pods.
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ . | quote }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ .Values.persistence.size }}

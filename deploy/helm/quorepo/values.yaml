@@ -1,0 +1,146 @@
+# docs/kubernetes.md explains the tasks. values.schema.json refuses unknown keys.
+
+# Members of the cluster, at least 3. Change the number with `helm upgrade`, never with `kubectl scale`.
+replicas: 3
+
+# No image is published: build deploy/Dockerfile and push the image to your registry.
+image:
+  repository: quorepo
+  tag: ""  # default: the chart's appVersion
+  digest: ""  # "sha256:…", instead of the tag
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# The nodes' names and addresses follow from these two. Never change them after the install.
+fullnameOverride: ""  # at most 29 characters; default: RELEASE-quorepo
+clusterDomain: cluster.local
+
+# Listen on IPv6 as well as on IPv4.
+ipv6: false
+
+# Sections and keys of quorepo.toml (docs/configuration.md). A change restarts the pods, one at a time.
+config:
+  api:
+    over_http: true
+  push:
+    land_prefix: refs/land
+  log:
+    format: json
+
+# A Secret with the keys bootstrap-secret, tokens and admin-token, as `quorepo init` writes them.
+# Empty: the chart makes one, once. Argo CD and `helm template` need an existing one.
+existingSecret: ""
+# A Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID.
+credentialsSecret: ""
+# A Secret whose keys become files in /etc/quorepo/keys, for backup.key_file and the like.
+keysSecret: ""
+
+serviceAccount:
+  # For the cloud's identity, such as eks.amazonaws.com/role-arn.
+  annotations: {}
+
+# Kubernetes refuses a change of these after the install.
+persistence:
+  size: 20Gi
+  storageClass: ""  # default: the cluster's. A node refuses a network file system.
+
+resources:
+  requests:
+    cpu: 500m
+    memory: 1Gi
+
+# The address that users have, such as https://git.example.com. Default: that of ingress.git, if any.
+publicUrl: ""
+
+service:
+  git:
+    type: ClusterIP
+    port: 7420
+    annotations: {}
+    loadBalancerSourceRanges: []
+  api:
+    type: ClusterIP
+    port: 7421
+    annotations: {}
+    loadBalancerSourceRanges: []
+
+# git over SSH, as a second port of service.git.
+ssh:
+  enabled: false
+  port: 7425
+
+# By default the cluster's own CA signs all certificates.
+tls:
+  # More host names and IP addresses, such as those of a load balancer.
+  extraNames: []
+  # Serve git with the certificate of this kubernetes.io/tls Secret,
+  existingSecret: ""
+  # or with one that cert-manager issues.
+  certManager:
+    enabled: false
+    issuerRef: {}  # name, kind
+  # Serve the API with that certificate too. It must then cover the names inside Kubernetes, and
+  # its Secret must have ca.crt. A public CA offers neither.
+  api: false
+
+# The backends speak TLS. The annotations tell ingress-nginx so; other controllers have their own.
+ingress:
+  className: ""
+  git:
+    host: ""  # empty: no Ingress
+    tlsSecret: ""
+    annotations:
+      nginx.ingress.kubernetes.io/backend-protocol: HTTPS
+      nginx.ingress.kubernetes.io/proxy-body-size: "0"
+      nginx.ingress.kubernetes.io/proxy-request-buffering: "off"
+      nginx.ingress.kubernetes.io/proxy-read-timeout: "600"
+  api:
+    host: ""
+    tlsSecret: ""
+    annotations:
+      nginx.ingress.kubernetes.io/backend-protocol: GRPCS
+      nginx.ingress.kubernetes.io/proxy-body-size: "0"
+
+# Only nodes reach the ports between nodes. The lists hold NetworkPolicy peers; empty: everybody.
+networkPolicy:
+  enabled: true
+  clientsFrom: []
+  metricsFrom: []
+
+monitoring:
+  # The name of the scrape job; it must begin with "quorepo". Default: quorepo-NAMESPACE-RELEASE.
+  job: ""
+  serviceMonitor:
+    enabled: false
+    labels: {}
+  # The alerts cover every cluster that a Prometheus scrapes: enable them in one release.
+  rules:
+    enabled: false
+    labels: {}
+  # A ConfigMap for Grafana's sidecar. One release is enough here too.
+  dashboards:
+    enabled: false
+    labels:
+      grafana_dashboard: "1"
+
+# How the pods spread: ScheduleAnyway prefers, DoNotSchedule insists.
+spread:
+  zones: ScheduleAnyway
+  hosts: ScheduleAnyway
+nodeSelector: {}
+tolerations: []
+affinity: {}
+priorityClassName: ""
+
+podLabels: {}
+podAnnotations: {}
+# On OpenShift set the three ids to null.
+podSecurityContext:
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+
+# These also reach the jobs that work on a node's volume or on the backup.
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
