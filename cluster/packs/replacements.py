@@ -246,7 +246,7 @@ class ReplacementChecks:
         except QuorepoError as error:
             if self._key(group, body) == key and "pack" not in error.metadata:
                 raise
-            # It went from this node meanwhile, or the scrub is about to replace it.
+            # The pack moved or went meanwhile, or the scrub is about to replace it.
             outcome = "too-early"
             raise Unavailable(f"a pack can't be read now: {error.message}") from error
         finally:

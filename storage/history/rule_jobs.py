@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 
 from msgspec import Struct
 
@@ -21,7 +20,7 @@ from quorepo.storage.history.ancestors import Ancestors
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE, PackFile
 from quorepo.storage.packs.stacked_packs import StackedPacks
-from quorepo.storage.upkeep.replacement import locate_pack
+from quorepo.storage.upkeep.replacement import new_pack_file
 from quorepo.storage.workers.jobs import Job, JobContext
 
 _PATH_BYTES_MAX = 200  # the end of a path that a refusal shows
@@ -165,12 +164,7 @@ def with_new(repository: PackSetDescription, stored: PackSet, new: Sequence[NewP
 
 
 def _open_new(repository: PackSetDescription, new: NewPack) -> PackFile:
-    def elsewhere() -> list[tuple[Path, Path]]:
-        """Another push of the same pack may have taken it out of quarantine."""
-        return [locate_pack(repository.layout, repository.repository_id, new.digest)]
-
-    paths = repository.layout.quarantine_paths(new.digest)
-    file = PackFile(*paths, new.digest, repository.object_format, elsewhere)
+    file = new_pack_file(repository, new.digest)
     if new.pack:
         file.preload(new.pack, new.index)
     return file

@@ -17,7 +17,7 @@ import threading
 import zlib
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -154,7 +154,7 @@ class PackFile:
         index_path: Path,
         digest: bytes,
         object_format: ObjectFormat,
-        elsewhere: Callable[[], Sequence[tuple[Path, Path]]] = tuple,
+        elsewhere: Callable[[], Iterable[tuple[Path, Path]]] = tuple,
         on_damage: Callable[[], None] = lambda: None,
     ) -> None:
         self._elsewhere = elsewhere
@@ -349,16 +349,14 @@ class PackFile:
 
     def _open(self, path: Path, part: int) -> Contents:
         """The contents of the pack (part 0) or of the index (1), wherever the file is by now."""
-        with contextlib.suppress(FileNotFoundError):
-            return _contents_of(path)
-        elsewhere = [pair[part] for pair in self._elsewhere()]
         # Twice: a file moves from quarantine to its repository to the retired ones, and may pass
         # by while the places are looked at.
-        for candidate in (*elsewhere, path, *elsewhere):
-            try:
-                return _contents_of(candidate)
-            except FileNotFoundError:
-                continue
+        for _ in range(2):
+            with contextlib.suppress(FileNotFoundError):
+                return _contents_of(path)
+            for pair in self._elsewhere():
+                with contextlib.suppress(FileNotFoundError):
+                    return _contents_of(pair[part])
         self._on_damage()
         raise AbsentPack(
             f"pack file {path.name!r} is not on this node",

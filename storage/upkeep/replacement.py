@@ -11,15 +11,17 @@ log before the pushes that it consolidates are applied, or after another one rem
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import functools
 import hashlib
-import itertools
 import mmap
 import os
 import struct
 from array import array
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import dataclass
+from io import BufferedReader
 from pathlib import Path
 from typing import Final
 
@@ -27,7 +29,8 @@ from quorepo.storage.disk.layout import GroupLayout, pack_copies
 from quorepo.storage.errors import CorruptPack, NotFound
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs.pack_set import PackCache, PackSet
+from quorepo.storage.packs.pack_set import PackCache, PackSet, PackSetDescription
+from quorepo.storage.packs.packfile import PackFile
 from quorepo.storage.packs.packindex import write_index
 from quorepo.storage.verify.resolve import PACK_HEADER_BYTES, PackResolver
 
@@ -97,16 +100,14 @@ def _checked_objects(
     progress: Callable[[str], None],
 ) -> Sequence[bytes]:
     """The ids of a pack that is what its digests say, every object hashed."""
-    path, index_path = locate_pack(layout, repository_id, pack.digest)
-    name = pack.digest.hex()
-    if _sha256(path) != pack.digest:
-        raise CorruptPack(f"pack {name} has another SHA-256")
-    if _sha256(index_path) != pack.index_digest:
-        raise CorruptPack(f"the index of pack {name} has another SHA-256")
-    hash_bytes = object_format.hash_bytes
-    with path.open("rb") as file:
-        header = file.read(PACK_HEADER_BYTES)
-        size = path.stat().st_size
+    name, hash_bytes = pack.digest.hex(), object_format.hash_bytes
+    with _opened(layout, repository_id, pack.digest, 0) as file:
+        if hashlib.file_digest(file, "sha256").digest() != pack.digest:
+            raise CorruptPack(f"pack {name} has another SHA-256")
+        with _opened(layout, repository_id, pack.digest, 1) as index:
+            if hashlib.file_digest(index, "sha256").digest() != pack.index_digest:
+                raise CorruptPack(f"the index of pack {name} has another SHA-256")
+        size, header = file.tell(), os.pread(file.fileno(), PACK_HEADER_BYTES, 0)
         if len(header) < PACK_HEADER_BYTES or size < PACK_HEADER_BYTES + hash_bytes:
             raise CorruptPack(f"pack {name} is shorter than a header and a trailer")
         magic, version, count = _HEADER.unpack(header)
@@ -138,19 +139,29 @@ def _checked_objects(
     return list(resolver.objects)
 
 
-def locate_pack(layout: GroupLayout, repository_id: str, digest: bytes) -> tuple[Path, Path]:
-    """The files of a new pack, wherever this node has them: it may be what another repository, of
-    which this one is a fork, was merged into. Raises NotFound.
-    """
-    places = [
-        layout.quarantine_paths(digest),
-        layout.pack_paths(repository_id, digest),
-        layout.retired_pack_paths(digest),
-    ]
-    for paths in itertools.chain(places, places, pack_copies(layout, digest)):
-        if all(path.exists() for path in paths):
-            return paths
-    raise NotFound(f"pack {digest.hex()} is not on this node")
+def new_pack_file(repository: PackSetDescription, digest: bytes) -> PackFile:
+    """A pack that is not in the repository's set yet. Its first read searches for the files."""
+    layout = repository.layout
+    places = functools.partial(_places, layout, repository.repository_id, digest)
+    return PackFile(*layout.quarantine_paths(digest), digest, repository.object_format, places)
+
+
+def _places(layout: GroupLayout, repository_id: str, digest: bytes) -> Iterator[tuple[Path, Path]]:
+    """Where a new pack may be. Another repository, such as a fork, may have the same bytes."""
+    yield layout.quarantine_paths(digest)
+    yield layout.pack_paths(repository_id, digest)
+    yield layout.retired_pack_paths(digest)
+    yield from pack_copies(layout, digest)
+
+
+def _opened(layout: GroupLayout, repository_id: str, digest: bytes, part: int) -> BufferedReader:
+    """The new pack (part 0) or its index (1). Apply may move each file at any time, so a path is
+    worth nothing until it is open, and one search may miss the file."""
+    for _ in range(2):
+        for paths in _places(layout, repository_id, digest):
+            with contextlib.suppress(FileNotFoundError):
+                return paths[part].open("rb")
+    raise NotFound(f"pack {digest.hex()} is not on this node", pack=digest.hex())
 
 
 def _without_push_limits(limits: StorageLimits) -> StorageLimits:
@@ -166,14 +177,3 @@ def _without_push_limits(limits: StorageLimits) -> StorageLimits:
 
 def _ignore(_oid: bytes, _type_num: int, _content: bytes, _origin: object = None) -> None:
     """Only the ids are of interest."""
-
-
-def _sha256(path: Path) -> bytes:
-    digest = hashlib.sha256()
-    try:
-        with path.open("rb") as file:
-            while chunk := file.read(_READ_BYTES):
-                digest.update(chunk)
-    except FileNotFoundError as error:
-        raise NotFound(f"{path.name!r} is not on this node any more") from error
-    return digest.digest()

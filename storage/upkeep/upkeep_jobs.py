@@ -5,7 +5,7 @@ Each job gets all packs of one revision. `old` are the digests of the packs that
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Sequence
 from pathlib import Path
 
 from msgspec import Struct, field
@@ -14,9 +14,8 @@ from msgspec.structs import replace
 from quorepo.storage.errors import CorruptPack, InvalidArgument
 from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription
-from quorepo.storage.packs.packfile import PackFile
 from quorepo.storage.upkeep.consolidate import merge_packs
-from quorepo.storage.upkeep.replacement import NewPack, check_replacement, locate_pack
+from quorepo.storage.upkeep.replacement import NewPack, check_replacement, new_pack_file
 from quorepo.storage.upkeep.retention import dead_bytes, needed_again, pointers_to, retained_objects
 from quorepo.storage.upkeep.upkeep_plan import PackSize, deadest
 from quorepo.storage.verify.ingest import IngestResult, index_in_progress
@@ -126,11 +125,11 @@ class CheckReplacement(Job[int]):
     def run(self, context: JobContext) -> int:
         repository, retain = context.repository, self.retain
         packs = repository.open()
+        new = [new_pack_file(repository, pack.digest) for pack in self.added]
 
         def retained(roots: Retain) -> set[bytes]:
             kept, stored = _subset(packs, lambda digest: digest not in self.old), packs
             if not self.complete:  # objects of the missing packs are read from the new packs
-                new = _located(repository, [pack.digest for pack in self.added])
                 stored = PackSet([*packs.packs, *new], packs.object_format)
             return retained_objects(stored, roots.tips, roots.recent, kept)
 
@@ -147,7 +146,6 @@ class CheckReplacement(Job[int]):
         )
         if self.files:
             staying = [pack for pack in packs.packs if pack.digest not in self.old]
-            new = _located(repository, [pack.digest for pack in self.added])
             _check_unnamed(self.files, PackSet([*staying, *new], packs.object_format))
         return count
 
@@ -166,7 +164,7 @@ class CheckPruneAgain(Job[None]):
     def run(self, context: JobContext) -> None:
         repository = context.repository
         packs = repository.open()
-        added = PackSet(_located(repository, self.added), packs.object_format)
+        added = PackSet([new_pack_file(repository, one) for one in self.added], packs.object_format)
         old = replace(repository, packs=tuple(sorted(self.old))).open()
         later = [pack for pack in packs.packs if pack.digest in self.later_packs]
         if oid := needed_again(packs, _Gone(old, added), self.later_roots, later):
@@ -189,15 +187,6 @@ class _Gone:
     def __contains__(self, oid: object) -> bool:
         assert isinstance(oid, bytes)
         return oid in self._old and oid not in self._new
-
-
-def _located(repository: PackSetDescription, digests: Iterable[bytes]) -> list[PackFile]:
-    """New packs, wherever this node has them. Raises NotFound."""
-    layout, repository_id = repository.layout, repository.repository_id
-    return [
-        PackFile(*locate_pack(layout, repository_id, digest), digest, repository.object_format)
-        for digest in digests
-    ]
 
 
 def _open_with(repository: PackSetDescription, old: frozenset[bytes]) -> PackSet:

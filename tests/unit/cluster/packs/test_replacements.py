@@ -215,6 +215,14 @@ async def test_a_node_whose_own_pack_is_damaged_refuses_nothing(setup: Setup) ->
     await setup.checks.close()
 
 
+async def test_a_node_that_does_not_find_the_new_pack_refuses_nothing(setup: Setup) -> None:
+    result = setup.merged()
+    setup.layout.quarantine_paths(result.digest)[0].unlink()
+    with pytest.raises(Unavailable, match="is not on this node"):
+        await setup.checks.check_staged(header_of(result, setup.command(result)))
+    await setup.checks.close()
+
+
 async def test_packs_of_a_deleted_repository_are_compared(setup: Setup) -> None:
     """A node that had applied the deletion, and had not seen the replacement before, did not let it
     into its log until the retention of deleted repositories was over. `repo optimize` was refused

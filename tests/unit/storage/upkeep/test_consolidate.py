@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import io
+import itertools
 import os
 import random
 import re
 import signal
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -39,6 +42,8 @@ from quorepo.storage.disk.layout import (
     ensure_repository,
     new_repository_id,
     promote_pack,
+    retire_packs,
+    retire_repository,
 )
 from quorepo.storage.errors import CorruptPack, NotFound, QuorepoError
 from quorepo.storage.git.whole_pack import pack_roots
@@ -268,6 +273,49 @@ def test_replacement_that_another_repository_has_already_is_found_there(tmp_path
     ensure_repository(store.layout, other, store.object_format)
     promote_pack(store.layout, other, result.digest)
     assert check(store, result, list(store.digests)) == result.object_count
+
+
+@pytest.mark.parametrize("move", ["promotion", "deletion", "undeletion", "merge"])
+def test_apply_may_move_the_new_pack_before_any_look_of_the_check(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, move: str
+) -> None:
+    """Another repository has the same pack. `repo optimize` was refused after `repo undelete`."""
+    store, _ = pushed_in_steps(tmp_path, 1, 3)
+    layout, other, left = store.layout, new_repository_id(), [0]
+    moves = {
+        "promotion": lambda: promote_pack(layout, other, result.digest),
+        "deletion": lambda: retire_repository(layout, other),
+        "undeletion": lambda: ensure_repository(layout, other, store.object_format),
+        "merge": lambda: retire_packs(layout, [(other, result.digest)]),
+    }
+    before = list(itertools.takewhile(move.__ne__, moves))
+
+    def overtaken(look: Callable[..., object]) -> Callable[..., object]:
+        def looking(*arguments: object, **options: object) -> object:
+            left[0] -= 1
+            if not left[0]:
+                moves[move]()
+            return look(*arguments, **options)
+
+        return looking
+
+    for number in itertools.count(1):
+        for path in layout.retired_pack_folder.iterdir():
+            path.unlink()
+        ensure_repository(layout, other, store.object_format)
+        result = merge(store)
+        for name in before:
+            moves[name]()
+        with monkeypatch.context() as patch:
+            for module, name in ((os, "stat"), (os, "listdir"), (io, "open")):
+                patch.setattr(module, name, overtaken(getattr(module, name)))
+            left[0] = number
+            assert check(store, result, list(store.digests)) == result.object_count
+        if left[0] > 0:
+            break
+        ensure_repository(layout, other, store.object_format)
+        retire_packs(layout, [(other, result.digest)])
+    assert number > 2
 
 
 @pytest.mark.parametrize("part", [0, 1])
