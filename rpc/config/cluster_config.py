@@ -58,7 +58,8 @@ class ClusterSection(Section):
         None,
         description="Secret that the nodes of bootstrap_expect share, made by `quorepo init`; "
         "mode 0600. The CA of the cluster is derived from it: protect it like a CA's key, or "
-        "delete it everywhere once the cluster is formed.",
+        "delete it everywhere once the cluster is formed. With `join` alone, the node makes its "
+        "certificate from it, and waits for `quorepo node add`.",
     )
     join: list[ReachableAddress] = Field(
         default_factory=list,
@@ -105,16 +106,20 @@ class ClusterSection(Section):
                 f"gets into its cluster; found {found}"
             )
         self._check_expected()
-        if (self.bootstrap or self.bootstrap_expect) and self.tls.ca_key_file is None:
-            raise ValueError(f"{ways[0]} makes a CA: say where its key goes, tls.ca_key_file")
+        if self.makes_its_certificate and self.tls.ca_key_file is None:
+            maker = "bootstrap_secret_file" if ways == ["join"] else ways[0]
+            raise ValueError(f"{maker} makes a CA: say where its key goes, tls.ca_key_file")
         if self.join_token_file is not None and ways != ["join"]:
             raise ValueError(f"join_token_file is for `join`, not for {ways[0]}")
         return self
 
     def _check_expected(self) -> None:
         if self.bootstrap_expect is None:
-            if self.bootstrap_secret_file is not None:
-                raise ValueError("bootstrap_secret_file is for bootstrap_expect")
+            if self.bootstrap_secret_file is not None and (self.join_token_file or not self.join):
+                raise ValueError(
+                    "bootstrap_secret_file is for bootstrap_expect, or for `join` without "
+                    "join_token_file"
+                )
             return
         if len(self.join) != self.bootstrap_expect:
             raise ValueError(
@@ -137,6 +142,11 @@ class ClusterSection(Section):
                 f"cluster.peers.{node} is {expected!r}, but this node advertises {peer_address!r} "
                 "to its peers (advertise.peer_address or listen.peer)"
             )
+
+    @property
+    def makes_its_certificate(self) -> bool:
+        """Whether a node without a certificate can start without a member's help."""
+        return self.bootstrap or self.bootstrap_secret_file is not None
 
     @property
     def marker(self) -> Path | None:

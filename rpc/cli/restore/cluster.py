@@ -171,8 +171,8 @@ def _make_startable(node: NodeConfig) -> None:
             f"the node could not start without {node.auth.tokens_file}; nothing was changed",
             next_step="bring that file back, or restore into a folder of quorepo init --bootstrap",
         )
-    cluster, files = node.cluster, tls_files(node)
-    if files.certificate.exists() or cluster.bootstrap or cluster.bootstrap_expect:
+    files = tls_files(node)
+    if files.certificate.exists() or node.cluster.makes_its_certificate:
         return
     if files.ca_key is None:
         raise Rejected(

@@ -229,7 +229,9 @@ def test_each_way_into_a_cluster_is_checked(tmp_path: Path) -> None:
     assert load(tmp_path, ways(joins + '\njoin_token_file = "token"')).cluster.join_token_file
     secret = '\nbootstrap_secret_file = "secret"'
     assert load(tmp_path, ways(f"{joins}\nbootstrap_expect = 2{secret}")).cluster.bootstrap_expect
+    assert load(tmp_path, ways(joins + secret)).cluster.makes_its_certificate
     for text, expected in [
+        (f'{joins}{secret}\njoin_token_file = "t"', "or for `join` without join_token_file"),
         (f"{joins}\nbootstrap_expect = 3{secret}", "bootstrap_expect is 3, but join lists 2"),
         (f"{joins}\nbootstrap_expect = 2", "bootstrap_expect needs bootstrap_secret_file"),
         (f"bootstrap = true{secret}", "bootstrap_secret_file is for bootstrap_expect"),
@@ -239,6 +241,8 @@ def test_each_way_into_a_cluster_is_checked(tmp_path: Path) -> None:
         assert expected in refusal(tmp_path, ways(text))
     without_key = ways("bootstrap = true").replace("ca_key_file", "#")
     assert "bootstrap makes a CA: say where its key goes" in refusal(tmp_path, without_key)
+    without_key = ways(joins + secret).replace("ca_key_file", "#")
+    assert "bootstrap_secret_file makes a CA" in refusal(tmp_path, without_key)
 
 
 def test_a_node_is_named_like_its_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
