@@ -15,11 +15,13 @@ imagePullSecrets: []
 fullnameOverride: ""  # at most 29 characters; default: RELEASE-quorepo
 clusterDomain: cluster.local
 
-# Listen on IPv6 as well as on IPv4.
-ipv6: false
-
 # Sections and keys of quorepo.toml (docs/configuration.md). A change restarts the pods, one at a time.
 config:
+  node:
+    # A stopping pod serves so long, until the Services have dropped it,
+    stop_delay_s: 10
+    # and then waits at most so long for its pushes.
+    stop_timeout_s: 60
   api:
     over_http: true
   push:

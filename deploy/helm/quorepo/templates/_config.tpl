@@ -17,7 +17,6 @@ A value in TOML. Helm holds every number as a float, and toToml would write 2147
 {{/* The keys that the chart sets. None depends on `replicas`, so growing restarts no pod. */}}
 {{- define "quorepo.ownConfig" -}}
 {{- $names := include "quorepo.names" . | fromJson -}}
-{{- $any := ternary "[::]" "0.0.0.0" .Values.ipv6 -}}
 node:
   data_dir: /var/lib/quorepo/data
 cluster:
@@ -34,13 +33,13 @@ cluster:
     certificate_file: /var/lib/quorepo/tls/node.pem
     key_file: /var/lib/quorepo/tls/node.key
 listen:
-  http: "{{ $any }}:7420"
-  grpc: "{{ $any }}:7421"
-  metrics: "{{ $any }}:7422"
-  peer: "{{ $any }}:7423"
-  raft: "{{ $any }}:7424"
+  http: "[::]:7420"
+  grpc: "[::]:7421"
+  metrics: "[::]:7422"
+  peer: "[::]:7423"
+  raft: "[::]:7424"
   {{- if .Values.ssh.enabled }}
-  ssh: "{{ $any }}:7425"
+  ssh: "[::]:7425"
   {{- end }}
 {{- with include "quorepo.publicUrl" . }}
 advertise:
@@ -72,7 +71,24 @@ metrics:
 {{- range $section, $keys := $config }}
 [{{ $section }}]
 {{- range $key, $value := $keys }}
+{{- if not (kindIs "invalid" $value) }}
 {{ $key }} = {{ include "quorepo.tomlValue" $value }}
 {{- end }}
+{{- end }}
 {{ end -}}
+{{- end }}
+
+{{/* Fails if the user sets a key that the chart sets. Takes (list PATH USER'S CHART'S). */}}
+{{- define "quorepo.refuseOverlap" -}}
+{{- range $key, $own := last . -}}
+{{- $path := printf "%s.%s" (first $) $key -}}
+{{- if hasKey (index $ 1) $key -}}
+{{- $given := get (index $ 1) $key -}}
+{{- if and (kindIs "map" $own) (kindIs "map" $given) -}}
+{{- include "quorepo.refuseOverlap" (list $path $given $own) -}}
+{{- else -}}
+{{- fail (printf "the chart sets %s itself, from its other values: remove the key" $path) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
 {{- end }}

@@ -178,3 +178,29 @@ envFrom:
 {{ toYaml . }}
 {{- end }}
 {{- end }}
+
+{{/*
+The volume `admin`, with admin-token and the API's ca.pem, for a job that calls the API.
+Both are optional, because Argo CD runs the shrink hook before its first sync too.
+*/}}
+{{- define "quorepo.adminVolume" -}}
+name: admin
+projected:
+  defaultMode: 288
+  sources:
+    - secret:
+        name: {{ include "quorepo.secretName" . | quote }}
+        optional: true
+        items: [{key: admin-token, path: admin-token}]
+    {{- if .Values.tls.api }}
+    - secret:
+        name: {{ include "quorepo.tlsSecretName" . | quote }}
+        optional: true
+        items: [{key: ca.crt, path: ca.pem}]
+    {{- else }}
+    - configMap:
+        name: {{ include "quorepo.fullname" . }}-cluster
+        optional: true
+        items: [{key: ca.pem, path: ca.pem}]
+    {{- end }}
+{{- end }}

@@ -8,6 +8,8 @@ spec:
   serviceName: {{ $name }}-peers
   # No pod is ready before a majority runs.
   podManagementPolicy: Parallel
+  # The load balancers must know a restarted pod before the next one stops.
+  minReadySeconds: 5
   selector:
     matchLabels:
       {{- include "quorepo.nodeLabels" . | nindent 6 }}
@@ -23,7 +25,10 @@ spec:
     spec:
       {{- include "quorepo.pod" . | nindent 6 }}
       serviceAccountName: {{ $name }}
-      terminationGracePeriodSeconds: 90
+      {{- with .Values.config.node }}
+      # The node's two processes then get 15 seconds each.
+      terminationGracePeriodSeconds: {{ add .stop_delay_s .stop_timeout_s 30 }}
+      {{- end }}
       {{- with .Values.affinity }}
       affinity: {{ toJson . }}
       {{- end }}
@@ -54,11 +59,11 @@ spec:
             httpGet: {path: /healthz, port: git, scheme: HTTPS}
             periodSeconds: 2
             timeoutSeconds: 5
-            failureThreshold: 900
+            failureThreshold: 150
           livenessProbe:
             httpGet: {path: /healthz, port: git, scheme: HTTPS}
             periodSeconds: 10
-            timeoutSeconds: 10
+            timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
             httpGet: {path: /readyz, port: git, scheme: HTTPS}

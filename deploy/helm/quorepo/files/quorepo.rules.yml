@@ -1,0 +1,443 @@
+# When an operator must act. One scrape job is one cluster: its name is "quorepo", or begins with it where
+# one Prometheus looks at several ("quorepo-berlin"), and it has the `metrics` address of every node
+# (docs/deployment.md shows one). The times below are made for scrapes every 15 seconds.
+#
+# The label `severity` has the words of `quorepo cluster health`. critical: clients are not served, or data is
+# at stake; an operator must act now. warning: an operator must act before the next failure. info: no action
+# is needed. These rules reuse the nodes' judgement (quorepo_health_problems), so that an alert and `quorepo
+# cluster health` never disagree.
+groups:
+  - name: quorepo
+    rules:
+
+      # ---- no client is served
+
+      - alert: QuorepoClusterDown
+        expr: max by (job) (up{job=~"quorepo.*"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "no node of {{ $labels.job }} answers: nothing is served"
+          action: "are the machines and their network up? Start the nodes: systemctl start quorepo; a majority is enough"
+      # A node that service discovery does not find any more has no `up` at all.
+      - alert: QuorepoNotScraped
+        expr: >-
+          group by (job) (last_over_time(up{job=~"quorepo.*"}[6h])) unless on (job) up
+          or absent(last_over_time(up{job=~"quorepo.*"}[6h]))
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus knows no node of {{ or $labels.job \"quorepo\" }}: no other alert can fire"
+          action: "look at its scrape configuration and service discovery; of a job that was removed on purpose this ends within six hours"
+      # A cut-off node reports the same while the others serve. QuorepoNodeDoesNotServe covers that case.
+      - alert: QuorepoGroupWithoutLeader
+        expr: >-
+          max by (job, kind) (quorepo_health_problems{kind=~"no_majority|no_leader"}) > 0
+          unless on (job) max by (job) (quorepo_ready) == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} has {{ if eq $labels.kind \"no_majority\" }}no majority{{ else }}no leader{{ end }}: no push and no up-to-date clone is answered"
+          action: "quorepo cluster health names the nodes to start; nothing acknowledged is lost meanwhile. Only when their disks are gone for good: quorepo cluster recover"
+      - alert: QuorepoPushesFail
+        expr: >-
+          sum by (job) (rate(quorepo_pushes_total{result=~"failed|unknown"}[2m]))
+          > 0.05 * sum by (job) (rate(quorepo_pushes_total{result!~"cancelled|abandoned"}[2m]))
+          and on (job) max by (job) (quorepo_ready) == 1
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} fails pushes that break no rule, more than one in twenty, though it is up"
+          action: "the log of the nodes says why (message push, result failed or unknown); quorepo cluster health"
+      - alert: QuorepoTwoClusters
+        expr: >-
+          max by (job) (quorepo_health_problems{kind="second_cluster"}) > 0
+          or count by (job) (count by (job, cluster_id) (quorepo_cluster_info)) > 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "nodes of {{ $labels.job }} belong to different clusters: what is pushed to one is not in the other"
+          action: "quorepo cluster health on each says which to stop. Of two clusters that are meant to be two: give each a scrape job of its own"
+
+      # ---- the next failure may cost more
+
+      - alert: QuorepoNodeDown
+        expr: >-
+          up{job=~"quorepo.*"} == 0
+          unless on (job) max by (job) (up) == 0
+          unless on (job, instance) last_over_time(quorepo_node_draining[6h]) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer; the others of {{ $labels.job }} do"
+          action: "is it running? systemctl status quorepo on it; its log says why it ended. Is its disk lost: quorepo node replace"
+      - alert: QuorepoNextFailureStopsPushes
+        expr: >-
+          max by (job) (quorepo_health_problems{kind="next_failure"}) > 0
+          and on (job) max by (job) (quorepo_health{verdict="degraded"}) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} serves, but one more failure stops pushes, or loses the only copy"
+          action: "quorepo cluster health names the nodes to bring back; nodes that are gone for good: quorepo node replace, or quorepo node add"
+      - alert: QuorepoNodeDoesNotServe
+        expr: >-
+          quorepo_ready == 0
+          and on (job) max by (job) (quorepo_ready) == 1
+          unless on (job, instance) (
+            quorepo_node_draining == 1 or quorepo_disk_low == 1 or quorepo_wrong_disk == 1
+            or quorepo_health_problems{kind=~"no_group|disk_stalled|clock_off|no_lease|learner"} > 0
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} runs and does not serve clients; others of {{ $labels.job }} do"
+          action: "quorepo cluster health on it says what is missing: a network between the nodes that is cut, or a state that does not catch up"
+      - alert: QuorepoNodeWithoutGroup
+        expr: quorepo_health_problems{kind="no_group"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} runs and takes part in nothing: it is new, has an empty disk, or its core process does not start"
+          action: "quorepo cluster health on it says which; for an empty disk: quorepo node replace, on another node"
+      - alert: QuorepoNodeSilent
+        expr: >-
+          max by (job) (quorepo_health_problems{kind="node_silent"}) > 0
+          unless on (job) up{job=~"quorepo.*"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "a member of {{ $labels.job }} does not answer the others, though Prometheus reaches every node that it knows"
+          action: "quorepo cluster health names it: is the network between the nodes cut, or is the node not in this scrape job, and down?"
+      - alert: QuorepoPeerDisconnected
+        expr: >-
+          quorepo_peer_connected == 0
+          and on (job, instance) quorepo_health_problems{kind="disconnected"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no connection with {{ $labels.peer }}, though that one answers"
+          action: "is the peer port open both ways, and are the certificates of one CA? quorepo doctor on both"
+      - alert: QuorepoLearnerBehind
+        expr: max by (job) (quorepo_health_problems{kind="learner_behind"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "a learner may lack more than a minute of writes"
+          action: "quorepo cluster health names it; check the link between the sites, and its disk"
+      - alert: QuorepoReplicaBehind
+        expr: max by (job) (quorepo_health_problems{kind="replica_behind"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "a replica of {{ $labels.job }} lacks more than a thousand entries, and does not catch up"
+          action: "quorepo cluster health names it; look at that node's log and disk"
+
+      # ---- disks and clocks
+
+      - alert: QuorepoDiskBelowReserve
+        expr: quorepo_disk_low == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} has too few free bytes or inodes: the node takes no pushes"
+          action: "df and df -i on it say which of the two; make room below its data directory or enlarge the disk; writes begin again by themselves"
+      - alert: QuorepoDiskStalled
+        expr: quorepo_disk_stalled_seconds > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} has not finished a write for {{ humanizeDuration $value }}: the node is no part of a majority"
+          action: "dmesg and iostat -x 1 on it; if the disk is broken: quorepo node export, then a new disk and quorepo node replace"
+      - alert: QuorepoClockOff
+        expr: max by (job) (quorepo_health_problems{kind="clock_off"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the clock of a node of {{ $labels.job }} is off by more than a minute; by hours, and pushes there are refused"
+          action: "quorepo cluster health names it; timedatectl on it: is chrony or systemd-timesyncd running?"
+      - alert: QuorepoSuperseded
+        expr: max by (job) (quorepo_health_problems{kind="superseded"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "nodes of {{ $labels.job }} take no writes: a take-over, recovery or restore has superseded their cluster"
+          action: "send clients to the new cluster; quorepo cluster health at each old node names the commands that save its repositories and add it there"
+      - alert: QuorepoNoLease
+        expr: max by (job) (quorepo_health_problems{kind="no_lease"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "nodes of {{ $labels.job }} refuse writes: they have not reached the archive within backup.lease_s"
+          action: "quorepo cluster health names the nodes and the cause; writes go on when backup.url is reachable again"
+      - alert: QuorepoWrongDisk
+        expr: quorepo_wrong_disk == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is out of service: its disk is an old or a second copy, or lost what it had promised"
+          action: "quorepo status says which and what to do: stop it, run quorepo node export, then empty its data directory, start it, and quorepo node replace it"
+      - alert: QuorepoWrongDiskRefused
+        expr: increase(quorepo_wrong_disk_refusals_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refused a disk that calls itself {{ $labels.peer }}: an old or a second copy"
+          action: "quorepo status; find out who put which disk into {{ $labels.peer }}"
+      - alert: QuorepoPacksMissing
+        expr: quorepo_packs_missing > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} lacks {{ $value }} packs of group {{ $labels.group }}"
+          action: "its log says why they do not come from other nodes; look at its disk"
+      - alert: QuorepoPacksDamaged
+        expr: quorepo_scrub_faults_left > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value }} damaged packs that no other node could heal"
+          action: "quorepo cluster verify names them; bring the other nodes back, and verify again"
+      - alert: QuorepoDiskDamagesPacks
+        expr: increase(quorepo_scrub_faults_total[1d]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "a disk of {{ $labels.instance }} changed or lost stored packs; what could be healed was"
+          action: "look at the disk (smartctl, dmesg) and replace it: quorepo node export, then a new disk and quorepo node replace"
+      - alert: QuorepoSlowJournal
+        expr: histogram_quantile(0.99, rate(quorepo_journal_fsync_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the journal's disk on {{ $labels.instance }} takes {{ humanizeDuration $value }} for a sync"
+          action: "every push waits for it: look for a failing or overloaded disk"
+
+      # ---- changes that do not end
+
+      - alert: QuorepoMembershipChangeStuck
+        expr: max by (job) (quorepo_membership_change_running) == 1
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: "a change of the members of {{ $labels.job }} has been under way for six hours"
+          action: "quorepo node list says what it waits for; quorepo node cancel takes a newcomer back"
+      - alert: QuorepoUpgradeUnfinished
+        expr: max by (job) (quorepo_health_problems{kind="versions"}) > 0
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "the nodes of {{ $labels.job }} have run different versions for a day: what the older one does not know is refused"
+          action: "quorepo node list shows them; install the newer quorepo on the others"
+      - alert: QuorepoNodeDraining
+        expr: quorepo_node_draining == 1
+        for: 1d
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.instance }} has been drained for a day: it leads nothing and takes no pushes"
+          action: "quorepo node undrain it, or quorepo node remove it"
+
+      - alert: QuorepoConfigurationWrong
+        expr: increase(quorepo_config_reloads_total{result="failed"}[1m]) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "the configuration file of {{ $labels.instance }} was changed, and the node would not start with it"
+          action: "quorepo config validate --config FILE there says why; until it is mended the node goes on with what was in force"
+
+      # ---- certificates and tokens
+
+      - alert: QuorepoUsersFileWrong
+        expr: quorepo_users_file_unusable == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "auth.tokens_file of {{ $labels.instance }} is not usable: its former users stay in force, and the node would not start"
+          action: "quorepo config validate --config FILE there says why"
+      - alert: QuorepoUsersFilesDiffer
+        expr: max by (job) (quorepo_health_problems{kind="users_files_differ"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "auth.tokens_file differs between the nodes of {{ $labels.job }}: a token may work on some nodes only"
+          action: "quorepo cluster health names the nodes; copy the right file to every node"
+      - alert: QuorepoWebhookStuck
+        expr: max by (job) (quorepo_health_problems{kind="webhook_stuck"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A webhook of {{ $labels.job }} has not delivered an event for five minutes, has lost its owner, or has lost events to a cut"
+          action: "quorepo cluster health names the webhook and the cause; quorepo webhook deliveries PATH shows what waits"
+      - alert: QuorepoIssuerKeysOld
+        expr: max by (job) (quorepo_health_problems{kind="issuer_keys_old"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A node of {{ $labels.job }} has not got an issuer's keys for an hour: CI jobs may fail after a rotation, and a withdrawn key may still work"
+          action: "quorepo cluster health names the node and the issuer; the log of that node has the cause"
+      - alert: QuorepoMirrorStuck
+        expr: max by (job) (quorepo_health_problems{kind="mirror_stuck"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A mirror of {{ $labels.job }} waits for an admin, fails, or leaves refs alone: its copy grows old"
+          action: "quorepo mirror status names the mirror and the cause"
+      - alert: QuorepoAccessOutdated
+        expr: quorepo_access_age_seconds > 300
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has heard no majority for {{ humanizeDuration $value }}: it misses revocations, and after auth.stale_max_s it lets in only the users of auth.tokens_file"
+          action: "quorepo cluster health on it, with a token of that file, says which nodes it does not reach"
+      - alert: QuorepoCertificateExpires
+        expr: quorepo_peer_certificate_expiry_seconds < 30 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "the peer certificate of {{ $labels.instance }} expires in {{ humanizeDuration $value }}"
+          action: "quorepo certificate renew --config FILE there, or put a new one into cluster.tls.certificate_file, and restart the node"
+      - alert: QuorepoListenerCertificateExpires
+        expr: quorepo_listener_certificate_expiry_seconds < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "the {{ $labels.listener }} certificate of {{ $labels.instance }} expires in {{ humanizeDuration $value }}"
+          action: "put a new one into {{ $labels.listener }}.tls.certificate_file; the node takes it without a restart"
+      - alert: QuorepoListenerCertificateNotTaken
+        expr: increase(quorepo_listener_certificate_reloads_total{result="failed"}[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} could not use the new {{ $labels.listener }} certificate"
+          action: "its log says why; the certificate before is still served"
+      - alert: QuorepoJoinRefused
+        expr: increase(quorepo_join_tokens_total{outcome="refused"}[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "a node tried to join at {{ $labels.instance }} with a token that is used, expired or for another name"
+          action: "its log has the name and the token (join refused); was it you?"
+
+      # ---- backup
+
+      - alert: QuorepoBackupOld
+        expr: max by (job) (quorepo_health_problems{kind="backup_behind"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "the backup of {{ $labels.job }} is more than backup.behind_s_max behind"
+          action: "quorepo backup status names the cause; changes since then exist only on the nodes"
+      - alert: QuorepoBackupFails
+        expr: max by (job) (quorepo_health_problems{kind=~"backup_failing|backup_differs"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "a node of {{ $labels.job }} cannot use the archive, or has no or another backup.url"
+          action: "quorepo backup status names the node and the cause"
+      - alert: QuorepoBackupBacklog
+        expr: max by (job) (quorepo_health_problems{kind="backup_backlog"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "the journals of {{ $labels.job }} fill with entries that wait for the archive"
+          action: "bring the store back or raise backup.journal_bytes_max, before the archive gets a gap"
+      - alert: QuorepoBackupGap
+        expr: max by (job) (quorepo_health_problems{kind="backup_gap"}) > 0
+        labels: {severity: info}
+        annotations:
+          summary: "some moments of {{ $labels.job }} cannot be restored; a new base closes the gap"
+          action: "quorepo backup status names the moments; find out why the store was away or lost objects"
+      - alert: QuorepoBackupVerificationFailed
+        expr: max by (job) (quorepo_health_problems{kind="backup_unsound"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "the last trial restore of {{ $labels.job }} failed"
+          action: "quorepo backup now replaces what is damaged; then run quorepo backup verify"
+      - alert: QuorepoBackupNotVerified
+        expr: max by (job) (quorepo_health_problems{kind="backup_unverified"}) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "the backup of {{ $labels.job }} has missed two verifications"
+          action: "run quorepo backup verify, and read the log of the directory's leader"
+
+      # ---- tier
+
+      - alert: QuorepoTierFails
+        expr: max by (job) (quorepo_health_problems{kind=~"tier_failing|tier_differs|tier_behind"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "a node of {{ $labels.job }} cannot use the tier or has no or another tier.url, or old files are not stored"
+          action: "quorepo tier status names the node and the cause"
+      - alert: QuorepoTierBacklog
+        expr: max by (job) (quorepo_health_problems{kind="tier_backlog"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the backlog of {{ $labels.job }} nears its limit, at which pushes are refused"
+          action: "quorepo tier status names the cause; mend the store or the backup"
+      - alert: QuorepoTierRefusesPushes
+        expr: max by (job) (quorepo_health_problems{kind="tier_full"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} refuses pushes, because too many new files are not stored"
+          action: "quorepo tier status names the cause; raise tier.backlog_bytes_max only if every disk has that much room"
+      - alert: QuorepoTierNoRoom
+        expr: max by (job) (quorepo_health_problems{kind="tier_no_room"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "a node of {{ $labels.job }} is short of room and can evict nothing"
+          action: "quorepo tier status names the node and the cause; delete nothing in its data directory"
+      - alert: QuorepoTierLoadsFail
+        expr: max by (job) (quorepo_health_problems{kind="tier_loads_fail"}) > 0
+        for: 6m
+        labels: {severity: critical}
+        annotations:
+          summary: "loads keep failing at {{ $labels.job }}: users cannot read cold repositories"
+          action: "quorepo tier status names the node and the cause"
+      - alert: QuorepoTierLostFiles
+        expr: max by (job) (quorepo_health_problems{kind="tier_lost"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "neither the tier, the backup nor a reachable node of {{ $labels.job }} has some stored files"
+          action: "quorepo tier status names the repositories; start all nodes, empty no disk, and bring the objects back into the store"
+
+      # ---- clients
+
+      - alert: QuorepoOperationsFail
+        expr: increase(quorepo_operations_total{outcome="failed"}[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.operation }} ended in an internal error at {{ $labels.instance }}"
+          action: "the log of that node has the incident; report it"
+      - alert: QuorepoClientsRefusedAsBusy
+        expr: rate(quorepo_busy_refusals_total[2m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps refusing clients as busy ({{ $labels.limit }})"
+          action: "quorepo status shows the queues; raise workers.count if the machine has cores left, or send clients to other nodes"
+      - alert: QuorepoCallbacksFail
+        expr: sum by (job) (rate(quorepo_callbacks_total{result=~"failed|busy"}[2m])) > 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "a callback of {{ $labels.job }} gives no usable answers: its pushes and logins are refused, or pushes go unchecked"
+          action: "the log names the path and the reason (callback failed); quorepo access callback list. For result busy, raise callbacks.concurrent_max"
+      - alert: QuorepoSshLoginsRefusedAsBusy
+        expr: increase(quorepo_ssh_logins_total{result="busy"}[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} ended SSH connections because too many others do not log in"
+          action: "its log names the clients (ssh login refused): keep them out, or raise ssh.logins_max"
+      - alert: QuorepoEndOverdue
+        expr: min by (job) (quorepo_end_overdue_seconds) > 600
+        for: 5m
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.job }} has a repository that was not deleted at its end"
+          action: "the leader's log names it (a rule holds an end back), or says why (an end is put off). Delete it, or keep it: quorepo repo expire PATH --in never"
+      - alert: QuorepoWatcherBehind
+        expr: quorepo_watch_lag_entries > 10000
+        for: 10m
+        labels: {severity: info}
+        annotations:
+          summary: "a client that watches changes at {{ $labels.instance }} is {{ $value }} log entries behind"
+          action: "it reads too slowly: its log line (watch begins) names the user; nothing is lost, it comes late"
+      - alert: QuorepoFetchTablesNotMade
+        expr: increase(quorepo_derivations_total{result="failed"}[1h]) > 0
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.instance }} could not derive the table of changes of a large pack; fetches from it cost more"
+          action: "its log says why (derived files not made); the next start tries again"
