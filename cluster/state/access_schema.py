@@ -11,6 +11,7 @@ from __future__ import annotations
 import sqlite3
 
 ACCESS_FORMAT = 3
+OUTSIDE_LEVEL = 10  # of webhooks, mirrors, and issuers with bindings: rows of `policies`
 MIRROR = "mirror"
 # Notes lie beside a mirror under its name. They end with it, and the history does not have them.
 MIRROR_STATE = "mirror state"

@@ -21,11 +21,11 @@ import os
 import sqlite3
 from pathlib import Path
 
-from quorepo.cluster.state.outside_schema import OUTSIDE_FORMAT
+from quorepo.cluster.state.tier_schema import TIER_FORMAT
 from quorepo.storage.errors import FatalError, Unavailable
 
 _FORMAT_MIN = 2  # of schema.sql, and the first format that was released
-FORMAT_VERSION = OUTSIDE_FORMAT  # the newest; a log entry migrates a group to it
+FORMAT_VERSION = TIER_FORMAT  # the newest; a log entry migrates a group to it
 _APPLICATION_ID = 0x71726570  # "qrep", shown by file(1)
 SQLITE_VERSION_MIN = (3, 37, 0)  # STRICT tables
 

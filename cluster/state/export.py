@@ -14,9 +14,9 @@ from typing import Any
 
 from quorepo.cluster.state.access_schema import has_access_tables
 from quorepo.cluster.state.lfs_schema import has_lfs_tables
-from quorepo.cluster.state.outside_schema import has_outside_tables
 from quorepo.cluster.state.path_schema import has_path_tables
 from quorepo.cluster.state.recovery_schema import has_recovery_tables
+from quorepo.cluster.state.tier_schema import has_tier_tables
 from quorepo.cluster.state.work_schema import has_work_tables
 
 _QUERIES = (
@@ -130,7 +130,7 @@ _WORK_QUERIES = (
     ("landing_turns", "SELECT * FROM landing_turns ORDER BY repository_id, branch, node"),
     ("ends", "SELECT * FROM ends ORDER BY repository_id"),
 )  # fmt: skip
-_OUTSIDE_QUERIES = (
+_TIER_QUERIES = (
     ("tier", "SELECT * FROM tier"),
     ("stored", "SELECT * FROM stored ORDER BY name"),
     ("backlog", "SELECT * FROM backlog ORDER BY name"),
@@ -147,7 +147,7 @@ def export_lines(connection: sqlite3.Connection) -> Iterator[bytes]:
         *(_PATH_QUERIES if has_path_tables(connection) else ()),
         *(_LFS_QUERIES if has_lfs_tables(connection) else ()),
         *(_WORK_QUERIES if has_work_tables(connection) else ()),
-        *(_OUTSIDE_QUERIES if has_outside_tables(connection) else ()),
+        *(_TIER_QUERIES if has_tier_tables(connection) else ()),
     ):
         for row in connection.execute(query):
             line = json.dumps([table, *row], default=_hex, separators=(",", ":"))

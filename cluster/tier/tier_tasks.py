@@ -1,23 +1,19 @@
-"""The tier's threads in the archiver: every node checks the id, and the leader stores and heals.
-
-The first thread only talks to the core, so a store that hangs does not look like a dead archiver.
-"""
+"""The tier's threads in the archiver: every node checks the id, and the leader stores and heals."""
 
 from __future__ import annotations
 
 import contextlib
 import itertools
-import logging
 import math
 import sqlite3
-import threading
 import time
-from collections.abc import Callable
 from typing import NamedTuple, NoReturn
 
 from quorepo.cluster.backup.archive.core_feed import now_ms
 from quorepo.cluster.backup.archive.faults import ArchiveRefused, ArchiveUnusable
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
+from quorepo.cluster.backup.archiver.repeated_tasks import RepeatedTasks
+from quorepo.cluster.state.machine import load_position
 from quorepo.cluster.state.tier_lookups import Tier, tier_of
 from quorepo.cluster.tier.cached_disk import StoreFails
 from quorepo.cluster.tier.checking import Check, Lost, forget_unneeded
@@ -27,12 +23,10 @@ from quorepo.internal.v1 import archiver_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import described
 from quorepo.storage.errors import QuorepoError
-from quorepo.storage.logs import fields
-
-log = logging.getLogger(__name__)
 
 _TICK_S = 1.0
 _RETRY_S_MAX = 5.0
+_SILENT_MS_MAX = 10_000  # health takes 30 seconds of silence for a dead archiver
 _ID_INTERVAL_S = _PEERS_INTERVAL_S = 30.0
 _CHECK_INTERVAL_S = 86_400.0
 _LOST_PAUSE_S_MIN, _LOST_PAUSE_FACTOR = 30.0, 20  # a node or the backup may bring lost files back
@@ -56,7 +50,10 @@ class TierTasks:
         self._node, self._stores, self._layout = node, stores, layout
         self._uploader = Uploader(node, stores, layout)
         self._role: _Role | None = None  # None: it must leave the store alone
-        self._problems: dict[str, archiver_pb2.ArchiverProblem] = {}
+        self.threads = RepeatedTasks("the tier", lambda error, _: _problem_of(error), _RETRY_S_MAX)
+        self._tier: Tier | None = None
+        self._read_at = -1  # the applied index of `_tier`
+        self._heard = archiver_pb2.CoreTier()  # what the core knows of this process
         self._own_limit = self._lowest_limit = backlog_bytes_max
         self._reached_ms = 0
         self._id_due_at = self._peers_due_at = self._check_due_at = -math.inf
@@ -65,31 +62,37 @@ class TierTasks:
         self._checked: archiver_pb2.TierCheck | None = None
         self._lost: Lost = {}  # only the thread of `check` changes it
         self._lost_due_at = -math.inf
-        self._suspects: set[tuple[str, int]] = set()  # of the core's loads
-        self._examined: set[tuple[str, int]] = set()
+        self._examined: set[tuple[str, int]] = set()  # of the suspects of the core's loads
 
     def run(self) -> NoReturn:
         """Runs until the process is killed, which is safe at any moment."""
         for step in (self.reach, self.upload, self.check):
-            name = f"tier {step.__name__}"
-            threading.Thread(target=self._repeat, args=(step,), name=name, daemon=True).start()
+            self.threads.spawn(f"tier {step.__name__}", step)
         while True:
-            self.attempt(self.look)
-            with contextlib.suppress(CoreAway):  # the next tick repeats it
-                self._node.report_tier(self.report())
+            self.tick()
             time.sleep(_TICK_S)
 
-    def look(self) -> bool:
+    def tick(self) -> None:
+        """An idle node answers one call for it, and no thread reads the state."""
+        self.threads.attempt("tier look", self._look)
+        self.threads.wake()
+        report = self.report()
+        if report != self._heard.report or self._heard.silent_ms >= _SILENT_MS_MAX:
+            with contextlib.suppress(CoreAway):  # the next tick repeats it
+                self._node.report_tier(report)
+
+    def _look(self) -> None:
         """Learns this node's role. A superseded cluster has none."""
         status = self._node.status()
-        self._suspects = set(status.tier.suspects.items())
+        self._heard = status.tier
         own = next((one for one in status.groups if one.group == self._layout.group), None)
         if own is None or status.condition.superseded_by or status.condition.awaits_archive:
             self._role = None
-        else:
-            tier, term = self._node.read(own.group, tier_of), own.term * (own.role == "leader")
-            self._role = tier and _Role(tier, status.cluster_id, term)
-        return False
+            return
+        if own.applied_index != self._read_at:
+            self._read_at, self._tier = self._node.read(own.group, _index_and_tier)
+        term = own.term * (own.role == "leader")
+        self._role = self._tier and _Role(self._tier, status.cluster_id, term)
 
     def reach(self) -> bool:
         """Rule S4 on every node: it registers a new cluster, and shows a wrong URL or key early."""
@@ -105,6 +108,8 @@ class TierTasks:
 
     def upload(self) -> bool:
         if not (role := self._role) or not role.leading_term:
+            return False
+        if not role.tier.backlog_files and self._uploader.is_idle:
             return False
         if role.tier.new_bytes and time.monotonic() >= self._peers_due_at:
             # The node with the smallest disk is the first to refuse pushes.
@@ -140,7 +145,7 @@ class TierTasks:
 
     def _follow_losses(self, role: _Role) -> None:
         """On every node: examines at once the files that a load missed, and later the lost ones."""
-        lost, suspects, began = self._lost, self._suspects, time.monotonic()
+        lost, suspects, began = self._lost, set(self._heard.suspects.items()), time.monotonic()
         if shown := list(itertools.islice(lost, _LOST_MAX)):
             self._node.read(self._layout.group, lambda state: forget_unneeded(state, lost, shown))
         if new := {bytes.fromhex(name) for name, _ in suspects - self._examined} - lost.keys():
@@ -155,7 +160,7 @@ class TierTasks:
 
     def report(self) -> archiver_pb2.TierReport:
         checked, role, lost = self._checked, self._role, self._lost.copy()
-        problems = {one.what: one for one in list(self._problems.values())}  # tasks share causes
+        problems = {one.what: one for one in self.threads.problems()}  # tasks share causes
         report = archiver_pb2.TierReport(
             problems=problems.values(),
             reached_ms=self._reached_ms,
@@ -176,33 +181,10 @@ class TierTasks:
                 report.check.lost.add(name=name, repository_ids=holders)
         return report
 
-    def _repeat(self, step: Callable[[], bool]) -> None:
-        pause_s = _TICK_S
-        while True:
-            if not self.attempt(step):
-                has_failed = step.__name__ in self._problems
-                pause_s = min(2 * pause_s, _RETRY_S_MAX) if has_failed else _TICK_S
-                time.sleep(pause_s)
 
-    def attempt(self, step: Callable[[], bool]) -> bool:
-        """Keeps a step's problem until the step succeeds."""
-        name = step.__name__
-        try:
-            has_more = step()
-        except CoreAway as error:
-            log.debug("the tier waits", extra=fields(task=name, error=str(error)))
-            return False
-        except Exception as error:  # a thread that ended would stop the tier unseen
-            problem, before = _problem_of(error), self._problems.get(name)
-            if before is None or before.what != problem.what:
-                is_bug = not isinstance(error, QuorepoError | OSError | sqlite3.Error)
-                told = fields(task=name, error=problem.detail)
-                log.error("the tier fails", extra=told, exc_info=is_bug)
-            self._problems[name] = problem
-            return False
-        if self._problems.pop(name, None):
-            log.info("the tier's problem has ended", extra=fields(task=name))
-        return has_more
+def _index_and_tier(state: sqlite3.Connection) -> tuple[int, Tier | None]:
+    """The index comes first, so that the tier is no older."""
+    return load_position(state).applied_index, tier_of(state)
 
 
 def _problem_of(error: Exception) -> archiver_pb2.ArchiverProblem:

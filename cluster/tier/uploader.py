@@ -30,6 +30,11 @@ class Uploader:
         self._failure: StoreFails | None = None  # of the last attempt
         self._untold: log_pb2.Stored | None = None  # a full or lost leader could not commit it
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether a step on an empty backlog would change nothing."""
+        return not (self._untold or self._postponed or self.stuck)
+
     def step(self, cluster_id: str, backlog_bytes_max: int) -> bool:
         """Stores one batch, and returns whether there was one. Raises StoreFails, CoreAway."""
         node, group = self._node, self._layout.group

@@ -55,7 +55,7 @@ def _run() -> int:
         if archiver.leads_directory():
             schedule.step(archiver.archive())
 
-    archiver.spawn("trial", verify)
+    archiver.threads.spawn("trial", verify)
     archiver.run()
 
 

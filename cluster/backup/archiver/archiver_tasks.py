@@ -1,18 +1,13 @@
-"""The archiver's threads: two for each group, and one that surveys the archive.
-
-The main thread only talks to the core, so a store that hangs does not look like a dead archiver.
-A task that fails is repeated, and its problem is reported until it succeeds.
-"""
+"""The archiver's threads: two for each group, and one that surveys the archive."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence, Set
 from typing import NoReturn
 
 from quorepo.cluster.backup.archive.bases import OpenTier
@@ -29,16 +24,13 @@ from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
 from quorepo.cluster.backup.archiver.led_group import LedGroup, PacksLost, StoredFilesLost
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
+from quorepo.cluster.backup.archiver.repeated_tasks import RepeatedTasks
 from quorepo.cluster.backup.archiver.trial_schedule import NoVerdict
 from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.internal.v1 import archiver_pb2
-from quorepo.storage.errors import QuorepoError
-from quorepo.storage.logs import fields
-
-log = logging.getLogger(__name__)
 
 _TICK_S_MIN, _TICK_S_MAX = 0.05, 1.0
-_RETRY_S_MIN, _RETRY_S_MAX = 0.25, 30.0
+_CORE_RETRY_S, _RETRY_S_MAX = 0.25, 30.0
 _SHARING_INTERVAL_S = 300.0
 
 _INTERVAL_S = 60.0
@@ -62,32 +54,26 @@ class Archiver:
         self._surveyor: Surveyor | None = None
         self._survey: archiver_pb2.ArchiveSurvey | None = None
         self._shared: dict[int, tuple[str, float]] = {}  # the leader's base, and when it was seen
-        self._problems: dict[str, archiver_pb2.ArchiverProblem] = {}
         self._reported: archiver_pb2.ArchiverReport | None = None
         self._opening, self._reporting = threading.Lock(), threading.Lock()
-        self._alarms: list[threading.Event] = []
+        self.threads = RepeatedTasks(
+            "the backup", self._problem, _RETRY_S_MAX, urges=self._urges, after_step=self._report
+        )
 
     def run(self) -> NoReturn:
         """Runs until the process is killed, which is safe at any moment."""
         self._node.clear_scratch()
         for group in self._groups:
-            self.spawn(f"log {group}", functools.partial(self._upload, group))
-            self.spawn(f"bases {group}", functools.partial(self._keep_restorable, group))
-        self.spawn("survey", self._look)
+            self.threads.spawn(f"log {group}", functools.partial(self._upload, group))
+            self.threads.spawn(f"bases {group}", functools.partial(self._keep_restorable, group))
+        self.threads.spawn("survey", self._look)
         tick_s = min(max(self._config.segment_interval_s, _TICK_S_MIN), _TICK_S_MAX)
         while True:
             self.view = self._ask_core(tick_s)
             if not self.view.has_report:  # the core has restarted
                 self._reported = None
             self._report()
-            for alarm in self._alarms:
-                alarm.set()
-
-    def spawn(self, name: str, step: Callable[[], None]) -> None:
-        """Calls `step` on a thread of its own, about once a second."""
-        self._alarms.append(alarm := threading.Event())
-        arguments = (name, step, alarm)
-        threading.Thread(target=self._repeat, args=arguments, name=name, daemon=True).start()
+            self.threads.wake()
 
     def archive(self) -> Archive:
         """Opens the archive at the first call that succeeds."""
@@ -110,7 +96,7 @@ class Archiver:
             try:
                 return self._node.wait(timeout_s)
             except CoreAway:  # it starts, or has no cluster yet
-                time.sleep(_RETRY_S_MIN)
+                time.sleep(_CORE_RETRY_S)
 
     # ---- the tasks
 
@@ -178,21 +164,6 @@ class Archiver:
 
     # ---- failures and reports
 
-    def _repeat(self, name: str, step: Callable[[], None], alarm: threading.Event) -> None:
-        pause_s = 0.0
-        while True:
-            urges = self._urges()
-            has_failed = not self._attempt(name, step)
-            pause_s = min(max(2 * pause_s, _RETRY_S_MIN), _RETRY_S_MAX) if has_failed else 0.0
-            self._report()
-            again_at = time.monotonic() + pause_s
-            while alarm.wait():
-                alarm.clear()
-                if self._urges() - urges:
-                    pause_s = 0.0
-                if not pause_s or time.monotonic() >= again_at:
-                    break
-
     def _urges(self) -> set[object]:
         """What ends the pause after a failure when it is new."""
         groups = self.view.groups.items()
@@ -202,31 +173,17 @@ class Archiver:
             *(wish.id for wish in self.view.wishes if wish.archive),
         }
 
-    def _attempt(self, name: str, step: Callable[[], None]) -> bool:
-        wishes = [wish.id for wish in self.view.wishes if wish.archive]
-        try:
-            step()
-        except CoreAway as error:
-            log.debug("the backup waits", extra=fields(task=name, error=str(error)))
-        except Exception as error:  # a thread that ended would stop the backup unseen
-            problem, before = _problem_of(error, self.view.url), self._problems.get(name)
-            if isinstance(error, ArchiveRefused | ArchiveUnusable | PacksLost):
-                problem.refused.extend(wishes)
-            if before is None or before.what != problem.what:
-                is_bug = not isinstance(error, QuorepoError | OSError)
-                details = fields(task=name, error=str(error))
-                log.error("the backup fails", extra=details, exc_info=is_bug)
-            self._problems[name] = problem
-        else:
-            if self._problems.pop(name, None):
-                log.info("the backup's problem has ended", extra=fields(task=name))
-        return name not in self._problems
+    def _problem(self, error: Exception, urges: Set[object]) -> archiver_pb2.ArchiverProblem:
+        problem = _problem_of(error, self.view.url)
+        if isinstance(error, ArchiveRefused | ArchiveUnusable | PacksLost):
+            problem.refused.extend(wish.id for wish in self.view.wishes if wish.id in urges)
+        return problem
 
     def _report(self) -> None:
         with self._reporting, contextlib.suppress(CoreAway):  # the next tick repeats it
             report = archiver_pb2.ArchiverReport(
                 survey=self._survey if self.leads_directory() else None,
-                problems=list(self._problems.values()),
+                problems=self.threads.problems(),
                 written_bytes=self._timeline.archive.written_bytes if self._timeline else 0,
                 key_id=self._timeline.archive.sealer.key_id if self._timeline else "",
             )

@@ -14,8 +14,13 @@ import os
 import time
 
 from quorepo.cluster.state import access_lookups, caller_lookups
-from quorepo.cluster.state.access_schema import BINDING, MIRROR, WEBHOOK, WEBHOOK_SKIP
-from quorepo.cluster.state.outside_schema import OUTSIDE_LEVEL
+from quorepo.cluster.state.access_schema import (
+    BINDING,
+    MIRROR,
+    OUTSIDE_LEVEL,
+    WEBHOOK,
+    WEBHOOK_SKIP,
+)
 from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1.access_pb2 import (
     AccessResult,

@@ -13,7 +13,7 @@ import logging
 import time
 
 from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.outside_schema import OUTSIDE_LEVEL
+from quorepo.cluster.state.access_schema import OUTSIDE_LEVEL
 from quorepo.internal.v1.access_pb2 import SetIssuer
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.key_sets import discovered_keys

@@ -8,9 +8,8 @@ import shlex
 
 import msgspec
 
-from quorepo.cluster.state.access_schema import MIRROR, MIRROR_ASKED
+from quorepo.cluster.state.access_schema import MIRROR, MIRROR_ASKED, OUTSIDE_LEVEL
 from quorepo.cluster.state.mirror_lookups import mirrors_below
-from quorepo.cluster.state.outside_schema import OUTSIDE_LEVEL
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.config.sections import ImportsSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges

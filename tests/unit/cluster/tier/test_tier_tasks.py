@@ -45,7 +45,12 @@ class TierNode(Node):
         )
 
     def status(self, *, with_peers=False):
-        return self.told
+        self.told.groups[0].applied_index = self.read_index(1)
+        return core_pb2.CoreStatus.FromString(self.told.SerializeToString())
+
+    def report_tier(self, report):
+        self.told.tier.report.CopyFrom(report)
+        self.told.tier.silent_ms = 0
 
     def propose(self, group, command):
         return result_of(self.machine.apply(command.stored))
@@ -69,8 +74,9 @@ class TierNode(Node):
 
     def run(self, *names):
         """Runs each task until it rests, and returns the causes of the problems."""
-        for name in ("look", *(names or ("reach", "upload", "check"))):
-            while self.tasks.attempt(getattr(self.tasks, name)):
+        self.tasks.tick()
+        for name in names or ("reach", "upload", "check"):
+            while self.tasks.threads.attempt(name, getattr(self.tasks, name)):
                 pass
         return "; ".join(problem.what for problem in self.tasks.report().problems)
 
@@ -162,6 +168,24 @@ def spoil_uploads(monkeypatch, spoil, folder="tier", times=1):
 
     monkeypatch.setattr(Bucket, "create", spoiling)
     return left
+
+
+def test_an_idle_archiver_reads_no_state_and_reports_only_to_end_a_silence(node, monkeypatch):
+    node.push()
+    node.enable().run()
+    node.run()
+    monkeypatch.setattr(node, "read", reads := mock.Mock(wraps=node.read))
+    monkeypatch.setattr(node, "report_tier", reports := mock.Mock(wraps=node.report_tier))
+    node.run()
+    assert (reads.call_count, reports.call_count) == (0, 0)
+    node.told.tier.silent_ms = 10_000
+    node.run()
+    node.told.ClearField("tier")  # the core has restarted
+    node.run()
+    assert (reads.call_count, reports.call_count) == (0, 2)
+    name = node.push()
+    node.run()
+    assert name in node.stored()
 
 
 # ---- storing
