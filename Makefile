@@ -142,6 +142,7 @@ generate: $(VENV)/.dev
 	$(call page,cli.reference,cli.md)
 	$(call page,config_reference,configuration.md)
 	$(call page,metrics_reference,metrics.md)
+	cp deploy/prometheus/*.yml deploy/grafana/*.json deploy/helm/quorepo/files/
 
 clean:
 	rm -rf build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache
