@@ -3,6 +3,10 @@
 # Members of the cluster, at least 3. Change the number with `helm upgrade`, never with `kubectl scale`.
 replicas: 3
 
+# For a second site: the peer addresses (HOST:7423) of members elsewhere. The pods then found no
+# cluster and wait for `quorepo node add`, and one replica is enough.
+join: []
+
 # No image is published: build deploy/Dockerfile and push the image to your registry.
 image:
   repository: quorepo
@@ -108,6 +112,8 @@ networkPolicy:
   enabled: true
   clientsFrom: []
   metricsFrom: []
+  # The nodes of the other site, which need every port. Empty: nobody.
+  otherSite: []
 
 monitoring:
   # The name of the scrape job; it must begin with "quorepo". Default: quorepo-NAMESPACE-RELEASE.
@@ -146,3 +152,25 @@ podSecurityContext:
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
+
+# A CronJob runs `quorepo backup expire` and `quorepo tier expire`, for the stores that `config` names.
+expire:
+  enabled: false
+  schedule: "17 3 * * *"
+  keep: 30d  # how far back a restore must reach
+  # Credentials that may delete: a Secret like credentialsSecret, or the job's own service account.
+  credentialsSecret: ""
+  serviceAccount:
+    annotations: {}
+  resources:
+    requests:
+      cpu: 100m
+      memory: 256Mi
+
+# One command on the volume of a held pod. Only for `helm template`; never put these into a release.
+maintenance:
+  pod: ""
+  command: ""  # the words after `quorepo`
+  exportClaim: ""  # an existing claim, mounted at /export
+  # The held pod has reserved its share of the machine already, so a request here may not fit.
+  resources: {}

@@ -20,11 +20,15 @@ A value in TOML. Helm holds every number as a float, and toToml would write 2147
 node:
   data_dir: /var/lib/quorepo/data
 cluster:
+  {{- if .Values.join }}
+  join: {{ toJson .Values.join }}
+  {{- else }}
   bootstrap_expect: 3
   join:
     {{- range until 3 }}
     - {{ include "quorepo.fullname" $ }}-{{ . }}.{{ include "quorepo.peersHost" $ }}:7423
     {{- end }}
+  {{- end }}
   bootstrap_secret_file: /etc/quorepo/secrets/bootstrap-secret
   # kubernetes_record: {{ include "quorepo.fullname" . }}-cluster
   tls:

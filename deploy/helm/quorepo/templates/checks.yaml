@@ -1,6 +1,9 @@
 {{- /* Refusals that values.schema.json cannot express or explain. */ -}}
-{{- if lt (int .Values.replicas) 3 }}
+{{- if and (not .Values.join) (lt (int .Values.replicas) 3) }}
 {{- fail (printf "replicas is %d, and must be at least 3: the pods 0, 1 and 2 found the cluster, and fewer than three members survive no failure" (int .Values.replicas)) }}
+{{- end }}
+{{- if lt (int .Values.replicas) 1 }}
+{{- fail "replicas must be at least 1" }}
 {{- end }}
 
 {{- with .Values.tls }}

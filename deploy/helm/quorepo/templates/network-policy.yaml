@@ -15,6 +15,9 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "quorepo.releaseLabels" . | nindent 14 }}
+    {{- with .Values.networkPolicy.otherSite }}
+    - from: {{ toJson . }}
+    {{- end }}
     - ports:
         - port: 7420
         - port: 7421

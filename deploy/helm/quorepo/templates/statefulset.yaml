@@ -41,6 +41,16 @@ spec:
             matchLabels:
               {{- include "quorepo.nodeLabels" $ | nindent 14 }}
         {{- end }}
+      # Waits while the ConfigMap {{ $name }}-hold has this pod's name as a key. See maintenance.yaml.
+      initContainers:
+        - name: hold
+          {{- include "quorepo.container" . | nindent 10 }}
+          args: [node, hold, /etc/quorepo/hold/$(POD)]
+          env:
+            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+          resources: {{ toJson .Values.resources }}
+          volumeMounts:
+            - {name: hold, mountPath: /etc/quorepo/hold, readOnly: true}
       containers:
         - name: quorepo
           {{- include "quorepo.container" . | nindent 10 }}
@@ -74,6 +84,7 @@ spec:
           volumeMounts:
             {{- include "quorepo.nodeMounts" . | nindent 12 }}
       volumes:
+        - {name: hold, configMap: {name: {{ $name }}-hold, optional: true}}
         {{- include "quorepo.nodeVolumes" . | nindent 8 }}
   # Kubernetes refuses every change here, so no label names a version. The claims outlive the pods.
   volumeClaimTemplates:
