@@ -18,10 +18,11 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from support.waiting import PATIENCE_S, eventually
 
+from kubernetes.node.network import SERVICE_RANGE
+
 ROOT = Path(__file__).parents[2]
 CHART = ROOT / "deploy/helm/quorepo"
 PROGRAMS = ROOT / "build/kubernetes/bin"
-SERVICE_RANGE = "10.96.0.0/16"
 
 
 def need_programs() -> None:
@@ -33,7 +34,7 @@ class ControlPlane:
     """Use as a context manager. The servers listen on loopback.
 
     Args:
-        controllers: those of kube-controller-manager that run. With none it is not started.
+        controllers: those that run, beside the scheduler. With none, only the API server runs.
         enter: the words before each command line that take it into a network namespace.
     """
 
@@ -51,7 +52,7 @@ class ControlPlane:
             "KUBECONFIG": str(folder / "kubeconfig"),
         }
         self._controllers = controllers
-        self._enter = list(enter)
+        self.enter = list(enter)
         self._servers = contextlib.ExitStack()
 
     def __enter__(self) -> ControlPlane:
@@ -107,6 +108,7 @@ class ControlPlane:
             "--service-account-signing-key-file=accounts.key",
             "--allow-privileged",  # so that only Pod Security refuses such a pod
             "--enable-priority-and-fairness=false",
+            "--kubelet-preferred-address-types=InternalIP",
         )  # fmt: skip
 
         def ready() -> bool:
@@ -121,11 +123,15 @@ class ControlPlane:
                 "--leader-elect=false", f"--controllers={','.join(self._controllers)}",
                 f"--root-ca-file={self.certificate}", "--flex-volume-plugin-dir=plugins",
             )  # fmt: skip
+            self._start(
+                "kube-scheduler", "--kubeconfig=kubeconfig", "--secure-port=0",
+                "--leader-elect=false",
+            )  # fmt: skip
 
     def _start(self, program: str, *options: str) -> subprocess.Popen[bytes]:
         with (self.folder / f"{program}.log").open("ab") as log:
             server = subprocess.Popen(
-                [*self._enter, PROGRAMS / program, *options], cwd=self.folder,
+                [*self.enter, PROGRAMS / program, *options], cwd=self.folder,
                 env={**self.environment, "GOGC": "400"},  # memory for CPU time
                 stdin=subprocess.DEVNULL, stdout=log, stderr=log,
             )  # fmt: skip
@@ -137,7 +143,7 @@ class ControlPlane:
         self, *argv: str | Path, stdin: str = "", check: bool = True
     ) -> subprocess.CompletedProcess[str]:
         done = subprocess.run(
-            [*self._enter, *argv], input=stdin, env=self.environment, cwd=ROOT,
+            [*self.enter, *argv], input=stdin, env=self.environment, cwd=ROOT,
             capture_output=True, text=True, timeout=2 * PATIENCE_S, check=False,
         )  # fmt: skip
         assert not check or done.returncode == 0, f"{argv}\n{done.stdout}{done.stderr}"
