@@ -39,6 +39,11 @@ def _steps(text):
 
 def _run_step(machines, name, sign, command, shown):
     printed = run_shell(machines, name, command, CHECKOUT if sign == "#" else HOME)
-    pattern = ".*".join(re.escape(" ".join(part.split())) for part in shown.split("…"))
-    assert re.fullmatch(pattern, " ".join(printed.split())), f"{name}: {command}\n{printed}"
+    assert is_as_shown(printed, shown), f"{name}: {command}\n{printed}"
     return f"{name}{sign} {command}\n{printed}"
+
+
+def is_as_shown(printed, shown):
+    """In `shown`, an ellipsis stands for any text."""
+    pattern = ".*".join(re.escape(" ".join(part.split())) for part in shown.split("…"))
+    return re.fullmatch(pattern, " ".join(printed.split())) is not None
