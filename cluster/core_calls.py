@@ -1,8 +1,9 @@
-"""A faster transport than gRPC for the calls from edge to core that clients wait for.
+"""A faster transport than gRPC for the frequent calls from edge to core.
 
-Every request needs a read index or a proposal, and gRPC costs several times as much time and CPU
-for each (`bench.core_calls`). Owns the frames and both ends of the socket. It uses the requests,
-answers, servicer and errors of the gRPC service, and must not know what they mean.
+Every request needs a read index or a proposal, and even an idle edge keeps asking for the status.
+gRPC costs several times as much time and CPU for each (`bench.core_calls`). Owns the frames and
+both ends of the socket. It uses the requests, answers, servicer and errors of the gRPC service, and
+must not know what they mean.
 
     frame    bytes that follow u32, number of the call u32, kind u8, body
     kind     of a question: which of METHODS; of an answer: 0, or the gRPC status code of an error,
@@ -46,6 +47,7 @@ METHODS: Final = (
     ("ProposeMany", core_pb2.ProposeManyRequest, core_pb2.ProposeManyResponse),
     ("ReplicateLfsFiles", core_pb2.ReplicateLfsFilesRequest, core_pb2.ReplicateLfsResponse),
     ("ReplicateLfsUpload", core_pb2.ReplicateLfsUploadRequest, core_pb2.ReplicateLfsResponse),
+    ("GetStatus", core_pb2.CoreStatusRequest, core_pb2.CoreStatus),
 )
 _NUMBERS: Final[dict[type, int]] = {asked: number for number, (_, asked, _) in enumerate(METHODS)}
 

@@ -362,11 +362,11 @@ class CoreClient:
         """
 
         async def call(deadline: _Deadline) -> core_pb2.CoreStatus:
-            answer: core_pb2.CoreStatus = await self._stub.GetStatus(
+            answer: core_pb2.CoreStatus = await self._calls.call(
                 core_pb2.CoreStatusRequest(
                     this_node_only=this_node_only, file_user=file_user, backup_wish=backup_wish
                 ),
-                timeout=deadline.left_s(),
+                deadline.left_s(),
             )
             return answer
 

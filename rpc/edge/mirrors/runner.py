@@ -109,6 +109,7 @@ class MirrorRunner:
         self._waits: dict[bytes, bool] = {}  # by the mirror's digest
         self._counters: dict[str, int] = {}
         self._applied: dict[int, int] = {}
+        self._change_number: int | None = None  # when `_applied` was read
         self._reviewed = self._swept = -math.inf
         self._followed: list[Mirror] = []
         self._turns: dict[bytes, _Turn] = {}  # by the mirror's digest
@@ -169,7 +170,9 @@ class MirrorRunner:
         return mirrors
 
     async def _look(self) -> None:
-        applied = await self.reads.applied()
+        change_number = self.reads.change_number
+        is_same = change_number is not None and change_number == self._change_number
+        applied = self._applied if is_same else await self.reads.applied()
         has_changed = applied[GROUP_DIRECTORY] != self._applied.get(GROUP_DIRECTORY)
         if has_changed:
             self._mirrors = await self.directory.many_rows(
@@ -188,7 +191,7 @@ class MirrorRunner:
             self._reviewed = time.monotonic()
         elif has_changed:
             await self._review(self._waits)
-        self._applied = applied
+        self._applied, self._change_number = applied, change_number
 
     async def _review(self, known: dict[bytes, bool]) -> None:
         waits, troubled = {}, []

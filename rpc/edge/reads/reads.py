@@ -91,6 +91,7 @@ class Reads:
         self.loads = loads
         self._tasks = tasks
         self.changes = changes
+        self._without_tier_at: int | None = None  # a `change_number`
         self.groups = sorted(layouts)
         self._readers = readers = {group: StateReader(layouts[group]) for group in layouts}
         self.forks = Forks(readers)
@@ -149,7 +150,25 @@ class Reads:
 
     async def has_tier(self) -> bool:
         """Whether this node's state has a tier. Raises Unavailable if there is no state yet."""
-        return await self.in_group(GROUP_STORAGE, tier_of) is not None
+        seen = self.change_number
+        if seen is not None and seen == self._without_tier_at:
+            return False
+        if await asyncio.to_thread(self._readers[GROUP_STORAGE].read, tier_of):
+            return True
+        self._without_tier_at = seen
+        return False
+
+    @property
+    def change_number(self) -> int | None:
+        """Stays the same only while this node's states do. None: that is not known."""
+        return None if self.changes is None else self.changes.number
+
+    async def rest(self, interval_s: float, *, unchanged_since: int | None) -> None:
+        """The pause of a loop. A loop that found nothing to do passes the `change_number` from
+        before its look, and then rests until the states have changed."""
+        await asyncio.sleep(interval_s)
+        while unchanged_since is not None and unchanged_since == self.change_number:  # noqa: ASYNC110
+            await asyncio.sleep(interval_s)
 
     def layout(self, group: int) -> GroupLayout:
         """Where a group's files lie on this node."""

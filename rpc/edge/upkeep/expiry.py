@@ -33,6 +33,7 @@ _INTERVAL_S_MAX = 30.0  # after failures; a clock that is ahead must not fill th
 _HELD_S = 60.0  # until the ends that a rule holds back are judged again
 _AT_ONCE = 32  # deletions that arrive together share their syncs
 _START = (0, "")
+_NEVER_MS = 2**63 - 1
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -51,11 +52,16 @@ class Expiry:
 
     async def run(self) -> None:
         """Runs for ever."""
-        pause_s = _INTERVAL_S
+        pause_s, idle_since = _INTERVAL_S, None
         while True:
-            await asyncio.sleep(pause_s)
+            await self.reads.rest(pause_s, unchanged_since=idle_since)
+            seen, idle_since = self.reads.change_number, None
             try:
-                await self.delete_due()
+                if await self._due(_NEVER_MS, _START, 1):
+                    await self.delete_due()
+                else:
+                    self.metrics.end_overdue.set(0)
+                    idle_since = seen
                 pause_s = _INTERVAL_S
             except QuorepoError as error:
                 pause_s = min(2 * pause_s, _INTERVAL_S_MAX)

@@ -72,8 +72,11 @@ class Dispatch:
     async def run(self) -> None:
         """Runs for ever."""
         while True:
+            seen, idle_since = self._reads.change_number, None
             try:
-                if await self._should_deliver():
+                if not await self._has_webhooks():
+                    self.stuck, idle_since = [], seen
+                elif await self._should_deliver():
                     await self._deliver()
             except* FatalError:
                 raise
@@ -81,13 +84,13 @@ class Dispatch:
                 log.info("webhooks wait", extra=fields(why=str(errors.exceptions[0])))
             except* Exception:  # the saved cursors are a safe place to begin again
                 log.exception("webhooks begin again")
-            await asyncio.sleep(_LEAD_S)
+            await self._reads.rest(_LEAD_S, unchanged_since=idle_since)
+
+    async def _has_webhooks(self) -> bool:
+        return bool(await self._directory.many_rows(records.stored_rows, 1))
 
     async def _should_deliver(self) -> bool:
         directory = self._directory
-        if not await directory.many_rows(records.stored_rows, 1):
-            self.stuck = []
-            return False
         if time.monotonic() - self._judged >= _HEALTH_S:
             stuck = await directory.many_rows(records.stuck, directory.now_ms())
             if more := stuck[_STUCK_NAMED:]:
@@ -105,7 +108,7 @@ class Dispatch:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._read(tasks))
             tasks.create_task(self._keep_saving())
-            while await self._should_deliver():  # noqa: ASYNC110
+            while await self._has_webhooks() and await self._should_deliver():  # noqa: ASYNC110
                 await asyncio.sleep(_LEAD_S)
             raise Unavailable("this node does not deliver any more")
 
@@ -114,6 +117,7 @@ class Dispatch:
         seen: dict[int, int] = {}
         current: set[Outbox] = set()  # they have all that was applied at `seen`
         while True:
+            change_number = self._reads.change_number
             applied = await self._reads.applied()
             if applied != seen:
                 current.clear()
@@ -122,7 +126,8 @@ class Dispatch:
                 seen = applied
             behind = [box for box in self._outboxes.values() if box not in current and box.has_room]
             if not behind:
-                await asyncio.sleep(_POLL_S)
+                is_idle = current.issuperset(self._outboxes.values())  # none waits for room
+                await self._reads.rest(_POLL_S, unchanged_since=change_number if is_idle else None)
             behind.sort(key=lambda box: box.read_to)
             while behind:
                 start = behind[0].read_to
