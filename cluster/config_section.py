@@ -9,9 +9,15 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, ValidationInfo
 
 
 def _absolute(path: Path, info: ValidationInfo) -> Path:
-    """Relative paths are relative to the file that holds them, not to where the process started."""
+    """Relative paths are relative to the file that holds them, not to where the process started.
+
+    Links are resolved, except those of a Secret or ConfigMap of Kubernetes: they lead into a folder
+    `..TIME`, which the next update removes.
+    """
     base = (info.context or {}).get("base", Path.cwd())
-    return Path(base / path.expanduser()).resolve()
+    named = Path(base / path.expanduser()).absolute()
+    resolved = named.resolve()
+    return named if any(part.startswith("..") for part in resolved.parts) else resolved
 
 
 AbsolutePath = Annotated[Path, AfterValidator(_absolute)]

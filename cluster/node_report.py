@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from prometheus_client import CollectorRegistry, generate_latest
 
@@ -22,6 +22,9 @@ from quorepo.cluster.state.member_levels import Levels
 from quorepo.cluster.wrong_disk import WrongDisk
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
+
+# Twice the time for which the DNS of Kubernetes may give out a pod's former address.
+_FOUND_WITHIN_S = 60.0
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
@@ -44,6 +47,8 @@ class NodeReport:
     upkeep: ReplicaUpkeep | None = None
     fence: Fence | None = None
     registered: bool = False
+    unheard: Callable[[], Collection[str]] = tuple  # living members that do not reach this node
+    _awaits_members_until: float | None = None
 
     def describe(self) -> core_pb2.CoreStatus:
         """Everything but the groups."""
@@ -112,7 +117,19 @@ class NodeReport:
             return "draining" if leads else "drained"
         if self.upkeep is not None and self.upkeep.installs_snapshot():
             return "installing a snapshot"
-        return "serving" if self.registered and self._is_settled() else "catching-up"
+        is_whole = self.registered and self._is_settled() and self._was_found()
+        return "serving" if is_whole else "catching-up"
+
+    def _was_found(self) -> bool:
+        """Whether all living members have reached this node since it started, perhaps at a new IP
+        address. Until then, a rolling restart that stopped the leader would leave no majority.
+        A member that never calls must not keep this node from serving, so the wait is limited."""
+        now = time.monotonic()
+        if self._awaits_members_until is None:
+            self._awaits_members_until = now + _FOUND_WITHIN_S
+        if now < self._awaits_members_until and not self.unheard():
+            self._awaits_members_until = now
+        return now >= self._awaits_members_until
 
     def describe_replica(self, group: core_pb2.CoreGroupStatus) -> None:
         """Adds what this node alone knows of its replica."""

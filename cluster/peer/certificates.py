@@ -34,6 +34,7 @@ MEMBER_DNS_NAME = "member.quorepo"
 _BACKDATED = datetime.timedelta(days=1)
 _AUTHORITY_LIFETIME = datetime.timedelta(days=3650)
 NODE_LIFETIME = datetime.timedelta(days=397)
+_OF_VOLUME, _FOLDER_OF_VOLUME = 0o660, 0o2770
 _HANDED_OUT = 0o440  # mode of a secret that root lends to a service
 _PIPE_BYTES = 64 * 1024
 _USES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
@@ -276,6 +277,9 @@ def read_private(path: Path, key: str, section: str = "cluster.tls") -> bytes:
     """The content of a file that is a secret. Raises ConfigError, too, when others may read it."""
     content = _read(path, key, section)
     status = path.stat()
+    if status.st_uid == os.geteuid() and _is_opened_by_volume(path, status):
+        with contextlib.suppress(OSError):  # a read-only mount
+            path.chmod(0o600)
     if (step := way_to_privacy(path, status)) is not None:
         mode = stat.S_IMODE(status.st_mode)
         raise ConfigError(
@@ -290,14 +294,28 @@ def way_to_privacy(path: Path, status: os.stat_result) -> str | None:
 
     A file is private if only its owner may read it, or if root hands it out with mode 0440:
     Kubernetes gives a secret to the group of the pod (fsGroup), systemd a credential to the service
-    by an ACL that shows as the group's bit, and the node can change neither.
+    by an ACL that shows as the group's bit, and the node can change neither. The mode that
+    fsGroup gives to the files of a volume passes too, or the node would not survive a remount.
     """
     mode = stat.S_IMODE(status.st_mode)
     if not mode & 0o077 or (mode == _HANDED_OUT and status.st_uid == 0):
         return None
+    if _is_opened_by_volume(path, status):
+        return None
     if status.st_uid == 0 and os.geteuid() != 0:
         return f"chmod 440 {path} as root; of a Kubernetes volume: defaultMode: 0440"
     return f"chmod 600 {path}"
+
+
+def _is_opened_by_volume(path: Path, status: os.stat_result) -> bool:
+    """Kubernetes gives a volume to the pod's fsGroup: it adds 0660 to each file, and 2770 to each
+    folder. The files are the node's, or root's if a restore of the volume wrote them."""
+    if stat.S_IMODE(status.st_mode) != _OF_VOLUME or status.st_uid not in (0, os.geteuid()):
+        return False
+    folder = path.parent.stat()
+    is_shared = folder.st_mode & _FOLDER_OF_VOLUME == _FOLDER_OF_VOLUME
+    is_our_group = status.st_gid in (os.getegid(), *os.getgroups())
+    return is_shared and is_our_group and folder.st_gid == status.st_gid
 
 
 def read_certificates(

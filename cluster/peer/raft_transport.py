@@ -236,6 +236,11 @@ class PeerTransport:
         """The replica ids of members that this node calls in vain."""
         return {r for r, link in self._links.items() if r in self._members and not link.is_up}
 
+    def unheard(self) -> set[str]:
+        """The replica ids of members that answer this node's call, but do not call it."""
+        links = self._links.items()
+        return {r for r, link in links if r in self._members and link.is_up} - self._incoming.keys()
+
     def tell(self, replica_id: str, address: str) -> None:
         """The replica was found to listen at `address`."""
         if (link := self._links.get(replica_id)) is not None:

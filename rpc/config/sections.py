@@ -30,6 +30,20 @@ class NodeSection(Section):
     pid_file: AbsolutePath | None = Field(
         None, description="File that names the node's supervisor while it runs; outside data_dir."
     )
+    stop_delay_s: float = Field(
+        default=0.0,
+        ge=0,
+        le=3600,
+        description="How long the node goes on serving after SIGTERM while it says that it is not "
+        "ready. Behind a load balancer, set it above the time that the balancer needs to notice.",
+    )
+    stop_timeout_s: float = Field(
+        default=60.0,
+        ge=0,
+        le=86400,
+        description="How long a stopping node then waits for running pushes and other writes. "
+        "The service manager must allow both times and 30 s more before it kills the node.",
+    )
 
 
 class AuthSection(Section):

@@ -1,8 +1,9 @@
 """Entry point of the edge process: `python -m quorepo.rpc.node.edge_main --config F --runtime-dir
 R`.
 
-Owns which servers the edge has and in which order they start and stop. One event loop serves git
-over HTTP, the public gRPC API and /metrics; packs are checked and built in worker processes.
+Owns which servers the edge has and in which order they start (edge_stop.py stops them).
+One event loop serves git over HTTP, the public gRPC API and /metrics; packs are checked and built
+in worker processes.
 """
 
 from __future__ import annotations
@@ -22,15 +23,10 @@ from quorepo.storage.process import run_child
 
 if TYPE_CHECKING:
     from quorepo.cluster.state.changes import Changes
-    from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
-    from quorepo.rpc.edge.ssh.ssh_server import SshServer
     from quorepo.rpc.edge.wiring import Edge
 
 
 log = logging.getLogger(__name__)
-
-_DRAIN_TIMEOUT_S = 10.0
-_GRPC_GRACE_S = 2.0
 
 
 async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) -> int:
@@ -42,17 +38,19 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
     from quorepo.rpc.edge.config_watch import ConfigWatch
     from quorepo.rpc.edge.http.http_server import start_server
     from quorepo.rpc.edge.wiring import open_edge
+    from quorepo.rpc.node.edge_stop import EdgeStop
     from quorepo.storage.garbage import freeze_imports
     from quorepo.storage.logs import fields
 
     config = load_config(config_path)
     start_logging("edge", config.node.name, config.log)
     file_users = load_users(config.auth.tokens_file)
-    stop = asyncio.Event()
+    stop, failed = asyncio.Event(), asyncio.Event()
     failures: list[FatalError] = []
 
     def fail(error: FatalError) -> None:
         failures.append(error)
+        failed.set()
         stop.set()
 
     loop = asyncio.get_running_loop()
@@ -88,17 +86,18 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
         )
         await stop.wait()
         log.info("edge is stopping")
-        edge.stopping.set()
+        servers = EdgeStop(edge, http, grpc_server, ssh)
+        await servers.finish_writes(failed)
         for caretaker in caretakers:
             caretaker.cancel()
-        await _stop_serving(edge, http, grpc_server, ssh)
+        await servers.close()
     if failures:
         raise failures[0]
     return 0
 
 
 def _look_after(stack: contextlib.AsyncExitStack, edge: Edge) -> list[asyncio.Task[None]]:
-    """Starts the edge's own work. Returns the work that ends before the requests do."""
+    """Starts the edge's own work. Returns the work that ends before the last reads do."""
     _in_background(stack, edge.reads.let_removed_packs_go(), "removed packs")
     _in_background(stack, edge.fetches.drop_purged_answers(), "purged answers")
     _in_background(stack, edge.users_file.watch(), "file of users")
@@ -140,33 +139,6 @@ async def _cancel(task: asyncio.Task[None]) -> None:
     task.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await task
-
-
-async def _stop_serving(
-    edge: Edge, http: object, grpc_server: GrpcServer, ssh: SshServer | None
-) -> None:
-    """Stops all listeners at once, and lets running requests finish."""
-
-    async def stop_api() -> None:
-        await grpc_server.stop(_GRPC_GRACE_S)
-        await edge.imports.close()
-
-    async with asyncio.TaskGroup() as group:
-        group.create_task(_stop_http(http))
-        group.create_task(stop_api())
-        if ssh is not None:
-            group.create_task(ssh.stop(_DRAIN_TIMEOUT_S))
-        group.create_task(edge.tasks.drain(_DRAIN_TIMEOUT_S))
-
-
-async def _stop_http(runner: object) -> None:
-    """Closes the listening sockets, then waits for the requests that are being served."""
-    from aiohttp import web
-
-    assert isinstance(runner, web.AppRunner)
-    for site in list(runner.sites):
-        await site.stop()
-    await runner.cleanup()
 
 
 def _run() -> int:

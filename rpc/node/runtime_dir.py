@@ -65,7 +65,7 @@ def _is_private_folder(path: Path) -> bool:
     return (
         stat.S_ISDIR(status.st_mode)  # not a symlink
         and status.st_uid == os.getuid()
-        and stat.S_IMODE(status.st_mode) == 0o700
+        and status.st_mode & 0o777 == 0o700  # in a volume with fsGroup it inherits the setgid bit
     )
 
 

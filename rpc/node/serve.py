@@ -100,7 +100,8 @@ def _serve(config_argument: str) -> int:
         os.environ[FOLDER_VARIABLE] = str(runtime_dir)  # for all processes of the node
         offer_samples("supervisor")
         changes = stack.enter_context(_shared_file())
-        children = node_children(path, runtime_dir, changes.fileno())
+        finish_s = config.node.stop_delay_s + config.node.stop_timeout_s
+        children = node_children(path, runtime_dir, changes.fileno(), finish_s)
         if config.backup.url or config.tier.url:
             children += (archiver_child(path, runtime_dir),)
         code = asyncio.run(Supervisor(children).run())

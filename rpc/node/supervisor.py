@@ -41,6 +41,7 @@ class ChildSpec:
     argv: tuple[str, ...]
     descriptors: tuple[int, ...] = ()  # that it inherits
     expendable: bool = False  # the node neither ends with it nor waits for it
+    finish_s: float = 0.0  # how long it may go on with its work after SIGTERM, before it ends
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -62,7 +63,9 @@ class RestartPolicy:
         return min(previous_s * 2, self.backoff_s_max)
 
 
-def node_children(config: Path, runtime_dir: Path, changes: int) -> tuple[ChildSpec, ...]:
+def node_children(
+    config: Path, runtime_dir: Path, changes: int, edge_finish_s: float = 0.0
+) -> tuple[ChildSpec, ...]:
     """The processes of one node, in the order in which they start; they stop in reverse.
 
     `changes`: the descriptor of a file for both (cluster/state/changes.py).
@@ -77,7 +80,7 @@ def node_children(config: Path, runtime_dir: Path, changes: int) -> tuple[ChildS
         module = f"quorepo.rpc.node.{name}_main"
         return ChildSpec(name, (sys.executable, "-P", "-m", module, *arguments), (changes,))
 
-    return (child("core"), child("edge"))
+    return (child("core"), dataclasses.replace(child("edge"), finish_s=edge_finish_s))
 
 
 def archiver_child(config: Path, runtime_dir: Path) -> ChildSpec:
@@ -211,7 +214,7 @@ class Supervisor:
         hurry = asyncio.create_task(self._kill_now.wait())
         await asyncio.wait(
             (ended, hurry),
-            timeout=self._policy.stop_timeout_s,
+            timeout=spec.finish_s + self._policy.stop_timeout_s,
             return_when=asyncio.FIRST_COMPLETED,
         )
         hurry.cancel()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -179,6 +180,37 @@ async def test_the_edge_serves_before_during_and_after_a_core_and_stops_in_order
         assert process.returncode == 0, log.decode()
         assert TOKEN.encode() not in log
         assert b"msg=change action=push outcome=applied" in log
+
+
+async def test_a_running_edge_follows_the_updates_of_a_secret_of_kubernetes(
+    config: NodeConfig, runtime_dir: Path
+) -> None:
+    """The kubelet writes a new folder, turns the link `..data` to it, and removes the old one."""
+    folder = config.node.data_dir.parent
+    url = f"http://admin:{TOKEN}2@{config.listen.http}/team/app"
+
+    def publish(version: str, token: str) -> None:
+        (folder / version).mkdir()
+        (folder / version / "tokens.toml").write_text(f'admin = "{token}"\n')
+        (folder / version / "tokens.toml").chmod(0o600)
+        (folder / "..new").symlink_to(version)
+        (folder / "..new").rename(folder / "..data")
+
+    def is_let_in() -> bool:
+        return "Authentication failed" not in git("ls-remote", url, check=False).stderr
+
+    publish("..2026_01", TOKEN)
+    (folder / "tokens.toml").symlink_to("..data/tokens.toml")
+    core = FakeCore(config.node.data_dir)
+    async with serving_core(core, runtime_dir / "core.sock"):
+        with edge_process(config, runtime_dir):
+            health = f"http://{config.listen.http}/healthz"
+            await asyncio.to_thread(eventually, lambda: _read(health))
+            assert not await asyncio.to_thread(is_let_in)
+            publish("..2026_02", f"{TOKEN}2")
+            shutil.rmtree(folder / "..2026_01")
+            await asyncio.to_thread(eventually, is_let_in)
+    await core.close()
 
 
 async def test_a_running_edge_takes_what_the_changed_file_says_of_object_checks(

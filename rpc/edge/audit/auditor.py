@@ -36,7 +36,7 @@ _NO_REPOSITORY = {"": ""}
 class AuditedVisit(Visit):
     """A visit that leaves its read or its refusal in the trail, and tells its timing."""
 
-    __slots__ = ("_auditor", "_is_change", "_is_read_due", "is_read")
+    __slots__ = ("_auditor", "_is_read_due", "is_change", "is_read")
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class AuditedVisit(Visit):
         self._auditor = auditor
         self.action, self.via = _ACTIONS.get(action, action), via
         self.client = client
-        self._is_change, self._is_read_due = change is not None, change is None
+        self.is_change, self._is_read_due = change is not None, change is None
         # The API sets it by `audited_as_read`. A fork or a minted token hands a repository on, and
         # its history does not show that. Monitoring, and the audit's own pages, are not counted.
         self.is_read = change is None
@@ -60,7 +60,7 @@ class AuditedVisit(Visit):
             change.on_end, change.before_line = self._changed, self._tell_timing
 
     def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:
-        if not self._is_change:
+        if not self.is_change:
             error = self.ended_by or exception[0]
             if self.lacked:
                 for path, action in self.lacked.items():

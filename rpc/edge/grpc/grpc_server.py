@@ -37,6 +37,7 @@ _READY_POLL_INTERVAL_S = 0.5
 # For pushes and fetches to end before the server closes: as long as HTTP's get
 # (http/http_server.py).
 _TRANSFER_GRACE_S = 10.0
+_UNTIL_STOP_S = 1e6  # a grace that `stop` cuts short
 _UNJUDGED_CALLS = 16
 _BIND_WAIT_S = 5.0
 _BIND_POLL_INTERVAL_S = 0.1
@@ -75,6 +76,7 @@ class GrpcServer:
         self._tls = tls
         self._health = health_aio.HealthServicer()
         self._watcher: asyncio.Task[None] | None = None
+        self._closing: asyncio.Task[None] | None = None
         self._server = grpc.aio.server(
             options=_OPTIONS,
             # `Methods` shares api.calls_max between users. This bounds the calls that it has not
@@ -96,6 +98,10 @@ class GrpcServer:
         self._watcher = asyncio.create_task(self._watch_readiness(), name="grpc readiness")
         log.info("grpc serving", extra=fields(address=self._address))
 
+    def stop_listening(self) -> None:
+        """Sends clients elsewhere for their next call (GOAWAY). Running calls go on until `stop`."""
+        self._closing = asyncio.create_task(self._server.stop(_UNTIL_STOP_S))
+
     async def stop(self, grace_s: float) -> None:
         """Tells health at once, lets running calls end within `grace_s`, then closes.
 
@@ -109,6 +115,8 @@ class GrpcServer:
         if grace_s:
             await self._transfers.finish(_TRANSFER_GRACE_S)
         await self._server.stop(grace_s)
+        if self._closing is not None:
+            await self._closing
 
     async def _bind(self) -> None:
         """Waits a little for a predecessor whose end the kernel has not completed yet."""

@@ -60,6 +60,7 @@ class Readiness:
         self._answer: Service | None = None
         self._answered_at = float("-inf")
         self.clock_offset_s = 0.0  # this node's clock against those of most members, as last judged
+        self.is_leaving = False  # it will stop soon, and serves until the balancers know that
 
     @property
     def caught_up(self) -> bool:
@@ -82,7 +83,7 @@ class Readiness:
                 self._stale_reads.is_learner = status.kept_learner
                 self._stale_reads.is_superseded = bool(status.condition.superseded_by)
                 await self._node_reports.report_to_core(status)
-                ready = status.ready
+                ready = status.ready and not self.is_leaving
             if ready and not self._caught_up:
                 await self._core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S)
                 self._caught_up = True
@@ -105,7 +106,7 @@ class Readiness:
     async def _ask(self) -> Service:
         """Answers before the caller gives up."""
         name = self._node.name
-        if self._stopping.is_set():
+        if self.is_leaving or self._stopping.is_set():
             return Service(name, clones=False, pushes=False, why="it is stopping")
         try:
             async with asyncio.timeout(_ANSWER_S):

@@ -7,6 +7,7 @@ git's protocol.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import logging
 import math
 import socket
@@ -63,15 +64,35 @@ class _ClientMistakes(logging.Filter):
 _CLIENT_MISTAKES = _ClientMistakes()
 
 
+@dataclasses.dataclass(slots=True)
+class _Connections:
+    """What the stop of a server must know of its connections."""
+
+    # By the task of a request, which outlives the handler until the answer is written.
+    busy: dict[object, web.RequestHandler] = dataclasses.field(default_factory=dict)
+    keep_alive: bool = True
+
+    def note(self, request: web.Request) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self.busy[task] = request.protocol
+        task.add_done_callback(self.busy.pop)
+
+
+_CONNECTIONS = web.AppKey("connections", _Connections)
+
+
 def git_application(
     routes: list[web.RouteDef], failures: Failures, metrics: EdgeMetrics, limits: StorageLimits
 ) -> web.Application:
     """git over HTTP, /healthz and /readyz."""
+    connections = _Connections()
 
     @web.middleware
     async def observe(request: web.Request, handler: _Handler) -> web.StreamResponse:
         started = time.monotonic()
         status = "cancelled"
+        connections.note(request)
         try:
             response = await _guarded(failures, metrics, request, handler)
             status = str(response.status)
@@ -97,7 +118,8 @@ def git_application(
 
     application = web.Application(middlewares=[observe])
     application.add_routes(routes)
-    application.on_response_prepare.append(_session_end(limits))
+    application.on_response_prepare.append(_session_end(limits, connections))
+    application[_CONNECTIONS] = connections
     return application
 
 
@@ -109,7 +131,7 @@ def _level(request: web.Request, status: str) -> int:
 
 
 def _session_end(
-    limits: StorageLimits,
+    limits: StorageLimits, connections: _Connections
 ) -> Callable[[web.Request, web.StreamResponse], Awaitable[None]]:
     """Closes a connection after the answer to its last request, or when the client reads nothing
     for the request idle timeout.
@@ -132,7 +154,7 @@ def _session_end(
             for ended in [known for known in commands if known.transport is None]:
                 del commands[ended]
         commands[connection] = before + 1
-        if commands[connection] >= limits.session_commands_max:
+        if commands[connection] >= limits.session_commands_max or not connections.keep_alive:
             response.force_close()
             response.headers["Connection"] = "close"
 
@@ -250,3 +272,19 @@ async def start_server(
         await runner.cleanup()
         raise
     return runner
+
+
+def end_keep_alive(git_server: web.AppRunner) -> None:
+    """Each further answer ends its connection, so that a balancer places the next request anew."""
+    git_server.app[_CONNECTIONS].keep_alive = False
+
+
+async def stop_listening(git_server: web.AppRunner) -> None:
+    """Closes the listeners and the idle connections. A git that is between two requests connects
+    again. Running requests go on; `cleanup()` would drop the rest of their bodies."""
+    for site in list(git_server.sites):
+        await site.stop()
+    assert git_server.server is not None
+    busy = git_server.app[_CONNECTIONS].busy.values()
+    for connection in set(git_server.server.connections).difference(busy):
+        connection.force_close()

@@ -6,6 +6,7 @@ means.
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any, TypeVar
 
 import grpc
@@ -23,7 +24,10 @@ _OPTIONS = [
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.min_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 500),
+    ("grpc.use_local_subchannel_pool", 1),  # or a new channel would share the old connection
 ]
+_SILENT = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+_LAST_CALLS_S = 3600.0  # on a channel that was replaced; their own timeouts end them sooner
 
 _PROBLEMS = {
     grpc.StatusCode.UNIMPLEMENTED: "runs an older release, which lacks this call",
@@ -49,15 +53,18 @@ class PeerChannels:
     def __init__(self, config: NodeConfig) -> None:
         self._credentials = None if config.grpc.tls is None else _credentials(config)
         self._channels: dict[str, grpc.aio.Channel] = {}
+        self._replaced: dict[asyncio.Task[None], grpc.aio.Channel] = {}
 
     async def health(self, address: str, timeout_s: float) -> bool | None:
         """Does the node serve? None when it does not answer in time."""
-        stub = health_pb2_grpc.HealthStub(self._channel(address))
+        channel = self._channel(address)
+        stub = health_pb2_grpc.HealthStub(channel)
         try:
             answer = await stub.Check(
                 health_pb2.HealthCheckRequest(service="readiness"), timeout=timeout_s
             )
-        except grpc.aio.AioRpcError:
+        except grpc.aio.AioRpcError as error:
+            self._failed(address, channel, error)
             return None
         return bool(answer.status == health_pb2.HealthCheckResponse.SERVING)
 
@@ -95,7 +102,8 @@ class PeerChannels:
         if self._credentials is None and not stays_here(address):
             raise NoAnswer(grpc.StatusCode.FAILED_PRECONDITION, "no token travels without grpc.tls")
         metadata = [(PASSED_ON, "1"), ("authorization", authorization)]
-        call: Any = self._channel(address).unary_unary(
+        channel = self._channel(address)
+        call: Any = channel.unary_unary(
             method,
             request_serializer=type(request).SerializeToString,
             response_deserializer=kind.FromString,
@@ -103,13 +111,24 @@ class PeerChannels:
         try:
             answer: _Answer = await call(request, timeout=timeout_s, metadata=metadata)
         except grpc.aio.AioRpcError as error:
+            self._failed(address, channel, error)
             raise NoAnswer(error.code(), error.details() or "") from None
         return answer
 
     async def close(self) -> None:
         """Closes all channels."""
-        for channel in self._channels.values():
+        for channel in [*self._channels.values(), *self._replaced.values()]:
             await channel.close()
+        await asyncio.gather(*self._replaced)
+
+    def _failed(self, address: str, channel: grpc.aio.Channel, error: grpc.aio.AioRpcError) -> None:
+        """A silent node may come back at another IP address. Its channel would keep a dead
+        connection for minutes, and look the name up every 30 to 120 s; a new one does at once."""
+        if error.code() in _SILENT and self._channels.get(address) is channel:
+            del self._channels[address]
+            closing = asyncio.create_task(channel.close(_LAST_CALLS_S))
+            self._replaced[closing] = channel
+            closing.add_done_callback(self._replaced.pop)
 
     def _channel(self, address: str) -> grpc.aio.Channel:
         if address not in self._channels:

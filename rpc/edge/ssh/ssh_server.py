@@ -43,6 +43,8 @@ log = logging.getLogger(__name__)
 
 _KEEPALIVE_S = 60  # an unreachable client is given up after three times that
 _FAILED = 128  # as git's own commands end
+_HANG_UP_S = 1.0  # for a client to take the end of its command; `ssh` fails if it is cut off before
+_LOOK_INTERVAL_S = 0.02
 
 
 class SshServer:
@@ -74,7 +76,10 @@ class SshServer:
         self.ssh_config = ssh_config
         self.logging_in: set[_Connection] = set()
         self.running: set[asyncio.Task[None]] = set()
-        self.connections: set[asyncssh.SSHServerConnection] = set()
+        self.lfs_uploads: set[LfsCommand] = set()  # between two files they have no visit
+        # With the monotonic time at which their last command ended.
+        self.connections: dict[asyncssh.SSHServerConnection, float] = {}
+        self.is_listening = True
         self._address = address
         self._acceptor: asyncssh.SSHAcceptor | None = None
         self._host_key = asyncssh.import_private_key(host_key)
@@ -113,13 +118,22 @@ class SshServer:
         told = fields(address=self._address, host_key=self.fingerprint, keys=key_count)
         log.info("ssh serving", extra=told)
 
+    def stop_listening(self) -> None:
+        """Running commands go on."""
+        self.is_listening = False
+        if self._acceptor is not None:
+            self._acceptor.close()
+
     async def stop(self, grace_s: float) -> None:
         """Stops accepting connections, and gives running commands at most `grace_s` to end."""
-        if self._acceptor is None:
-            return
-        self._acceptor.close()
+        self.stop_listening()
         if self.running:
             await asyncio.wait(set(self.running), timeout=grace_s)
+        now = time.monotonic()
+        latest = now + _HANG_UP_S
+        while now < min(latest, max(self.connections.values(), default=0.0) + _HANG_UP_S):
+            await asyncio.sleep(_LOOK_INTERVAL_S)
+            now = time.monotonic()
         for connection in list(self.connections):  # one without a command may stay for days
             connection.abort()
 
@@ -162,11 +176,12 @@ class _Connection(asyncssh.SSHServer):
         self._visit: Visit | None = None  # of the whole connection
         self._connection: asyncssh.SSHServerConnection | None = None
         self._peer = ""
+        self._had_session = False
         self._tasks: set[asyncio.Task[None]] = set()
 
     def connection_made(self, conn: asyncssh.SSHServerConnection) -> None:
         self._connection = conn
-        self._server.connections.add(conn)
+        self._server.connections[conn] = 0.0
         self._peer = str((conn.get_extra_info("peername") or ("",))[0])
         if len(self._server.logging_in) >= self._server.ssh_config.logins_max:
             self._count("busy")
@@ -177,7 +192,7 @@ class _Connection(asyncssh.SSHServer):
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._connection is not None:
-            self._server.connections.discard(self._connection)
+            self._server.connections.pop(self._connection, None)
         if self._visit is not None:
             self._server.guard.visits.discard(self._visit)
         if self in self._server.logging_in:
@@ -216,7 +231,11 @@ class _Connection(asyncssh.SSHServer):
         self._server.logging_in.discard(self)
         self._count("ok")
 
-    def session_requested(self) -> asyncssh.SSHServerSessionFactory:
+    def session_requested(self) -> asyncssh.SSHServerSessionFactory | bool:
+        """A stopping node refuses a shared connection's next session; `ssh` then connects anew."""
+        if self._had_session and not self._server.is_listening:
+            return False
+        self._had_session = True
         return self._session
 
     async def _session(
@@ -238,6 +257,8 @@ class _Connection(asyncssh.SSHServer):
         finally:
             self._tasks.discard(task)
             self._server.running.discard(task)
+            if self._connection in self._server.connections:
+                self._server.connections[self._connection] = time.monotonic()
             if not channel.is_closing():
                 channel.exit(status)
 
@@ -260,7 +281,7 @@ class _Connection(asyncssh.SSHServer):
         agent = str(channel.get_extra_info("client_version", ""))[:80]
         try:
             if command := self._server.lfs_commands.parse(identity, asked, self._peer, agent):
-                result = await command.run(_Streams(stdin, stdout))
+                result = await self._run_lfs(command, _Streams(stdin, stdout))
             else:
                 identity = await _at_path(identity, asked)
                 version = channel.get_environment_bytes().get(b"GIT_PROTOCOL", b"")
@@ -308,6 +329,14 @@ class _Connection(asyncssh.SSHServer):
                 ),
             )
         return 0 if result == "ok" else _FAILED
+
+    async def _run_lfs(self, command: LfsCommand, streams: _Streams) -> str:
+        if command.operation == "upload":
+            self._server.lfs_uploads.add(command)
+        try:
+            return await command.run(streams)
+        finally:
+            self._server.lfs_uploads.discard(command)
 
     async def _in_visit(
         self, identity: Identity, command: GitCommand, change: Change | None, streams: _Streams

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from quorepo.cluster import node_report
 from quorepo.cluster.node_report import NodeReport
 from quorepo.cluster.raft.interface import GroupStatus
 from quorepo.internal.v1 import log_pb2
@@ -60,3 +61,23 @@ def test_a_voter_that_lacks_nothing_it_knows_of_serves():
 )
 def test_any_other_serves_nobody(situation):
     assert not says(**situation)
+
+
+@pytest.mark.parametrize("why", ["the member calls", "a minute has passed"])
+def test_a_started_node_serves_once_every_living_member_has_found_it(why, monkeypatch):
+    now, unheard = [0.0], {"n3@1"}
+    monkeypatch.setattr(node_report, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    view = NodeReport(
+        groups=(0, 1), version="", ssh_address="", registry=None, metrics=None, levels=None,
+        formation=SimpleNamespace(identity=SimpleNamespace(node="n1", replica_id=ME)),
+        space=None, probe=None, serve_without_majority=False, registered=True,
+        host=SimpleNamespace(status=group), unheard=lambda: unheard,
+    )  # fmt: skip
+    assert view._phase() == "catching-up"
+    if why == "the member calls":
+        unheard.clear()
+    else:
+        now[0] = 61
+    assert view._phase() == "serving"
+    unheard.add("n4@1")
+    assert view._phase() == "serving", "a newcomer takes no node out of service"

@@ -1,25 +1,54 @@
-"""All nodes restarted one after the other, as an operator upgrades them: a push to a node that is
-not restarting never fails, and one that failed at the restarting node succeeds when repeated.
+"""All nodes restarted one after the other, as an operator upgrades them: a push through a load
+balancer or to a node that is not restarting never fails, and one that failed at the restarting node
+succeeds when repeated.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import os
 import signal
 import time
+import urllib.request
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from support.demo import Demo
 from support.git import WorkTree, refs_of
+from support.load.balancer import Balancer
 from support.load.pusher import RepeatingPusher, longest_gap_s
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system
 
 PATH = "team/repo"
+NOTICES_S = 0.3  # so long the balancer goes by an answer of /readyz
+
+
+@pytest.fixture
+def demo(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Demo]:
+    monkeypatch.setenv("QUOREPO_NODE__STOP_DELAY_S", "1.5")
+    with Demo(tmp_path / "demo") as demo:
+        yield demo
+
+
+@pytest.fixture
+def balancer(demo: Demo) -> Iterator[Balancer]:
+    """It follows /readyz, a little late."""
+
+    @functools.lru_cache(maxsize=1)
+    def ready(_period: float) -> list[str]:
+        found = []
+        for url in (node.http for node in demo.nodes.values()):
+            with contextlib.suppress(OSError), urllib.request.urlopen(f"{url}/readyz", timeout=5):
+                found.append(url.removeprefix("http://"))
+        return found
+
+    with Balancer(lambda: ready(time.monotonic() // NOTICES_S)) as balancer:
+        yield balancer
 
 
 def is_ready(demo: Demo, name: str) -> bool:
@@ -36,8 +65,9 @@ def restart_gently(demo: Demo, name: str) -> None:
     demo.restart(name)
 
 
-def test_every_node_restarted_in_turn_under_pushes(own_cluster: Demo, tmp_path: Path) -> None:
-    demo = own_cluster
+def test_every_node_restarted_in_turn_under_pushes(
+    demo: Demo, balancer: Balancer, tmp_path: Path
+) -> None:
     names = list(demo.nodes)
     first = WorkTree(tmp_path / "first")
     first.commit("first")
@@ -46,6 +76,8 @@ def test_every_node_restarted_in_turn_under_pushes(own_cluster: Demo, tmp_path: 
         name: RepeatingPusher(demo.url(name, PATH), WorkTree(tmp_path / f"work-{name}"), name)
         for name in names
     }
+    balanced = f"http://admin:{demo.token}@{balancer.address}/{PATH}"
+    pushers["any"] = RepeatingPusher(balanced, WorkTree(tmp_path / "work-any"), "any")
     restarting: dict[str, tuple[float, float]] = {}
     for pusher in pushers.values():
         pusher.start()
@@ -64,8 +96,9 @@ def test_every_node_restarted_in_turn_under_pushes(own_cluster: Demo, tmp_path: 
     finally:
         for pusher in pushers.values():
             pusher.finish()
-    for name, pusher in pushers.items():
-        began, ended = restarting[name]
+    assert pushers["any"].failures == []
+    for name, (began, ended) in restarting.items():
+        pusher = pushers[name]
         elsewhere = [f for f in pusher.failures if f.ended < began or f.started > ended]
         assert elsewhere == [], f"a push to {name} failed while {name} was not restarting"
         assert not pusher.open, "repeated, and still not acknowledged"

@@ -65,6 +65,21 @@ def set_mode(path: Path, mode: int) -> None:
     os.seteuid(NODE)
 
 
+@pytest.mark.parametrize("owner", [NODE, ROOT])
+def test_a_key_that_the_mount_of_a_volume_opened_to_the_group_is_read(
+    secret: Path, owner: int
+) -> None:
+    os.seteuid(ROOT)
+    os.chown(secret, owner, NODE)
+    os.chown(".", ROOT, NODE)
+    set_mode(secret, 0o660)
+    with pytest.raises(ConfigError, match="open to other users"):  # not in such a volume
+        read_private(secret, "key_file")
+    set_mode(Path(), 0o2775)
+    assert read_private(secret, "key_file") == b"secret"
+    assert secret.stat().st_mode & 0o777 == (0o600 if owner == NODE else 0o660)
+
+
 def test_a_node_reads_the_secret_that_it_was_lent(secret: Path) -> None:
     set_mode(secret, 0o440)
     assert read_private(secret, "tokens_file", "auth") == b"secret"

@@ -104,6 +104,24 @@ async def test_edge_ends_before_core_is_told_to(tmp_path: Path) -> None:
     assert core.read_text() == "False"
 
 
+async def test_a_child_gets_its_time_to_finish_before_the_timeout_begins(tmp_path: Path) -> None:
+    slow = """
+    import pathlib, signal, sys, time
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    pathlib.Path(sys.argv[1]).touch()
+    signal.sigwait({signal.SIGTERM})
+    time.sleep(0.3)
+    pathlib.Path(sys.argv[1]).unlink()
+    """
+    edge = ChildSpec("edge", child("edge", slow, str(tmp_path / "work")).argv, finish_s=60)
+    supervisor = Supervisor([edge], RestartPolicy(stop_timeout_s=0.01))
+    running = asyncio.create_task(supervisor.run())
+    await until((tmp_path / "work").exists)
+    supervisor.stop()
+    assert await running == 0
+    assert not (tmp_path / "work").exists()
+
+
 async def test_a_child_that_ignores_sigterm_is_killed_after_the_timeout(tmp_path: Path) -> None:
     deaf = """
     import pathlib, signal, sys

@@ -1,0 +1,107 @@
+"""The orderly stop of an edge, which fails no write of a client behind a load balancer.
+
+1. The node says that it is not ready and hands over its leaderships, but serves as before, because
+   a balancer needs time to notice (`node.stop_delay_s`).
+2. It takes no more connections, and its running writes finish (`node.stop_timeout_s`).
+3. It refuses all new work and ends its streams. Running reads get a few seconds.
+
+Must not know any protocol.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+
+from aiohttp import web
+
+from quorepo.rpc.edge.audit.auditor import AuditedVisit
+from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S
+from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
+from quorepo.rpc.edge.http.http_server import end_keep_alive, stop_listening
+from quorepo.rpc.edge.ssh.ssh_server import SshServer
+from quorepo.rpc.edge.wiring import Edge
+from quorepo.storage.errors import QuorepoError
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_READS_GRACE_S = 10.0
+_GRPC_GRACE_S = 2.0
+_LOOK_INTERVAL_S = 0.05
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class EdgeStop:
+    """The servers of one edge, for their end."""
+
+    edge: Edge
+    http: web.AppRunner
+    grpc: GrpcServer
+    ssh: SshServer | None
+
+    async def finish_writes(self, failed: asyncio.Event) -> None:
+        """Steps 1 and 2. An edge that has `failed` must not go on, so it skips their rest."""
+        node = self.edge.config.node
+        self.edge.readiness.is_leaving = True
+        end_keep_alive(self.http)
+        if failed.is_set() or not (node.stop_delay_s or self._writes()):
+            return
+        async with asyncio.TaskGroup() as group:
+            handing_over = group.create_task(self._hand_over())
+            await _wait(failed, node.stop_delay_s)
+            await stop_listening(self.http)
+            self.grpc.stop_listening()
+            if self.ssh is not None:
+                self.ssh.stop_listening()
+            await self._wait_for_writes(failed, node.stop_timeout_s)
+            handing_over.cancel()
+
+    async def close(self) -> None:
+        """Step 3."""
+        self.edge.stopping.set()
+
+        async def stop_api() -> None:
+            await self.grpc.stop(_GRPC_GRACE_S)
+            await self.edge.imports.close()
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.http.cleanup())
+            group.create_task(stop_api())
+            if self.ssh is not None:
+                group.create_task(self.ssh.stop(_READS_GRACE_S))
+            group.create_task(self.edge.tasks.drain(_READS_GRACE_S))
+
+    async def _wait_for_writes(self, failed: asyncio.Event, timeout_s: float) -> None:
+        now = asyncio.get_running_loop().time
+        deadline = now() + timeout_s
+        log.info("edge takes no more connections", extra=fields(writes=self._writes()))
+        while (writes := self._writes()) and not failed.is_set():
+            if now() >= deadline:
+                log.warning("writes outlast node.stop_timeout_s", extra=fields(writes=writes))
+                return
+            await _wait(failed, _LOOK_INTERVAL_S)
+
+    def _writes(self) -> int:
+        visits = self.edge.guard.visits
+        running = sum(isinstance(visit, AuditedVisit) and visit.is_change for visit in visits)
+        return running + (0 if self.ssh is None else len(self.ssh.lfs_uploads))
+
+    async def _hand_over(self) -> None:
+        """Early, so that an end by SIGKILL costs no election. The core tries again when it stops."""
+        core = self.edge.core
+        try:
+            status = await core.status(CORE_TIMEOUT_S, this_node_only=True)
+            for led in (group.group for group in status.groups if group.role == "leader"):
+                answer = await core.transfer_leader(led, "", CORE_TIMEOUT_S)
+                told = fields(group=led, to=answer.to_node, problem=answer.problem)
+                log.info("leadership offered before the stop", extra=told)
+        except QuorepoError as error:
+            log.info("leadership not offered before the stop", extra=fields(error=str(error)))
+
+
+async def _wait(event: asyncio.Event, timeout_s: float) -> None:
+    with contextlib.suppress(TimeoutError):
+        await asyncio.wait_for(event.wait(), timeout_s)

@@ -1,0 +1,126 @@
+"""A node that gets SIGTERM hands over its leaderships and finishes the pushes that have begun."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from support.demo import Demo
+from support.git import WorkTree, refs_of, through_the_api
+from support.git_lfs import LfsTree
+from support.load.balancer import Balancer
+from support.ssh import make_key, needs_openssh, with_key
+from support.waiting import PATIENCE_S, eventually
+
+pytestmark = [pytest.mark.system, needs_openssh]
+
+STORAGE = 1
+LARGE = 2_000_000  # above git's http.postBuffer, so git cannot send the request again
+HALF = LARGE // 2
+
+
+@pytest.fixture(scope="module")
+def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
+    folder = tmp_path_factory.mktemp("stop")
+    make_key(folder / "key")
+    with Demo(folder / "demo", "--ssh-key", f"{folder}/key.pub") as demo:
+        yield demo
+
+
+def large_tree(path: Path) -> WorkTree:
+    work = WorkTree(path)
+    work.commit("large", {"noise": os.urandom(LARGE)})
+    return work
+
+
+def wait_in_hook(work: WorkTree, go: Path) -> Path:
+    """git will wait between the advertisement and its push. Returns the file that shows it."""
+    hook, waits = work.path / ".git/hooks/pre-push", work.path / ".git/waits"
+    hook.parent.mkdir(exist_ok=True)
+    hook.write_text(f"#!/bin/sh\ntouch {waits}\nuntil [ -e {go} ]; do sleep 0.05; done\n")
+    hook.chmod(0o755)
+    return waits
+
+
+def listens(address: str) -> bool:
+    host, _, port = address.rpartition(":")
+    with socket.socket() as probe:
+        return probe.connect_ex((host, int(port))) == 0
+
+
+def test_pushes_under_way_survive_the_stop_of_the_leader(demo: Demo, tmp_path: Path) -> None:
+    name = demo.leader(STORAGE)
+    node, other = demo.nodes[name], next(one for one in demo.nodes if one != name)
+    http = [node.http.removeprefix("http://")]
+    ssh = next(one["ssh"] for one in demo.status()["nodes"] if one["name"] == name)
+    key, go = with_key(demo.directory.parent / "key"), tmp_path / "go"
+    works = {way: large_tree(tmp_path / way) for way in ("http", "ssh", "api", "http2", "ssh2")}
+    works["lfs"] = LfsTree(tmp_path / "lfs")
+    works["lfs"].commit("large", {"noise.bin": os.urandom(LARGE)})
+    hooks = [wait_in_hook(works[way], go) for way in ("http2", "ssh2")]
+    with ThreadPoolExecutor(len(works)) as threads, contextlib.ExitStack() as stack:
+        stack.callback(go.touch)
+        slow = {
+            way: stack.enter_context(Balancer(lambda to=to: to, HALF))
+            for way, to in {"http": http, "lfs": http, "ssh": [ssh], "api": [node.grpc]}.items()
+        }
+        fast = stack.enter_context(Balancer(lambda: http))
+        ways = {
+            "http": (f"http://admin:{demo.token}@{slow['http'].address}/", {}),
+            "lfs": (f"http://admin:{demo.token}@{slow['lfs'].address}/", {}),
+            "http2": (f"http://admin:{demo.token}@{fast.address}/", {}),
+            "ssh": (f"ssh://git@{slow['ssh'].address}/", key),
+            "ssh2": (f"ssh://git@{ssh}/", key),
+            "api": ("cluster:", through_the_api(slow["api"].address, demo.token)),
+        }
+        pushes = [
+            threads.submit(works[way].git, "push", f"{url}team/{way}", "main", environment=more)
+            for way, (url, more) in ways.items()
+        ]
+        for way, line in slow.items():
+            assert line.holding.wait(PATIENCE_S), way
+        eventually(lambda: all(hook.exists() for hook in hooks), what="git waits in its hooks")
+
+        os.kill(node.pid, signal.SIGTERM)
+        addresses = (http[0], ssh, node.grpc)
+        eventually(lambda: not any(map(listens, addresses)), what="it takes no connections")
+        http[0] = demo.nodes[other].http.removeprefix("http://")
+        eventually(lambda: demo.leader(STORAGE, ask=other) != name, what="another node leads")
+        assert node.alive()
+
+        go.touch()
+        for line in slow.values():
+            line.release.set()
+        for push in pushes:
+            push.result()
+        eventually(lambda: not node.alive(), what="it ends after its last push")
+    for way, work in works.items():
+        assert refs_of(demo.url(other, f"team/{way}"))["refs/heads/main"] == work.head()
+    demo.restart(name)
+    demo.wait_until_serving(name)
+
+
+@pytest.mark.slow
+def test_a_push_that_never_ends_holds_the_stop_only_for_its_timeout(
+    demo: Demo, tmp_path: Path
+) -> None:
+    demo.kill("n1")
+    demo.restart("n1", QUOREPO_NODE__STOP_TIMEOUT_S="0.2")
+    demo.wait_until_serving("n1")
+    work, log = large_tree(tmp_path / "work"), demo.directory.parent / "n1.restart.log"
+    http = [demo.nodes["n1"].http.removeprefix("http://")]
+    with ThreadPoolExecutor(1) as threads, Balancer(lambda: http, HALF) as line:
+        url = f"http://admin:{demo.token}@{line.address}/team/stuck"
+        push = threads.submit(work.git, "push", url, "main", check=False)
+        assert line.holding.wait(PATIENCE_S)
+        demo.process_of("n1").terminate()
+        eventually(lambda: "writes outlast node.stop_timeout_s" in log.read_text(), what="it tells")
+        assert demo.process_of("n1").wait(PATIENCE_S) == 0
+    assert push.result().returncode
+    assert "killing" not in log.read_text()
