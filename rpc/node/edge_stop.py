@@ -90,7 +90,7 @@ class EdgeStop:
         return running + (0 if self.ssh is None else len(self.ssh.lfs_uploads))
 
     async def _hand_over(self) -> None:
-        """Early, so that an end by SIGKILL costs no election. The core tries again when it stops."""
+        """Early, so that an end by SIGKILL costs no election. The core tries again at its end."""
         core = self.edge.core
         try:
             status = await core.status(CORE_TIMEOUT_S, this_node_only=True)

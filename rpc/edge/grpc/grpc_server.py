@@ -99,7 +99,7 @@ class GrpcServer:
         log.info("grpc serving", extra=fields(address=self._address))
 
     def stop_listening(self) -> None:
-        """Sends clients elsewhere for their next call (GOAWAY). Running calls go on until `stop`."""
+        """Sends clients elsewhere for their next call (GOAWAY). Running calls go on."""
         self._closing = asyncio.create_task(self._server.stop(_UNTIL_STOP_S))
 
     async def stop(self, grace_s: float) -> None:
