@@ -35,11 +35,13 @@ from quorepo.cluster.disk.opening import NodeDisk, founding_configuration, open_
 from quorepo.cluster.lfs_copies import LfsCopies
 from quorepo.cluster.members.addresses import (
     announce_address,
+    call_founders,
     find_moved,
     living_twin,
     move_replica,
 )
 from quorepo.cluster.members.admission import Admission
+from quorepo.cluster.members.cluster_record import keep_filled
 from quorepo.cluster.members.committed_members import CommittedMembers
 from quorepo.cluster.members.formation import Formation, voter
 from quorepo.cluster.members.lost_majority import refuse_unfinished
@@ -365,6 +367,11 @@ class _Core:
         self._background.spawn(
             find_moved(self._transport, self._clients, places), "find moved members"
         )
+        if (record := settings.formation.record) is not None:
+            self._background.spawn(keep_filled(record, identity), "keep the record")
+        if record is not None and settings.formation.expect:
+            calls = call_founders(self._members.others, self._clients, places, me.peer_address)
+            self._background.spawn(calls, "call the founders")
         self._background.spawn(handshake.disks.keep(), "known disks")
         self._background.spawn(
             watch_divergence(
@@ -503,6 +510,7 @@ class _Core:
     # ---- what others ask of this node
 
     async def identify(self, request: peer_pb2.IdentifyRequest) -> peer_pb2.IdentifyResponse:
+        self._formation.called_from(request.member_address)
         answer = self._formation.describe()
         if self._host is not None:
             directory = self._host.status(GROUP_DIRECTORY).configuration
@@ -525,8 +533,8 @@ class _Core:
         if problem := living_twin(self._host, GROUPS, request.node, replica):
             return peer_pb2.RejoinResponse(reason=problem)
         assert self._admission is not None
-        # The node has an emptied disk and a certificate that names it, or it has a token.
-        by_itself = self._membership.expects(request.node)
+        # The node has an emptied disk and a certificate that names it, or a token, or the secret.
+        by_itself = self._membership.expects(request.node) or self._formation.shares_secret(request)
         by_itself = by_itself or await self._admission.admitted(request.replica_id)
         if not by_itself and not Roster(self._configurations).node_problem(request.node):
             by_itself = self._settings.peers.get(request.node) == request.peer_address

@@ -59,7 +59,8 @@ The defaults of these keys suit most clusters. Change a limit when an error name
 # By section. A key that is not named here is in the table for experts.
 _USUAL = {
     "node": "name data_dir",
-    "cluster": "bootstrap bootstrap_expect bootstrap_secret_file join join_token_file rejoin_empty",
+    "cluster": "bootstrap bootstrap_expect bootstrap_secret_file join join_token_file "
+    "kubernetes_record rejoin_empty",
     "cluster.tls": "ca_file certificate_file key_file ca_key_file",
     "listen": "http grpc metrics peer raft ssh",
     "advertise": "host http_url public_url",

@@ -63,6 +63,29 @@ async def find_moved(links: _Links, calls: _Finder, places: Sequence[PeerAddress
                 links.tell(found.replica_id, place.address)
 
 
+async def call_founders(
+    members: Callable[[], Collection[PeerAddress]],
+    calls: _Finder,
+    places: Sequence[PeerAddress],
+    own_address: str,
+) -> None:
+    """Runs for ever: tells the nodes at `places` that are no members where this member listens.
+
+    After a recovery on a later node, the founders' configuration names no member.
+    """
+    request = peer_pb2.IdentifyRequest(member_address=own_address)
+    while True:
+        await asyncio.sleep(_FIND_INTERVAL_S)
+        taken = {member.address for member in members()}
+        for place in (place for place in places if place.address not in taken):
+            try:
+                await calls.identify(place, request, _CALL_TIMEOUT_S)
+            except grpc.RpcError as error:
+                log.debug(
+                    "no founder answers", extra=fields(peer=str(place), error=str(error)[:200])
+                )
+
+
 def living_twin(host: RaftHost, groups: Sequence[int], node: str, replica_id: str) -> str:
     """Why a node must not come back under a new replica id now: its former replica is alive.
 

@@ -9,8 +9,12 @@ the old id is removed for good, so a vote cast before the loss can never be cast
 `rejoin_empty` it waits until an operator asks for it (`quorepo node replace`). A node that joins
 asks the same. A node that bootstraps is its own founder.
 
+A later node has the founders' configuration, but is at none of their addresses. It founds nothing,
+and a member takes it in because it proves that it has the bootstrap secret.
+
 A file beside the certificates remembers the cluster. If no member with data is left, that file
 distinguishes emptied disks from a first start, so that no second cluster is founded over them.
+Where that file shares the disk of the data, a record outside does the same (`cluster_record.py`).
 
 The founder waits for all, because a single member that already belongs to a cluster proves that
 this is not a first start, and a silent member might be that member.
@@ -21,28 +25,39 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import hashlib
+import hmac
 import logging
 import uuid
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 
 import grpc
 
-from quorepo.cluster.disk.identity import WAITS_FOR_ADD, WAITS_FOR_REPLACE, NodeIdentity
+from quorepo.cluster.disk.identity import (
+    WAITS_FOR_ADD,
+    WAITS_FOR_CLUSTER,
+    WAITS_FOR_RECORD,
+    WAITS_FOR_REPLACE,
+    NodeIdentity,
+)
+from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, ClusterRecord, Founding
+from quorepo.cluster.peer.authority import read_bootstrap_secret
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.empty_disk_advice import advice_to_empty
-from quorepo.storage.errors import FatalError
+from quorepo.storage.errors import ConfigError, FatalError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
 
 _ASK_INTERVAL_S = 0.1
+_RECORD_INTERVAL_S = 1.0
 _CALL_TIMEOUT_S = 2.0
+_CALLERS_MAX = 9
 
 
 class PeerCalls(Protocol):
@@ -70,6 +85,8 @@ class FormationPlan:
     level: int = LEVEL  # of the commands that this program knows
     # Outside the data directory: holds the id of the cluster that this node belongs to.
     marker: Path | None = None
+    secret_file: Path | None = None  # the bootstrap secret
+    record: ClusterRecord | None = None
 
     @property
     def digest(self) -> bytes:
@@ -96,6 +113,7 @@ class Formation:
         self._plan = plan
         self._calls = calls
         self._told: object = None
+        self._callers: list[PeerAddress] = []
         self._former = self._read_marker()
         if identity.formed:
             self._refuse_disk_of_another_cluster()
@@ -116,24 +134,56 @@ class Formation:
             boot_nonce=self.identity.boot.nonce,
         )
 
+    def called_from(self, member_address: str) -> None:
+        """A member said where it listens; a node without a cluster asks there too."""
+        caller = PeerAddress("", member_address)
+        if member_address and caller not in (*self._callers, *self.places()):
+            self._callers = [*self._callers, caller][-_CALLERS_MAX:]
+
+    def shares_secret(self, request: peer_pb2.RejoinRequest) -> bool:
+        """Whether the replica that asks has this node's bootstrap secret."""
+        proof = request.secret_proof
+        return bool(proof) and hmac.compare_digest(proof, self._proof(request.replica_id))
+
+    def _proof(self, replica_id: str) -> bytes:
+        """Empty without the secret: an operator may delete it once the cluster is formed."""
+        if self._plan.secret_file is None:
+            return b""
+        try:
+            secret = read_bootstrap_secret(self._plan.secret_file)
+        except ConfigError as error:
+            log.debug("no node joins by the secret", extra=fields(error=str(error)))
+            return b""
+        return hmac.digest(secret, f"quorepo join 1 {replica_id}".encode(), "sha256")
+
     async def run(self) -> NodeIdentity:
         """Returns once this node belongs to a cluster; waits for the other members for ever."""
         while not self.identity.formed:
             if self._plan.bootstrap:
-                self._refuse_to_begin_anew([self.describe()])
-                self._found({})
-                break
+                await self._begin({self.identity.node: self.describe()})
+                continue
             answers = await self._ask(self.places())
-            members = {peer: answer for peer, answer in answers.items() if answer.cluster_id}
+            heard = {**answers, **await self._ask(self._callers)}
+            members = {peer: answer for peer, answer in heard.items() if answer.cluster_id}
             if members:
-                await self._adopt_or_rejoin(members)
-            elif not self._found_when_all_are_heard(answers):
+                await self._adopt_or_rejoin(members, is_later=self._is_later(answers))
+            elif founders := self._all_founders(answers):
+                await self._begin(founders)
+            else:
                 await asyncio.sleep(_ASK_INTERVAL_S)
         return self.identity
 
-    def _found_when_all_are_heard(
+    def _is_later(self, answers: Mapping[PeerAddress, peer_pb2.IdentifyResponse]) -> bool:
+        """Whether this node is none of the expected founders. The list may name a founder by
+        another address than the founder advertises; that founder hears itself."""
+        plan, own = self._plan, self.identity.replica_id
+        hears_itself = any(answer.replica_id == own for answer in answers.values())
+        return bool(plan.expect) and plan.peer_address not in plan.contacts and not hears_itself
+
+    def _all_founders(
         self, answers: Mapping[PeerAddress, peer_pb2.IdentifyResponse]
-    ) -> bool:
+    ) -> dict[str, peer_pb2.IdentifyResponse]:
+        """The founders by name; empty until all are heard, and if this node is none of them."""
         silent = sorted(set(self.places()) - answers.keys())
         by_name = {self.identity.node: self.describe()}
         for peer, answer in answers.items():
@@ -146,13 +196,20 @@ class Formation:
                     exit_code=FatalError.EXIT_CONFIG,
                 )
             by_name[answer.node] = answer
+        if self._is_later(answers):
+            self._tell(
+                "waiting for members; cluster.join does not name this node, so it founds nothing",
+                address=self._plan.peer_address,
+                silent=",".join(peer.address for peer in silent),
+            )
+            return {}
         if silent or not (self._plan.peers or self._plan.expect):
             self._tell(
                 "waiting for members; if these are gone, name one that runs in cluster.peers or "
                 "cluster.join",
                 silent=",".join(peer.address for peer in silent),
             )
-            return False
+            return {}
         different = [n for n, a in by_name.items() if a.founding_digest != self._plan.digest]
         if different or (self._plan.expect and len(by_name) != self._plan.expect):
             self._tell(
@@ -161,13 +218,61 @@ class Formation:
                 nodes=",".join(sorted(by_name)),
                 different=",".join(sorted(different)),
             )
-            return False
-        self._refuse_to_begin_anew(by_name.values())
-        if self.identity.node != min(by_name):
-            self._tell("waiting for the founder", founder=min(by_name))
-            return False
-        self._found(by_name)
-        return True
+            return {}
+        return by_name
+
+    async def _begin(self, founders: Mapping[str, peer_pb2.IdentifyResponse]) -> None:
+        """The first founder by name founds the cluster, unless there is one already."""
+        is_first = self.identity.node == min(founders)
+        founding = Founding(str(uuid.uuid4()), frozenset(f.replica_id for f in founders.values()))
+        if self._plan.record is None:
+            self._refuse_to_begin_anew(founders.values())
+        elif allowed := await self._consult(self._plan.record, founding, founders, fill=is_first):
+            founding = allowed
+        else:
+            await asyncio.sleep(_RECORD_INTERVAL_S)
+            return
+        self.phase = "forming"
+        if is_first:
+            self._found(founding.cluster_id, founders)
+        else:
+            self._tell("waiting for the founder", founder=min(founders))
+            await asyncio.sleep(_ASK_INTERVAL_S)
+
+    async def _consult(
+        self,
+        record: ClusterRecord,
+        wanted: Founding,
+        founders: Mapping[str, peer_pb2.IdentifyResponse],
+        *,
+        fill: bool,
+    ) -> Founding | None:
+        """The founding that the record allows. None: the node stays up and waits, since a member
+        may come back.
+
+        A record that names exactly these replicas was left by a founder that died before it
+        founded: none of them belongs to a cluster, so that cluster has never stored anything.
+        """
+        former = max(founder.former_cluster_id for founder in founders.values())
+        if not former:
+            try:
+                found = await record.fill(wanted) if fill else await record.read() or wanted
+            except Unavailable as error:
+                self.phase = WAITS_FOR_RECORD
+                message = "no cluster is founded until its record can be read and written"
+                self._tell(message, level=logging.WARNING, error=str(error))
+                return None
+            if found.cluster_id and found.replica_ids == wanted.replica_ids:
+                return found
+            former = found.cluster_id
+        self.phase = WAITS_FOR_CLUSTER
+        self._tell(
+            "the founders' disks are empty, but a cluster is on record, so no other cluster is "
+            f"founded; {FIND_THE_CLUSTER}",
+            level=logging.ERROR,
+            cluster=former,
+        )
+        return None
 
     def _refuse_disk_of_another_cluster(self) -> None:
         """The file beside the certificates names the cluster of this machine."""
@@ -234,8 +339,7 @@ class Formation:
             answers[peer] = result
         return answers
 
-    def _found(self, answers: Mapping[str, peer_pb2.IdentifyResponse]) -> None:
-        members = {self.identity.node: self.describe(), **answers}
+    def _found(self, cluster_id: str, members: Mapping[str, peer_pb2.IdentifyResponse]) -> None:
         addresses = {name: answer.peer_address for name, answer in members.items()}
         addresses.update(self._plan.peers)  # what all nodes were told wins
         founding = log_pb2.Configuration(
@@ -244,12 +348,12 @@ class Formation:
             ]
         )
         failpoint("formation.before_founding")
-        self._join(str(uuid.uuid4()), founding)
+        self._join(cluster_id, founding)
         failpoint("formation.after_founding")
         log.info("cluster founded", extra=fields(cluster=self.identity.cluster_id))
 
     async def _adopt_or_rejoin(
-        self, members: Mapping[PeerAddress, peer_pb2.IdentifyResponse]
+        self, members: Mapping[PeerAddress, peer_pb2.IdentifyResponse], *, is_later: bool
     ) -> None:
         own = self.identity.replica_id
         for member in members.values():
@@ -260,7 +364,8 @@ class Formation:
                 log.info("cluster joined", extra=fields(cluster=member.cluster_id))
                 return
         plan = self._plan
-        new_here = bool(plan.contacts) and not plan.expect and not self._former
+        proof = self._proof_of_a_new_name(members.values(), is_later=is_later)
+        new_here = bool(proof) or (bool(plan.contacts) and not plan.expect and not self._former)
         if not (new_here or plan.rejoin_empty or self._asked_for_by(members.values())):
             self._wait_for_an_operator(list(members.values()))
             await asyncio.sleep(_ASK_INTERVAL_S)
@@ -271,12 +376,32 @@ class Formation:
             what = "asking to be taken in" if new_here else "disk is empty, rejoining"
             level = logging.INFO if new_here else logging.WARNING
             log.log(level, what, extra=fields(replica=self.identity.replica_id))
-        await self._ask_to_be_taken_in(await self._with_those_they_know(members))
+        asked = await self._with_those_they_know(members)
+        if proof:
+            clusters = {member.cluster_id for member in members.values()}
+            asked = {peer: one for peer, one in asked.items() if one.cluster_id in clusters}
+        await self._ask_to_be_taken_in(asked, proof)
+
+    def _proof_of_a_new_name(
+        self, members: Collection[peer_pb2.IdentifyResponse], *, is_later: bool
+    ) -> bytes:
+        """Empty if this node must not join by the secret. With a record a founder may too, since
+        nobody edits the configuration of one pod after a restore or a recovery."""
+        plan = self._plan
+        if not plan.expect or not (is_later or plan.record) or self._former:
+            return b""
+        if self._has_other_replica(members) or len({one.cluster_id for one in members}) > 1:
+            return b""
+        return self._proof(self.identity.replica_id)
+
+    def _has_other_replica(self, members: Iterable[peer_pb2.IdentifyResponse]) -> bool:
+        node, own = self.identity.node, self.identity.replica_id
+        lists = (member.members or member.configuration.replicas for member in members)
+        return any(r.node == node and r.replica_id != own for replicas in lists for r in replicas)
 
     def _wait_for_an_operator(self, members: Sequence[peer_pb2.IdentifyResponse]) -> None:
         node = self.identity.node
-        lists = (member.members or member.configuration.replicas for member in members)
-        if any(replica.node == node for replicas in lists for replica in replicas):
+        if self._has_other_replica(members):
             self.phase = WAITS_FOR_REPLACE
             message = (
                 "the disk is empty, but the cluster knows this node under another replica id: this "
@@ -303,7 +428,7 @@ class Formation:
         return {m.cluster_id for m in members if any(r.replica_id == own for r in m.members)}
 
     async def _ask_to_be_taken_in(
-        self, members: Mapping[PeerAddress, peer_pb2.IdentifyResponse]
+        self, members: Mapping[PeerAddress, peer_pb2.IdentifyResponse], proof: bytes
     ) -> None:
         """Joins the cluster of the member that accepts. After `quorepo cluster recover` there may
         be two: a node of the old one runs on, with its disk."""
@@ -313,6 +438,9 @@ class Formation:
             replica_id=self.identity.replica_id,
             peer_address=self._plan.peer_address,
             level=self._plan.level,
+            secret_proof=proof,
+            # The members that were heard may be behind, and know no replica of this name yet.
+            only_new_name=bool(proof) and not self._plan.rejoin_empty,
         )
         failpoint("formation.before_rejoining")
         for peer, member in members.items():

@@ -383,12 +383,19 @@ class Membership:
             stores_packs=True,
             may_lead=False,
         )
-        reasons = [reason for group in missing if (reason := await self._take_in(group, newcomer))]
+        replaces = not request.only_new_name
+        reasons = [why for g in missing if (why := await self._take_in(g, newcomer, replaces))]
         return peer_pb2.RejoinResponse(accepted=not reasons, reason="; ".join(reasons))
 
-    async def _take_in(self, group: int, newcomer: log_pb2.Replica) -> str:
+    async def _take_in(self, group: int, newcomer: log_pb2.Replica, replaces: bool) -> str:
         """Returns why it did not work, or an empty string."""
         async with self._changing:
+            if not replaces and any(
+                replica.node == newcomer.node and replica.replica_id != newcomer.replica_id
+                for each in self._groups
+                for replica in self._host.status(each).configuration.replicas
+            ):
+                return f"a member has this name; on a member: quorepo node replace {newcomer.node}"
             while True:
                 status = self._host.status(group)
                 if status.role != "leader":

@@ -52,7 +52,8 @@ class ClusterSection(Section):
         ge=1,
         le=9,
         description="Number of nodes that found a new cluster together: exactly those at `join`, "
-        "this node included, with the same configuration and the same bootstrap_secret_file.",
+        "with the same configuration and the same bootstrap_secret_file. A further node with "
+        "this configuration and secret founds nothing, and joins by itself.",
     )
     bootstrap_secret_file: AbsolutePath | None = Field(
         None,
@@ -70,6 +71,12 @@ class ClusterSection(Section):
         None,
         description="One-time token of `quorepo node token`, for a node without a certificate; "
         "mode 0600. Not needed any more once the node has joined.",
+    )
+    kubernetes_record: str | None = Field(
+        None,
+        pattern=r"^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$",
+        description="Name of a ConfigMap in the pod's namespace that records that the cluster "
+        "exists. No node founds a cluster unless that ConfigMap is there and empty.",
     )
     tls: TlsSection
     rejoin_empty: bool = Field(
@@ -124,7 +131,7 @@ class ClusterSection(Section):
         if len(self.join) != self.bootstrap_expect:
             raise ValueError(
                 f"bootstrap_expect is {self.bootstrap_expect}, but join lists {len(self.join)}: it "
-                "must name every founding node, this one included, alike on all of them"
+                "must name every founding node, alike on all nodes"
             )
         if self.bootstrap_secret_file is None:
             raise ValueError("bootstrap_expect needs bootstrap_secret_file")

@@ -110,8 +110,9 @@ def _fence_settings(config: NodeConfig) -> FenceSettings:
 
 def _formation_plan(config: NodeConfig) -> FormationPlan:
     from quorepo.cluster.members.formation import FormationPlan
+    from quorepo.rpc.node.kubernetes_record import KubernetesRecord
 
-    cluster = config.cluster
+    cluster, record = config.cluster, config.cluster.kubernetes_record
     return FormationPlan(
         peer_address=config.advertise.peer_address,
         peers=cluster.peers,
@@ -120,6 +121,8 @@ def _formation_plan(config: NodeConfig) -> FormationPlan:
         contacts=tuple(cluster.join),
         rejoin_empty=cluster.rejoin_empty,
         marker=cluster.marker,
+        secret_file=cluster.bootstrap_secret_file,
+        record=KubernetesRecord(record, cluster.tls.ca_file) if record else None,
     )
 
 

@@ -977,17 +977,21 @@ class IdentifyRequest(_message.Message):
 
     NODE_FIELD_NUMBER: _builtins.int
     REPLICA_ID_FIELD_NUMBER: _builtins.int
+    MEMBER_ADDRESS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     replica_id: _builtins.str
+    member_address: _builtins.str
+    """Set by a member that looks for empty founders: a node without a cluster asks there too."""
     def __init__(
         self,
         *,
         node: _builtins.str = ...,
         replica_id: _builtins.str = ...,
+        member_address: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node", "replica_id", b"replica_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["member_address", b"member_address", "node", b"node", "replica_id", b"replica_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1062,11 +1066,17 @@ class RejoinRequest(_message.Message):
     REPLICA_ID_FIELD_NUMBER: _builtins.int
     PEER_ADDRESS_FIELD_NUMBER: _builtins.int
     BOOT_FIELD_NUMBER: _builtins.int
+    SECRET_PROOF_FIELD_NUMBER: _builtins.int
+    ONLY_NEW_NAME_FIELD_NUMBER: _builtins.int
     LEVEL_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     replica_id: _builtins.str
     """the new one"""
     peer_address: _builtins.str
+    secret_proof: _builtins.bytes
+    """An HMAC of replica_id with the bootstrap secret: a new name needs no operator then."""
+    only_new_name: _builtins.bool
+    """the replica must not take the place of another replica of its node"""
     level: _builtins.int
     """of the commands that its program knows; 0: the first"""
     @_builtins.property
@@ -1080,11 +1090,13 @@ class RejoinRequest(_message.Message):
         replica_id: _builtins.str = ...,
         peer_address: _builtins.str = ...,
         boot: Global___BootRecord | None = ...,
+        secret_proof: _builtins.bytes = ...,
+        only_new_name: _builtins.bool = ...,
         level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["boot", b"boot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot", b"boot", "level", b"level", "node", b"node", "peer_address", b"peer_address", "replica_id", b"replica_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot", b"boot", "level", b"level", "node", b"node", "only_new_name", b"only_new_name", "peer_address", b"peer_address", "replica_id", b"replica_id", "secret_proof", b"secret_proof"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,7 +12,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
 from quorepo.cluster.backup.site.fence_record import superseded_text
-from quorepo.cluster.disk.identity import WAITS_FOR_ADD, WAITS_FOR_REPLACE
+from quorepo.cluster.disk.identity import (
+    WAITS_FOR_ADD,
+    WAITS_FOR_CLUSTER,
+    WAITS_FOR_RECORD,
+    WAITS_FOR_REPLACE,
+)
+from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, MEND_THE_RECORD
 from quorepo.cluster.state.commands import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.edge.health.procedures import (
@@ -303,6 +309,10 @@ def _of_the_cluster(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
 
 
 def _into_a_group(name: str, peer_address: str, phase: str) -> str:
+    if phase == WAITS_FOR_RECORD:
+        return MEND_THE_RECORD
+    if phase == WAITS_FOR_CLUSTER:
+        return FIND_THE_CLUSTER
     if phase == WAITS_FOR_REPLACE:
         return f"on another node: quorepo node replace {name}"
     if phase == WAITS_FOR_ADD:

@@ -1,0 +1,69 @@
+"""The record outside the disks, which says that a cluster exists.
+
+Nodes that lost their disks and their certificates look like new nodes. Only a record that outlives
+the disks keeps them from founding a second cluster. The record is written once, and nothing but
+founding depends on it. Must not know where the record is kept (rpc/node/kubernetes_record.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import logging
+from typing import Protocol
+
+from quorepo.cluster.disk.identity import NodeIdentity
+from quorepo.storage.errors import Unavailable
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+# Next steps, for the log and for `quorepo status`.
+MEND_THE_RECORD = (
+    "the log of this node says why; the node keeps asking. The ConfigMap of "
+    "cluster.kubernetes_record must exist, and the pod's service account must get and update it"
+)
+FIND_THE_CLUSTER = (
+    "if a node still has its volume, start it: with a majority of such nodes, quorepo node replace "
+    "takes the empty nodes back; without one, run quorepo cluster recover on one of them. If no "
+    "volume is left: quorepo restore. Only to give up all that was stored: delete the volumes of "
+    "all nodes, and create the ConfigMap of cluster.kubernetes_record anew, empty"
+)
+
+_KEEP_INTERVAL_S = 60.0
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Founding:
+    """What a record holds. A restore or a recovery changes the cluster's id, but not the record."""
+
+    cluster_id: str
+    replica_ids: frozenset[str]
+
+
+class ClusterRecord(Protocol):
+    """Both calls raise Unavailable, also if the place of the record is missing."""
+
+    async def read(self) -> Founding | None:
+        """None: the record is empty."""
+
+    async def fill(self, founding: Founding) -> Founding:
+        """Fills an empty record atomically. Returns what the record holds afterwards."""
+
+
+async def keep_filled(
+    record: ClusterRecord, member: NodeIdentity, interval_s: float = _KEEP_INTERVAL_S
+) -> None:
+    """Runs for ever on a member: its cluster may be restored, or older than the record."""
+    assert member.founding is not None
+    own = Founding(member.cluster_id, frozenset(r.replica_id for r in member.founding.replicas))
+    told = ""
+    while True:
+        try:
+            await record.fill(own)
+            told = ""
+        except Unavailable as error:
+            if str(error) != told:
+                told = str(error)
+                log.warning("the cluster's record was not checked", extra=fields(error=told))
+        await asyncio.sleep(interval_s)

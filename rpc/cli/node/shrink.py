@@ -1,0 +1,163 @@
+"""`quorepo node shrink`: removes the members that a smaller StatefulSet will no longer run.
+
+Keeps no state: each round asks the cluster what is left to do, so a killed run can be repeated.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Sequence
+from typing import Any
+
+import click
+
+from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.confirm import confirm
+from quorepo.rpc.cli.common.failures import (
+    EXIT_PARTLY,
+    EXIT_REFUSED,
+    EXIT_UNAVAILABLE,
+    EXIT_UNKNOWN,
+    Failure,
+)
+from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.output import emit_done
+from quorepo.rpc.cli.node.change_dialog import carry_out, wait_for_end
+
+_VOTERS_MIN = 3
+_RETRY_INTERVAL_S = 1.0
+
+
+@click.command("shrink")
+@click.option("--to", type=click.IntRange(min=0), required=True, help="How many nodes stay.")
+@click.option("--prefix", required=True, help="The nodes' names without their numbers.")
+@click.option(
+    "--statefulset",
+    metavar="NAME",
+    help="In a pod: do nothing, and ask no node, unless this StatefulSet has more replicas.",
+)
+@click.option("--dry-run", is_flag=True, help="Name the nodes, change nothing.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@common_options
+def shrink(
+    settings: Settings, to: int, prefix: str, statefulset: str | None, dry_run: bool, yes: bool
+) -> None:
+    """Removes the members with a number of --to or more, the highest first.
+
+    The nodes are numbered from 0, as the pods of a StatefulSet are. Each removal has the checks of
+    `node remove`, and three voters must stay. After an interruption, run the command again.
+
+    \b
+    Example:
+      quorepo node shrink --to 3 --prefix git-quorepo-
+    """
+    names: list[str] = []
+    if statefulset is None or _replicas_of(statefulset) > to:
+        names, _ = _surplus(settings, prefix, to)
+    if not names:
+        sentence = "no member has to go: nothing was changed"
+    elif dry_run:
+        sentence = f"dry run of remove {', '.join(names)}: nothing was changed"
+    else:
+        again = f"quorepo node shrink --to {to} --prefix {prefix} --yes"
+        confirm(f"remove {', '.join(names)}?", yes=yes, again=again)
+        names = _remove_all(settings, prefix, to, names)
+        sentence = (
+            f"done: remove {', '.join(names)}; once these nodes have stopped, delete their "
+            "volumes: a removed node joins again only with a new volume"
+        )
+    emit_done({"nodes": names}, settings.output, sentence)
+
+
+def _replicas_of(statefulset: str) -> int:
+    from quorepo.rpc.common import kubernetes
+    from quorepo.storage.errors import Unavailable
+
+    try:
+        found = kubernetes.get("statefulsets", statefulset)
+    except Unavailable as error:
+        raise Failure(
+            str(error),
+            conclusion="nothing was changed",
+            next_step="let the pod's service account get this StatefulSet",
+        ) from error
+    return 0 if found is None else int(found["spec"]["replicas"])
+
+
+def _surplus(settings: Settings, prefix: str, to: int) -> tuple[list[str], Any]:
+    """The nodes that must go, the highest first, and the running change if it is of one of them."""
+    from quorepo.v1 import cluster_pb2
+
+    with api_client(settings, one_node=True) as client:
+        client.cluster.history(1)  # answers only when this node knows all that a majority knows
+        answer = client.call(cluster_pb2.ListNodesRequest())
+    members = {n.name: n.member for n in answer.nodes if n.member in ("voter", "learner")}
+    if answer.running.node:
+        members.setdefault(answer.running.node, "")
+    numbers = {
+        name: int(found[1])
+        for name in members
+        if (found := re.fullmatch(f"{re.escape(prefix)}(0|[1-9][0-9]*)", name))
+    }
+    if not numbers:
+        raise Failure(
+            f"no member is named {prefix!r} and a number",
+            conclusion="nothing was changed",
+            next_step="quorepo node list",
+        )
+    names = sorted((n for n in numbers if numbers[n] >= to), key=numbers.__getitem__, reverse=True)
+    voters = sum(part == "voter" for name, part in members.items() if name not in names)
+    if names and voters < _VOTERS_MIN:
+        raise Failure(
+            f"{voters} voters would stay, and a cluster needs {_VOTERS_MIN} to survive a failure",
+            conclusion="nothing was changed",
+            next_step="keep more nodes; quorepo node list shows which nodes vote",
+            exit_code=EXIT_REFUSED,
+        )
+    return names, answer.running if answer.running.node in names else None
+
+
+def _remove_all(settings: Settings, prefix: str, to: int, first: Sequence[str]) -> list[str]:
+    """Returns the nodes that went. A node that joins meanwhile goes too."""
+    seen, left = dict.fromkeys(first), list(first)
+    failing_since: float | None = None
+    while True:
+        try:
+            left, running = _surplus(settings, prefix, to)
+            seen.update(dict.fromkeys(left))
+            if not left:
+                return list(seen)
+            _step(settings, left[0], running)
+            failing_since = None
+        except Failure as failure:
+            # A Service may still lead to the node that has just left.
+            failing_since = failing_since or time.monotonic()
+            may_pass = failure.exit_code in (EXIT_UNAVAILABLE, EXIT_UNKNOWN)
+            if may_pass and time.monotonic() < failing_since + settings.timeout_s:
+                time.sleep(_RETRY_INTERVAL_S)
+                continue
+            if len(left) == len(seen):
+                raise
+            gone = ", ".join(name for name in seen if name not in left)
+            raise Failure(
+                f"{gone} left the cluster, and then: {failure.cause}",
+                next_step=f"remove the cause, and run this again; {failure.next_step}".rstrip("; "),
+                exit_code=EXIT_PARTLY,
+            ) from failure
+
+
+def _step(settings: Settings, node: str, running: Any) -> None:
+    from quorepo.v1 import cluster_pb2
+
+    if running is None:
+        request = cluster_pb2.RemoveNodeRequest(node=node)
+        carry_out(
+            settings, "remove", request,
+            yes=True, force=False, cluster_name=None, dry_run=False, request_id=None,
+        )  # fmt: skip
+        return
+    with api_client(settings, one_node=True) as client:
+        if running.kind != "remove":  # it may wait for a node that never runs again
+            client.call(cluster_pb2.CancelMembershipChangeRequest(change_id=running.change_id))
+        wait_for_end(settings, client, running)

@@ -1,0 +1,67 @@
+"""The record of cluster/members/cluster_record.py, kept in a ConfigMap.
+
+The node never creates the ConfigMap: a missing one may have been a filled one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+from typing import Any
+
+from quorepo.cluster.members.cluster_record import Founding
+from quorepo.rpc.common import kubernetes
+from quorepo.storage.errors import Unavailable
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+
+class KubernetesRecord:
+    """A ClusterRecord. It also publishes the CA's certificate, which clients need."""
+
+    def __init__(self, name: str, ca_file: Path) -> None:
+        self._name = name
+        self._ca_file = ca_file
+
+    async def read(self) -> Founding | None:
+        return _founding_in(await asyncio.to_thread(self._get))
+
+    async def fill(self, founding: Founding) -> Founding:
+        return await asyncio.to_thread(self._fill, founding)
+
+    def _get(self) -> dict[str, Any]:
+        found = kubernetes.get("configmaps", self._name)
+        if found is None:
+            raise Unavailable(f"the ConfigMap {self._name!r} does not exist")
+        return found
+
+    def _fill(self, founding: Founding) -> Founding:
+        found = self._get()
+        if (recorded := _founding_in(found)) is not None:
+            return recorded
+        try:
+            ca_pem = self._ca_file.read_text(encoding="utf-8")
+        except (OSError, ValueError) as error:
+            raise Unavailable(f"cluster.tls.ca_file cannot be read: {error}") from error
+        found["data"] = {
+            "cluster-id": founding.cluster_id,
+            "founders": " ".join(sorted(founding.replica_ids)),
+            "ca.pem": ca_pem,
+        }
+        found["immutable"] = True  # a tool that applies the empty ConfigMap again cannot empty it
+        if kubernetes.update("configmaps", found):
+            log.info("the cluster's record is filled", extra=fields(cluster=founding.cluster_id))
+            return founding
+        if (recorded := _founding_in(self._get())) is None:
+            raise Unavailable(f"the ConfigMap {self._name!r} changed while this node wrote it")
+        return recorded
+
+
+def _founding_in(config_map: dict[str, Any]) -> Founding | None:
+    """Any content counts as filled, so the name of another ConfigMap overwrites nothing."""
+    data = config_map.get("data") or {}
+    if not data and not config_map.get("binaryData"):
+        return None
+    return Founding(data.get("cluster-id", ""), frozenset(data.get("founders", "").split()))
