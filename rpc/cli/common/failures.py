@@ -29,7 +29,7 @@ EXIT_CODES = {
     EXIT_UNKNOWN: "the outcome is not known; repeat with the request id it printed (harmless)",
     EXIT_REFUSED: "refused by a safety check or not confirmed; nothing was changed",
     EXIT_FOUND: "a check found something that needs you; nothing was changed",
-    EXIT_PARTLY: "mirror sync: not in step; some refs may have changed",
+    EXIT_PARTLY: "mirror sync: not in step, some refs may have changed; node shrink: partly done",
     74: "serve: I/O error of the disk",
     75: "serve: this node runs already",
     78: "serve: wrong configuration, or a data directory that does not fit",

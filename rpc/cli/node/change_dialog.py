@@ -172,12 +172,9 @@ def _begun_before(client: Client, request_id: str | None) -> Any:
     return next((c for c in answer.changes if c.change_id == uuid.UUID(request_id).hex), None)
 
 
-def _wait(settings: Settings, client: Client, change: Any) -> Any:
+def wait_for_end(settings: Settings, client: Client, change: Any) -> Any:
     """Waits until the change ends. An interrupt leaves it running, and says so. If the node dies
-    meanwhile, this keeps asking it and the other endpoints. Also raises Failure if the change was
-    cancelled."""
-    from quorepo.v1 import cluster_pb2
-
+    meanwhile, this keeps asking it and the other endpoints."""
     heard_at = time.monotonic()
     try:
         with progress(f"{change.kind} {change.node}") as advance:
@@ -194,6 +191,14 @@ def _wait(settings: Settings, client: Client, change: Any) -> Any:
                     raise _goes_on(change, f"no node answers at {settings.endpoint} any more")
     except KeyboardInterrupt:
         raise _goes_on(change, "interrupted") from None
+    return change
+
+
+def _wait(settings: Settings, client: Client, change: Any) -> Any:
+    """Like `wait_for_end`, but raises Failure if the change was cancelled."""
+    from quorepo.v1 import cluster_pb2
+
+    change = wait_for_end(settings, client, change)
     taken_back = change.state == cluster_pb2.MEMBERSHIP_CHANGE_STATE_CANCELLED
     # A promotion or demotion that was cancelled has ended like any other: the node's role tells.
     was_learner = {"promote": True, "demote": False}.get(change.kind)
@@ -231,7 +236,7 @@ def _left(client: Client, node: str) -> bool:
     """The node that was asked may be the one that left: it does not hear of the end."""
     from quorepo import errors
 
-    with contextlib.suppress(errors.ApiError):  # `_wait` reports a node that stays silent
+    with contextlib.suppress(errors.ApiError):  # the caller reports a node that stays silent
         status = client.cluster.status(this_node_only=True)
         return any(n.name == node and n.phase == "removed" for n in status.nodes)
     return False

@@ -27,6 +27,7 @@ from quorepo.rpc.cli.node.change_dialog import (
 )
 from quorepo.rpc.cli.node.export import export
 from quorepo.rpc.cli.node.hold import hold
+from quorepo.rpc.cli.node.shrink import shrink
 from quorepo.rpc.cli.node.token import token
 from quorepo.rpc.cli.node.wait import wait
 
@@ -377,5 +378,6 @@ def undrain(settings: Settings, node: str, dry_run: bool, request_id: str | None
 
 command.add_command(export)
 command.add_command(hold)
+command.add_command(shrink)
 command.add_command(token)
 command.add_command(wait)

@@ -18,7 +18,6 @@ from quorepo.rpc.cli.common.failures import (
     EXIT_PARTLY,
     EXIT_REFUSED,
     EXIT_UNAVAILABLE,
-    EXIT_UNKNOWN,
     Failure,
 )
 from quorepo.rpc.cli.common.options import Settings, common_options
@@ -133,7 +132,7 @@ def _remove_all(settings: Settings, prefix: str, to: int, first: Sequence[str]) 
         except Failure as failure:
             # A Service may still lead to the node that has just left.
             failing_since = failing_since or time.monotonic()
-            may_pass = failure.exit_code in (EXIT_UNAVAILABLE, EXIT_UNKNOWN)
+            may_pass = failure.exit_code == EXIT_UNAVAILABLE
             if may_pass and time.monotonic() < failing_since + settings.timeout_s:
                 time.sleep(_RETRY_INTERVAL_S)
                 continue

@@ -30,7 +30,7 @@ cluster:
     {{- end }}
   {{- end }}
   bootstrap_secret_file: /etc/quorepo/secrets/bootstrap-secret
-  # kubernetes_record: {{ include "quorepo.fullname" . }}-cluster
+  kubernetes_record: {{ include "quorepo.fullname" . }}-cluster
   tls:
     ca_file: /var/lib/quorepo/tls/ca.pem
     ca_key_file: /var/lib/quorepo/tls/ca.key
