@@ -114,10 +114,10 @@ class FakeS3(ThreadingHTTPServer):
 
     request_queue_size = 128
 
-    def __init__(self, root):
-        super().__init__(("127.0.0.1", 0), _Handler)
+    def __init__(self, root, host="127.0.0.1"):
+        super().__init__((host, 0), _Handler)
         self.root = root
-        self.url = f"s3://backup?endpoint=http://127.0.0.1:{self.server_port}"
+        self.url = f"s3://backup?endpoint=http://{host}:{self.server_port}"
         self.refusal = lambda method, name: None  # or a status and an error code
         self.on_request = lambda method, path: None  # may wait, without holding others up
         self.ignores_conditions = False
