@@ -109,6 +109,7 @@ class ControlPlane:
             "--allow-privileged",  # so that only Pod Security refuses such a pod
             "--enable-priority-and-fairness=false",
             "--kubelet-preferred-address-types=InternalIP",
+            "--watch-cache=false",  # the cache needs reports of progress that this etcd lacks
         )  # fmt: skip
 
         def ready() -> bool:
