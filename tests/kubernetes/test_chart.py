@@ -1,0 +1,365 @@
+"""What the chart renders, as a real API server and the node's own checks judge it. No pod runs."""
+
+import base64
+import filecmp
+import hashlib
+import json
+import re
+import shutil
+import tomllib
+
+import pytest
+import yaml
+from support.nodes.manual_pages import page
+
+from kubernetes.control_plane import CHART, ROOT
+from quorepo.cluster.peer.authority import read_bootstrap_secret
+from quorepo.rpc.config.node_config import load_config
+from quorepo.rpc.edge.access.users_file import load_users
+from quorepo.version import __version__
+
+EVERYTHING = yaml.safe_load((ROOT / "tests/kubernetes/every_option.yaml").read_text())
+STAND_INS = {
+    "Certificate": "cert-manager.io",
+    "ServiceMonitor": "monitoring.coreos.com",
+    "PrometheusRule": "monitoring.coreos.com",
+}
+RECORD = {"data": {"cluster-id": "c1"}, "immutable": True}
+
+
+class Release:
+    def __init__(self, plane, namespace, name="git", chart=CHART):
+        self.plane, self.namespace, self.name, self.chart = plane, namespace, name, chart
+
+    def helm(self, verb, *options, values=None, **how):
+        """Without controllers a hook would never end, so none runs."""
+        hooks = [] if verb == "template" else ["--no-hooks"]
+        return self.plane.helm(
+            verb, self.name, self.chart, "-n", self.namespace, "-f", "-", *hooks, *options,
+            stdin=json.dumps(values or {}), **how,
+        )  # fmt: skip
+
+    def render(self, values=None, *options):
+        """The objects by kind and name, as Argo CD gets them: without a look into the cluster."""
+        found = yaml.load_all(
+            self.helm("template", *options, values=values).stdout, yaml.CSafeLoader
+        )
+        return {(one["kind"], one["metadata"]["name"]): one for one in found if one}
+
+    def kubectl(self, *arguments, **how):
+        return self.plane.kubectl("-n", self.namespace, *arguments, **how)
+
+    def submit(self, verb, objects, *options, **how):
+        listed = {"apiVersion": "v1", "kind": "List", "items": list(objects)}
+        return self.kubectl(verb, "-f", "-", *options, stdin=json.dumps(listed), **how)
+
+    def data(self, kind, name):
+        return self.plane.get(kind, name, "-n", self.namespace).get("data")
+
+    def fill_record(self):
+        self.kubectl("patch", "configmap", "git-quorepo-cluster", "--patch", json.dumps(RECORD))
+
+
+@pytest.fixture(scope="module")
+def stand_in_definitions(control_plane):
+    schema = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
+    version = {"name": "v1", "served": True, "storage": True, "schema": {"openAPIV3Schema": schema}}
+    definitions = [
+        {
+            "apiVersion": "apiextensions.k8s.io/v1",
+            "kind": "CustomResourceDefinition",
+            "metadata": {"name": f"{kind.lower()}s.{group}"},
+            "spec": {
+                "group": group,
+                "scope": "Namespaced",
+                "names": {"kind": kind, "plural": f"{kind.lower()}s"},
+                "versions": [version],
+            },
+        }
+        for kind, group in STAND_INS.items()
+    ]
+    Release(control_plane, "default").submit("create", definitions)
+    control_plane.kubectl("wait", "--for=condition=Established", "crd", "--all")
+
+
+@pytest.fixture
+def release(control_plane, namespace):
+    return Release(control_plane, namespace)
+
+
+@pytest.fixture(scope="module")
+def offline(control_plane):
+    """For tests that only render."""
+    return Release(control_plane, "git")
+
+
+@pytest.fixture(scope="module")
+def everything(offline):
+    return offline.render(EVERYTHING)
+
+
+def pods_of(objects):
+    """A Pod for each pod template, as its controller would make it."""
+    pods = []
+    for (kind, name), one in objects.items():
+        spec = one.get("spec", {})
+        spec = spec.get("jobTemplate", {}).get("spec", spec)
+        if template := one if kind == "Pod" else spec.get("template"):
+            claims = [
+                {"name": claim["metadata"]["name"], "persistentVolumeClaim": {"claimName": "any"}}
+                for claim in spec.get("volumeClaimTemplates", [])
+            ]
+            volumes = [*template["spec"].get("volumes", []), *claims]
+            pods.append({
+                "apiVersion": "v1",
+                "kind": "Pod",
+                "metadata": {**template["metadata"], "name": name},
+                "spec": {**template["spec"], "volumes": volumes},
+            })  # fmt: skip
+    return pods
+
+
+def only(objects, kind):
+    (one,) = (one for (its_kind, _), one in objects.items() if its_kind == kind)
+    return one
+
+
+def node_config(objects, folder, ordinal=0):
+    """The configuration as the node of this pod loads it."""
+    nodes = only(objects, "StatefulSet")
+    name = nodes["metadata"]["name"]
+    (container,) = nodes["spec"]["template"]["spec"]["containers"]
+    environment = {}
+    for one in container["env"]:
+        value = one.get("value", f"{name}-{ordinal}")
+        environment[one["name"]] = re.sub(r"\$\((\w+)\)", lambda m: environment[m[1]], value)
+    path = folder / "quorepo.toml"
+    path.write_text(objects["ConfigMap", f"{name}-config"]["data"]["quorepo.toml"])
+    return load_config(path, environment)
+
+
+def test_the_chart_has_the_version_of_the_package():
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    assert chart["version"] == chart["appVersion"] == __version__
+
+
+def test_the_chart_has_todays_alerts_and_dashboards():
+    originals = [*ROOT.glob("deploy/prometheus/*.yml"), *ROOT.glob("deploy/grafana/*.json")]
+    assert {one.name for one in originals} == {one.name for one in (CHART / "files").iterdir()}
+    for one in originals:
+        assert filecmp.cmp(one, CHART / "files" / one.name, shallow=False), "run `make generate`"
+
+
+def test_helm_finds_no_fault(control_plane):
+    control_plane.helm("lint", "--strict", CHART, "-f", "-", stdin=json.dumps(EVERYTHING))
+
+
+@pytest.mark.parametrize("values", [{}, EVERYTHING], ids=["defaults", "every option"])
+@pytest.mark.usefixtures("stand_in_definitions")
+def test_the_api_server_takes_the_chart_and_every_pod_is_restricted(release, values):
+    release.helm("install", values=values)
+    objects = release.render(values)
+    hooks = [
+        one for one in objects.values() if "helm.sh/hook" in one["metadata"].get("annotations", {})
+    ]
+    release.submit("create", hooks)
+    pods = pods_of(objects)
+    assert {"git-quorepo", "git-quorepo-shrink"} <= {one["metadata"]["name"] for one in pods}
+    assert not release.submit("create", pods, "--validate=strict").stderr
+
+    pods[0]["metadata"]["name"] = "privileged"
+    pods[0]["spec"]["containers"][0]["securityContext"] = {"privileged": True}
+    refused = release.submit("create", pods[:1], check=False)
+    assert 'violates PodSecurity "restricted:latest": privileged' in refused.stderr
+
+
+def test_secrets_and_record_survive_a_new_chart_a_rollback_and_a_reinstall(release, tmp_path):
+    release.helm("install")
+    secrets = release.data("secret", "git-quorepo-secrets")
+    release.fill_record()
+
+    def nothing_changed():
+        assert release.data("secret", "git-quorepo-secrets") == secrets
+        assert release.data("configmap", "git-quorepo-cluster") == RECORD["data"]
+
+    # The API server refuses this upgrade if a selector or a claim's template names the version.
+    release.chart = shutil.copytree(CHART, tmp_path / "next")
+    about = release.chart / "Chart.yaml"
+    about.write_text(about.read_text().replace(__version__, "99.0.0"))
+    release.helm("upgrade", values={"replicas": 5, "ssh": {"enabled": True}})
+    nothing_changed()
+    release.plane.helm("rollback", "git", "1", "-n", release.namespace, "--no-hooks")
+    nothing_changed()
+    release.plane.helm("uninstall", "git", "-n", release.namespace)
+    release.helm("install")
+    nothing_changed()
+
+    release.kubectl("delete", "secret", "git-quorepo-secrets")
+    refused = release.helm("upgrade", check=False)
+    assert "records a cluster, but its Secret git-quorepo-secrets is missing" in refused.stderr
+
+
+def test_a_rendering_without_lookup_never_replaces_the_secrets_or_the_record(release):
+    release.submit("apply", release.render({}, "--no-hooks").values())
+    secrets = release.data("secret", "git-quorepo-secrets")
+    release.fill_record()
+    refused = release.submit("apply", release.render({}, "--no-hooks").values(), check=False)
+    assert "field is immutable" in refused.stderr
+    assert release.data("secret", "git-quorepo-secrets") == secrets
+    assert release.data("configmap", "git-quorepo-cluster") == RECORD["data"]
+
+
+def test_with_an_existing_secret_each_rendering_is_the_same(offline, everything):
+    assert offline.render(EVERYTHING) == everything
+    assert "Secret" not in {kind for kind, _ in everything}
+
+
+def test_a_node_takes_the_secrets_and_gets_no_token(offline, tmp_path):
+    objects = offline.render()
+    made = {key: base64.b64decode(value) for key, value in only(objects, "Secret")["data"].items()}
+    for key, value in made.items():
+        (tmp_path / key).touch(0o600)
+        (tmp_path / key).write_bytes(value)
+    read_bootstrap_secret(tmp_path / "bootstrap-secret")
+    load_users(tmp_path / "tokens")
+    assert tomllib.loads(made["tokens"].decode()) == {
+        "admin": {"role": "admin", "sha256": hashlib.sha256(made["admin-token"]).hexdigest()},
+        "prometheus": {"role": "read", "sha256": hashlib.sha256(made["metrics-token"]).hexdigest()},
+    }
+    volumes = only(objects, "StatefulSet")["spec"]["template"]["spec"]["volumes"]
+    (mounted,) = (one["secret"] for one in volumes if "secret" in one)
+    assert {one["key"] for one in mounted["items"]} == {"bootstrap-secret", "tokens"}
+
+
+def test_a_node_may_touch_its_record_and_nothing_else(release):
+    release.helm("install")
+    node = f"--as=system:serviceaccount:{release.namespace}:git-quorepo"
+    record = json.loads(
+        release.kubectl("get", "configmap/git-quorepo-cluster", "-o", "json", node).stdout
+    )
+    release.submit("replace", [{**record, **RECORD}], node, "--validate=false")
+    for verb, thing in [("delete", "configmap/git-quorepo-cluster"), ("get", "secrets")]:
+        assert "Forbidden" in release.kubectl(verb, thing, node, check=False).stderr
+
+
+def test_the_node_reads_the_values_as_they_were_written(everything, tmp_path):
+    config = node_config(everything, tmp_path, ordinal=4)
+    assert config.node.name == "git-quorepo-4"
+    assert config.advertise.peer_address == "git-quorepo-4.git-quorepo-peers.git.svc.k8s.test:7423"
+    assert config.limits.lfs_file_bytes_max == 107374182401
+    assert config.limits.push_bytes_max == 4 * 2**30
+    assert config.raft.heartbeat_interval_s == 0.05
+    assert config.api.over_http is False
+    assert config.backup.url == EVERYTHING["config"]["backup"]["url"]
+    written = tomllib.loads((tmp_path / "quorepo.toml").read_text())
+    assert written["git"] == EVERYTHING["config"]["git"]
+    pod = only(everything, "StatefulSet")["spec"]["template"]["spec"]
+    assert pod["terminationGracePeriodSeconds"] == 10 + 300 + 30
+
+
+def test_a_new_configuration_restarts_the_pods_and_a_new_size_does_not(offline):
+    def template(values):
+        return only(offline.render(values), "StatefulSet")["spec"]["template"]
+
+    usual = template({})
+    assert template({"replicas": 5}) == usual
+    assert template({"config": {"workers": {"count": 4}}}) != usual
+
+
+def test_only_nodes_get_traffic_and_count_for_the_budget(everything):
+    selectors = [one["spec"]["selector"] for key, one in everything.items() if key[0] == "Service"]
+    budget = only(everything, "PodDisruptionBudget")["spec"]
+    assert budget["maxUnavailable"] == 1
+    own, *others = only(everything, "NetworkPolicy")["spec"]["ingress"]
+    assert {port["port"] for rule in others for port in rule["ports"]} == {7420, 7421, 7422, 7425}
+    for pod in pods_of(everything):
+        labels, is_node = pod["metadata"]["labels"].items(), pod["metadata"]["name"] == "git-quorepo"
+        for selector in [*selectors, budget["selector"]["matchLabels"]]:
+            assert (selector.items() <= labels) == is_node
+        assert own["from"][0]["podSelector"]["matchLabels"].items() <= labels
+
+
+def test_prometheus_gets_the_alerts_and_the_job_that_they_expect(everything, tmp_path):
+    rules = yaml.load((ROOT / "deploy/prometheus/quorepo.rules.yml").read_text(), yaml.CSafeLoader)
+    assert only(everything, "PrometheusRule")["spec"] == rules
+    dashboards = everything["ConfigMap", "git-quorepo-dashboards"]["data"]
+    assert dashboards == {one.name: one.read_text() for one in ROOT.glob("deploy/grafana/*.json")}
+    monitor = only(everything, "ServiceMonitor")["spec"]
+    peers = everything["Service", "git-quorepo-peers"]
+    assert monitor["selector"]["matchLabels"].items() <= peers["metadata"]["labels"].items()
+    (endpoint,) = monitor["endpoints"]
+    assert endpoint["port"] in {port["name"] for port in peers["spec"]["ports"]}
+    assert endpoint["tlsConfig"]["serverName"] in node_config(everything, tmp_path).metrics.tls.names
+    relabelled = {one["targetLabel"]: one.get("replacement") for one in endpoint["relabelings"]}
+    assert relabelled["job"] == "quorepo-git-git"
+
+
+def test_a_certificate_for_the_api_covers_the_nodes_and_the_services(everything):
+    asked = only(everything, "Certificate")["spec"]
+    assert asked["ipAddresses"] == ["192.0.2.7", "2001:db8::7"]
+    assert set(asked["dnsNames"]) >= {
+        "git.example.com", "api.example.com", "code.example.com",
+        "git-quorepo-api.git.svc.k8s.test", "*.git-quorepo-peers.git.svc.k8s.test",
+    }  # fmt: skip
+
+
+def test_the_values_on_the_page_work(offline, tmp_path):
+    values = {}
+    for block in re.findall(r"^```yaml\n(.*?)^```", page("kubernetes.md"), re.DOTALL | re.M):
+        if "apiVersion" not in block:
+            values |= yaml.safe_load(block)
+    objects = offline.render(values)
+    # A public CA would refuse the names inside Kubernetes.
+    assert only(objects, "Certificate")["spec"]["dnsNames"] == ["git.example.com"]
+    config = node_config(objects, tmp_path)
+    assert config.http.tls.certificate_file
+    assert "git.example.com" in config.grpc.tls.names
+
+
+def test_the_notes_print_the_commands_that_the_page_has(offline):
+    """The story runs those of the page."""
+    notes = offline.helm("install", "--dry-run=client").stdout.partition("first push:\n\n")[2]
+    commands = [line.strip() for line in notes.partition("\n\n")[0].splitlines()]
+    text = re.sub(r"\\\n +", "", page("kubernetes.md"))
+    assert " push https://" in commands[-1]
+    assert [one for one in commands if f"$ {one}\n" not in text] == []
+
+
+def test_long_and_odd_release_names_give_valid_and_distinct_nodes(release, tmp_path):
+    names = set()
+    for release.name in ("a" * 52 + "1", "a" * 52 + "2", "1.0"):
+        objects = release.render()
+        release.submit("create", objects.values())
+        names.add(node_config(objects, tmp_path, ordinal=98).node.name)
+    assert len(names) == 3
+
+
+def test_the_packaged_chart_works_as_a_subchart(control_plane, tmp_path):
+    control_plane.helm("package", CHART, "--destination", tmp_path / "charts")
+    (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: platform, version: 1.0.0}")
+    values = {"global": {"team": "ops"}, "quorepo": EVERYTHING}
+    objects = Release(control_plane, "git", chart=tmp_path).render(values)
+    assert only(objects, "PrometheusRule")["spec"]["groups"]
+
+
+@pytest.mark.parametrize(
+    ("setting", "message"),
+    [
+        ("replicas=2", "fewer than three members survive no failure"),
+        ("replicas=0", "must be at least 3"),
+        ("replicaCount=5", "'replicaCount' not allowed"),
+        ("service.git.typ=NodePort", "'typ' not allowed"),
+        ("monitoring.job=git", "/monitoring/job"),
+        (f"fullnameOverride={'a' * 30}", "/fullnameOverride"),
+        ("config.node.stop_timeout_s=5min", "/config/node/stop_timeout_s"),
+        ("config.cluster.bootstrap_expect=5", "sets config.cluster.bootstrap_expect itself"),
+        ("config.http.tls.names={a}", "sets config.http.tls.names itself"),
+        ("tls.certManager.enabled=true", "needs tls.certManager.issuerRef.name"),
+        ("tls.certManager.enabled=true,tls.existingSecret=a", "not both"),
+        ("tls.api=true", "tls.api needs tls.existingSecret"),
+    ],
+)
+def test_wrong_values_are_refused(offline, setting, message):
+    refused = offline.helm("template", "--set", setting, check=False)
+    assert refused.returncode
+    assert message in refused.stderr
