@@ -132,7 +132,7 @@ check: $(VENV)/.dev
 # $(call page,MODULE,FILE). A generator that fails leaves the page as it was.
 page = $(BIN)/python -m quorepo.rpc.$(1) > build/page.md && mv build/page.md docs/$(2)
 
-# Makes all generated files: the stubs, the synchronous client and four pages. Tests compare them.
+# Makes all generated files: the stubs, the synchronous client, four pages and the chart's files. Tests compare them.
 generate: $(VENV)/.dev
 	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m grpc_tools.protoc -I protos \
 	    --python_out=. --mypy_out=. --grpc_python_out=. --mypy_grpc_out=. $(PROTOS)
@@ -143,6 +143,8 @@ generate: $(VENV)/.dev
 	$(call page,config_reference,configuration.md)
 	$(call page,metrics_reference,metrics.md)
 	cp deploy/prometheus/*.yml deploy/grafana/*.json deploy/helm/quorepo/files/
+	$(BIN)/python -c 'from quorepo.rpc.config_reference import key_list; print(key_list())' \
+	    > build/keys.txt && mv build/keys.txt deploy/helm/quorepo/files/config-keys.txt
 
 clean:
 	rm -rf build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache

@@ -18,6 +18,7 @@ config:
   backup:
     url: s3://backups/git?region=eu-central-1&endpoint=https://s3.example.com
     key_file: /etc/quorepo/keys/backup
+  tier: {url: "file:///archive/tier"}
 existingSecret: git-secrets
 credentialsSecret: git-store
 keysSecret: git-keys
@@ -43,6 +44,7 @@ ingress:
   api: {host: api.example.com}
 networkPolicy:
   clientsFrom: [{ipBlock: {cidr: 192.0.2.0/24}}]
+  otherSite: [{ipBlock: {cidr: 198.51.100.0/24}}]
   metricsFrom: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
 monitoring:
   serviceMonitor: {enabled: true, labels: {release: prometheus}}
@@ -62,3 +64,4 @@ podSecurityContext: {runAsUser: null, runAsGroup: null, fsGroup: 1000660000}
 extraEnv: [{name: AWS_REGION, value: eu-central-1}]
 extraVolumes: [{name: archive, persistentVolumeClaim: {claimName: archive}}]
 extraVolumeMounts: [{name: archive, mountPath: /archive}]
+expire: {enabled: true, credentialsSecret: git-store-expire}

@@ -1,7 +1,6 @@
 """What the chart renders, as a real API server and the node's own checks judge it. No pod runs."""
 
 import base64
-import filecmp
 import hashlib
 import json
 import re
@@ -15,6 +14,7 @@ from support.nodes.manual_pages import page
 from kubernetes.control_plane import CHART, ROOT
 from quorepo.cluster.peer.authority import read_bootstrap_secret
 from quorepo.rpc.config.node_config import load_config
+from quorepo.rpc.config_reference import key_list
 from quorepo.rpc.edge.access.users_file import load_users
 from quorepo.version import __version__
 
@@ -101,10 +101,10 @@ def everything(offline):
 def pods_of(objects):
     """A Pod for each pod template, as its controller would make it."""
     pods = []
-    for (kind, name), one in objects.items():
+    for (_, name), one in objects.items():
         spec = one.get("spec", {})
         spec = spec.get("jobTemplate", {}).get("spec", spec)
-        if template := one if kind == "Pod" else spec.get("template"):
+        if template := spec.get("template"):
             claims = [
                 {"name": claim["metadata"]["name"], "persistentVolumeClaim": {"claimName": "any"}}
                 for claim in spec.get("volumeClaimTemplates", [])
@@ -143,11 +143,14 @@ def test_the_chart_has_the_version_of_the_package():
     assert chart["version"] == chart["appVersion"] == __version__
 
 
-def test_the_chart_has_todays_alerts_and_dashboards():
+def test_the_chart_has_todays_alerts_dashboards_and_keys():
+    """Copies, because Flux drops symbolic links and helm warns of each."""
     originals = [*ROOT.glob("deploy/prometheus/*.yml"), *ROOT.glob("deploy/grafana/*.json")]
-    assert {one.name for one in originals} == {one.name for one in (CHART / "files").iterdir()}
-    for one in originals:
-        assert filecmp.cmp(one, CHART / "files" / one.name, shallow=False), "run `make generate`"
+    wanted = {one.name: one.read_text() for one in originals}
+    wanted["config-keys.txt"] = f"{key_list()}\n"
+    found = {one.name: one.read_text() for one in (CHART / "files").iterdir()}
+    stale = [name for name in wanted | found if wanted.get(name) != found.get(name)]
+    assert not stale, "run `make generate`"
 
 
 def test_helm_finds_no_fault(control_plane):
@@ -164,7 +167,9 @@ def test_the_api_server_takes_the_chart_and_every_pod_is_restricted(release, val
     ]
     release.submit("create", hooks)
     pods = pods_of(objects)
-    assert {"git-quorepo", "git-quorepo-shrink"} <= {one["metadata"]["name"] for one in pods}
+    maintenance = {"pod": "git-quorepo-1", "command": "node export /export/a", "exportClaim": "a"}
+    pods.append(only(release.render({**values, "maintenance": maintenance}), "Pod"))
+    assert len(pods) == (4 if values else 3)  # nodes, shrink, maintenance, and expiry if enabled
     assert not release.submit("create", pods, "--validate=strict").stderr
 
     pods[0]["metadata"]["name"] = "privileged"
@@ -270,10 +275,14 @@ def test_only_nodes_get_traffic_and_count_for_the_budget(everything):
     selectors = [one["spec"]["selector"] for key, one in everything.items() if key[0] == "Service"]
     budget = only(everything, "PodDisruptionBudget")["spec"]
     assert budget["maxUnavailable"] == 1
-    own, *others = only(everything, "NetworkPolicy")["spec"]["ingress"]
+    own, other_site, *others = only(everything, "NetworkPolicy")["spec"]["ingress"]
+    assert other_site == {"from": EVERYTHING["networkPolicy"]["otherSite"]}
     assert {port["port"] for rule in others for port in rule["ports"]} == {7420, 7421, 7422, 7425}
     for pod in pods_of(everything):
-        labels, is_node = pod["metadata"]["labels"].items(), pod["metadata"]["name"] == "git-quorepo"
+        labels, is_node = (
+            pod["metadata"]["labels"].items(),
+            pod["metadata"]["name"] == "git-quorepo",
+        )
         for selector in [*selectors, budget["selector"]["matchLabels"]]:
             assert (selector.items() <= labels) == is_node
         assert own["from"][0]["podSelector"]["matchLabels"].items() <= labels
@@ -289,7 +298,9 @@ def test_prometheus_gets_the_alerts_and_the_job_that_they_expect(everything, tmp
     assert monitor["selector"]["matchLabels"].items() <= peers["metadata"]["labels"].items()
     (endpoint,) = monitor["endpoints"]
     assert endpoint["port"] in {port["name"] for port in peers["spec"]["ports"]}
-    assert endpoint["tlsConfig"]["serverName"] in node_config(everything, tmp_path).metrics.tls.names
+    assert (
+        endpoint["tlsConfig"]["serverName"] in node_config(everything, tmp_path).metrics.tls.names
+    )
     relabelled = {one["targetLabel"]: one.get("replacement") for one in endpoint["relabelings"]}
     assert relabelled["job"] == "quorepo-git-git"
 
@@ -306,7 +317,7 @@ def test_a_certificate_for_the_api_covers_the_nodes_and_the_services(everything)
 def test_the_values_on_the_page_work(offline, tmp_path):
     values = {}
     for block in re.findall(r"^```yaml\n(.*?)^```", page("kubernetes.md"), re.DOTALL | re.M):
-        if "apiVersion" not in block:
+        if not block.startswith("# far.yaml"):  # another release
             values |= yaml.safe_load(block)
     objects = offline.render(values)
     # A public CA would refuse the names inside Kubernetes.
@@ -354,6 +365,8 @@ def test_the_packaged_chart_works_as_a_subchart(control_plane, tmp_path):
         ("config.node.stop_timeout_s=5min", "/config/node/stop_timeout_s"),
         ("config.cluster.bootstrap_expect=5", "sets config.cluster.bootstrap_expect itself"),
         ("config.http.tls.names={a}", "sets config.http.tls.names itself"),
+        ("config.backup.ulr=s3://a", "config.backup.ulr is no key"),
+        ("config.http.tls.client_ca=a", "config.http.tls.client_ca is no key"),
         ("tls.certManager.enabled=true", "needs tls.certManager.issuerRef.name"),
         ("tls.certManager.enabled=true,tls.existingSecret=a", "not both"),
         ("tls.api=true", "tls.api needs tls.existingSecret"),

@@ -131,10 +131,11 @@ monitoring:
     labels:
       grafana_dashboard: "1"
 
-# How the pods spread: ScheduleAnyway prefers, DoNotSchedule insists.
+# How evenly the pods spread: ScheduleAnyway prefers, DoNotSchedule insists. Both work on a single
+# machine. Where machines have no zone label, only `hosts: DoNotSchedule` has an effect.
 spread:
   zones: ScheduleAnyway
-  hosts: ScheduleAnyway
+  hosts: DoNotSchedule
 nodeSelector: {}
 tolerations: []
 affinity: {}
@@ -147,6 +148,11 @@ podSecurityContext:
   runAsUser: 10001
   runAsGroup: 10001
   fsGroup: 10001
+  # With `Always`, each start would open the node's keys to the group, and the node would refuse them.
+  fsGroupChangePolicy: OnRootMismatch
+  runAsNonRoot: true
+  seccompProfile:
+    type: RuntimeDefault
 
 # These also reach the jobs that work on a node's volume or on the backup.
 extraEnv: []

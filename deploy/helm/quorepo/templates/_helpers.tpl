@@ -80,13 +80,7 @@ argocd.argoproj.io/sync-options: Prune=false,Delete=false
 {{- define "quorepo.pod" -}}
 enableServiceLinks: false
 securityContext:
-  runAsNonRoot: true
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile:
-    type: RuntimeDefault
-  {{- with .Values.podSecurityContext }}
-  {{- toYaml . | nindent 2 }}
-  {{- end }}
+  {{- toYaml .Values.podSecurityContext | nindent 2 }}
 {{- range $key := list "imagePullSecrets" "nodeSelector" "tolerations" "priorityClassName" }}
 {{- with get $.Values $key }}
 {{ $key }}: {{ toJson . }}

@@ -37,6 +37,7 @@ spec:
         - topologyKey: {{ $key }}
           whenUnsatisfiable: {{ $rule }}
           maxSkew: 1
+          nodeTaintsPolicy: Honor
           labelSelector:
             matchLabels:
               {{- include "quorepo.nodeLabels" $ | nindent 14 }}
