@@ -1,0 +1,80 @@
+"""A node with the founders' configuration and secret joins by itself, and never founds."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from pathlib import Path
+
+import pytest
+from support.nodes.forming import ADDRESSES, Machines
+
+from quorepo.cluster.disk.identity import WAITS_FOR_ADD
+from quorepo.cluster.peer.authority import make_bootstrap_secret
+from quorepo.internal.v1 import peer_pb2
+from quorepo.storage.disk.layout import write_durably
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Machines:
+    return Machines(tmp_path, random.Random(7))
+
+
+@pytest.fixture
+def secret(tmp_path: Path) -> Path:
+    write_durably(tmp_path / "secret", make_bootstrap_secret())
+    return tmp_path / "secret"
+
+
+async def test_a_later_node_does_not_stand_in_for_a_founder(machines, secret) -> None:
+    """Its name is the first, and with it three nodes are there."""
+    tasks = [machines.start(name, secret_file=secret) for name in ("a4", "n1", "n2")]
+    done, _ = await asyncio.wait(tasks, timeout=0.3)
+    assert not done
+    later, *founders = await asyncio.gather(*tasks, machines.start("n3", secret_file=secret))
+    assert {one.cluster_id for one in founders} == {later.cluster_id}
+    assert [replica.node for replica in later.founding.replicas] == list(ADDRESSES)
+    assert machines.members == {later.replica_id}
+
+
+async def test_one_running_founder_is_enough_to_ask(machines, secret) -> None:
+    await asyncio.gather(*(machines.start(name, secret_file=secret) for name in ADDRESSES))
+    await machines.stop("n1")
+    await machines.stop("n3")
+    assert (await machines.start("n4", secret_file=secret)).formed
+
+
+async def test_a_founder_may_be_listed_by_another_address(machines, secret) -> None:
+    tasks = [machines.start(n, secret_file=secret, peer_address=f"{n}:1") for n in ADDRESSES]
+    assert len({one.cluster_id for one in await asyncio.gather(*tasks)}) == 1
+    assert machines.members == set()
+
+
+async def test_a_node_that_was_a_member_waits_for_an_operator(machines, secret) -> None:
+    await asyncio.gather(*(machines.start(n, secret_file=secret) for n in (*ADDRESSES, "n4")))
+    await machines.stop("n4")
+    machines.wipe("n4")
+    machines.start("n4", secret_file=secret)
+    await machines.waits("n4", WAITS_FOR_ADD)
+
+
+async def test_a_proof_is_for_one_replica_and_one_secret(machines, secret) -> None:
+    await asyncio.gather(*(machines.start(name, secret_file=secret) for name in ADDRESSES))
+    asked: list[peer_pb2.RejoinRequest] = []
+
+    async def rejoin(peer, request, timeout_s):
+        asked.append(request)
+        return peer_pb2.RejoinResponse(accepted=True)
+
+    machines.rejoin = rejoin
+    await machines.start("n4", secret_file=secret)
+    member, (request,) = machines.running["n1"], asked
+    assert member.shares_secret(request)
+    assert request.only_new_name
+    other = peer_pb2.RejoinRequest(replica_id="n5@0", secret_proof=request.secret_proof)
+    assert not member.shares_secret(other)
+    write_durably(secret, make_bootstrap_secret())
+    assert not member.shares_secret(request)
+    secret.unlink()
+    assert not member.shares_secret(request)
+    assert not member.shares_secret(peer_pb2.RejoinRequest(replica_id="n5@0"))
