@@ -370,7 +370,9 @@ class _Core:
         if (record := settings.formation.record) is not None:
             self._background.spawn(keep_filled(record, identity), "keep the record")
         if record is not None and settings.formation.expect:
-            calls = call_founders(self._members.others, self._clients, places, me.peer_address)
+            calls = call_founders(
+                self._transport, self._members.others, self._clients, places, me.peer_address
+            )
             self._background.spawn(calls, "call the founders")
         self._background.spawn(handshake.disks.keep(), "known disks")
         self._background.spawn(

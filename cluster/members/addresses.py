@@ -64,19 +64,19 @@ async def find_moved(links: _Links, calls: _Finder, places: Sequence[PeerAddress
 
 
 async def call_founders(
+    links: _Links,
     members: Callable[[], Collection[PeerAddress]],
     calls: _Finder,
     places: Sequence[PeerAddress],
     own_address: str,
 ) -> None:
-    """Runs for ever: tells the nodes at `places` that are no members where this member listens.
-
-    After a recovery on a later node, the founders' configuration names no member.
+    """Runs for ever: tells the nodes at `places` where this member listens, while one of them may
+    be empty. If only later nodes have their disks, the founders' configuration names no member.
     """
     request = peer_pb2.IdentifyRequest(member_address=own_address)
     while True:
         await asyncio.sleep(_FIND_INTERVAL_S)
-        taken = {member.address for member in members()}
+        taken = set() if links.unreached() else {member.address for member in members()}
         for place in (place for place in places if place.address not in taken):
             try:
                 await calls.identify(place, request, _CALL_TIMEOUT_S)
