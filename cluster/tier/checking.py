@@ -167,12 +167,15 @@ class Check:
         return is_healed
 
 
-def forget_unneeded(state: sqlite3.Connection, lost: Lost, names: Sequence[bytes]) -> None:
-    """Ends the loss of those files that no repository has any more. Asks no store."""
+def follow_holders(state: sqlite3.Connection, lost: Lost, names: Sequence[bytes]) -> set[bytes]:
+    """Ends the loss of those files that no repository has any more. Returns the files that another
+    repository has got, because a push may have brought the same bytes. Asks no store."""
     holders = {file.digest: ids for file, ids in _needed(state, names)}
+    gained = {name for name, ids in holders.items() if not set(ids).issubset(lost[name])}
     lost.update(holders)
     for name in set(names) - holders.keys():
         del lost[name]
+    return gained
 
 
 def _needed(state: sqlite3.Connection, names: Iterable[bytes]) -> list[tuple[_File, list[str]]]:

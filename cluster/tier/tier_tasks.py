@@ -16,7 +16,7 @@ from quorepo.cluster.backup.archiver.repeated_tasks import RepeatedTasks
 from quorepo.cluster.state.machine import load_position
 from quorepo.cluster.state.tier_lookups import Tier, tier_of
 from quorepo.cluster.tier.cached_disk import StoreFails
-from quorepo.cluster.tier.checking import Check, Lost, forget_unneeded
+from quorepo.cluster.tier.checking import Check, Lost, follow_holders
 from quorepo.cluster.tier.stores import TierAndArchive
 from quorepo.cluster.tier.uploader import Uploader
 from quorepo.internal.v1 import archiver_pb2
@@ -146,9 +146,10 @@ class TierTasks:
     def _follow_losses(self, role: _Role) -> None:
         """On every node: examines at once the files that a load missed, and later the lost ones."""
         lost, suspects, began = self._lost, set(self._heard.suspects.items()), time.monotonic()
+        new = {bytes.fromhex(name) for name, _ in suspects - self._examined} - lost.keys()
         if shown := list(itertools.islice(lost, _LOST_MAX)):
-            self._node.read(self._layout.group, lambda state: forget_unneeded(state, lost, shown))
-        if new := {bytes.fromhex(name) for name, _ in suspects - self._examined} - lost.keys():
+            new |= self._node.read(self._layout.group, lambda s: follow_holders(s, lost, shown))
+        if new:
             self._new_check(role).examine(sorted(new))
         self._examined = suspects
         if not shown:

@@ -144,9 +144,9 @@ const cases = {
   },
 
   async hung() {
-    const [reader, writer, watcher, fresh] = [1, 2, 3, 4].map(() =>
-      clientOf([victim, healthy], { attemptTimeoutMs: 3000 }),
-    );
+    const impatient = { attemptTimeoutMs: 3000 };
+    const [reader, writer, fresh] = [1, 2, 3].map(() => clientOf([victim, healthy], impatient));
+    const watcher = clientOf([victim], impatient); // its stream would never fail at the healthy node
     for (const one of [reader, writer]) await one.ref.listRefs({ repository });
     const events = await watching(watcher);
     for (const pid of pids) process.kill(pid, "SIGSTOP");

@@ -393,9 +393,9 @@ def test_a_call_holds_its_place_until_its_client_goes(api: Api, caplog: Any) -> 
         ("GetRef", b"{", {"Content-Length": "2"}),
         ("CommitFiles", start, FRAMED | {"Content-Length": str(MIB)}),
     ]:
+        own = [(SERVED[name].action, "http", "127.0.0.1")]
         with begun(api.under_test.address, name, body, headers):
-            eventually(lambda: places.taken == 1, what="the call has a place")
-            assert running(api) == [(SERVED[name].action, "http", "127.0.0.1")]
+            eventually(lambda: places.taken == 1 and running(api) == own, what="its place")  # noqa: B023
         eventually(lambda: not running(api) and not places.taken, what="the call has ended")
     eventually(lambda: not api.under_test.uploads(), what="the upload is gone")
     assert [one for one in caplog.records if one.levelno >= logging.WARNING] == []

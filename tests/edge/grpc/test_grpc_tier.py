@@ -1,6 +1,7 @@
 """TierService on one edge: rights, refusals and races. tests/system/cluster/tier has real nodes."""
 
 import asyncio
+import math
 
 import pytest
 from support.access import add_user, unique
@@ -176,7 +177,10 @@ def test_the_client_gets_the_cause_of_a_load(tiered, admin, app, monkeypatch, fa
     for name, value in fault.items():
         monkeypatch.setattr(tier, name, value)
     tier.requests.clear()
-    with client_of(tiered, timeout_s=2) as client, pytest.raises(errors.Unavailable, match=cause):
+    if tier.is_slow:  # the node answers early, and the client has no time for another attempt
+        monkeypatch.setattr("quorepo.rpc.edge.reads.loads._PATIENCE", 0.005)
+        monkeypatch.setattr("quorepo.rpc.client.attempts._DELAY_S_MAX", math.inf)
+    with client_of(tiered) as client, pytest.raises(errors.Unavailable, match=cause):
         client.commits.get(app[0], "main")
     assert tier.is_slow or len(tier.requests) == 1
 

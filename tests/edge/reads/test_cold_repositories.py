@@ -135,6 +135,7 @@ def test_a_lease_spares_the_core_and_only_used_leases_are_renewed(
         work.commit(message)
         work.git("push", server.url(cold), "main")
     assert [len(one.digests) for one in tier.requests] == [1]
+    server.settle()  # the work after a push uses the lease too
     server.do(server.edge.loads.renew())
     assert id_of(server, cold) in tier.renewals[-1].repository_ids
     tier.renewals.clear()
@@ -227,9 +228,17 @@ def test_no_worker_keeps_the_room_of_an_evicted_pack(server, work, path, tmp_pat
         for pack in server.core.tier.layout.repository(id_of(server, path)).glob("*/*/*.pack")
     }
 
+    def read(name):
+        try:
+            return Path("/proc", name).read_text()
+        except (FileNotFoundError, ProcessLookupError):  # the thread or the process has ended
+            return ""
+
     def mapped():
-        children = "".join(one.read_text() for one in Path("/proc/self/task").glob("*/children"))
-        maps = "".join(Path(f"/proc/{pid}/maps").read_text() for pid in children.split())
+        children = "".join(
+            read(f"self/task/{one}/children") for one in os.listdir("/proc/self/task")
+        )
+        maps = "".join(read(f"{pid}/maps") for pid in children.split())
         return inodes.intersection(int(line.split()[4]) for line in maps.splitlines())
 
     assert mapped()

@@ -32,7 +32,7 @@ from quorepo.rpc.cli.access.callback import read_secret
 from quorepo.rpc.cli.repo import import_export
 from quorepo.rpc.edge.grpc.webhook_service import WebhookService
 from quorepo.rpc.edge.health.judgement import judge
-from quorepo.rpc.edge.webhooks import dispatch, outbox, records
+from quorepo.rpc.edge.webhooks import courier, dispatch, outbox, records
 from quorepo.types import RefUpdate
 from quorepo.v1.cluster_pb2 import GetStatusRequest, GetStatusResponse
 from quorepo.v1.cluster_pb2_grpc import ClusterServiceStub
@@ -80,7 +80,11 @@ def delivering(api):
 
 
 @pytest.fixture
-def receiver(client, monkeypatch):
+def receiver(api, client, monkeypatch):
+    # A timeout makes the node send again, and the tests expect each delivery once.
+    reads, confirm = api.under_test.edge.reads, api.under_test.edge.reads.confirm
+    monkeypatch.setattr(reads, "confirm", lambda *_, **__: confirm(PATIENCE_S))
+    monkeypatch.setattr(courier, "_TIMEOUT_S", PATIENCE_S)
     for name in ("_SAVE_S", "_LEAD_S", "_HEALTH_S"):
         monkeypatch.setattr(dispatch, name, 0.1)
     monkeypatch.setattr(outbox, "_PAUSE_S", 0.05)
@@ -516,9 +520,11 @@ def test_a_purge_takes_the_webhook_the_listed_refs_and_the_waiting_ones(
         for name in ("erased-sent", "erased-failing", "erased-waiting"):
             push(path, name)
         until(lambda: len(client.webhooks.deliveries(folder)) == 2)
+        receiver.wait(2)
         delete(api, path)
         client.repositories.purge(key)
         until(lambda: "erased" not in repr(rows(api, "policies")))
+        receiver.settle()
         receiver.status = lambda _: 202
         until(lambda: [each.state for each in client.webhooks.deliveries(folder)] == ["lost"])
     assert set(names(receiver.wait(2))) == {"erased-sent"}

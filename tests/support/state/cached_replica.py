@@ -26,6 +26,7 @@ from quorepo.internal.v1 import archive_pb2, core_pb2, log_pb2
 from quorepo.storage.disk.lfs_files import put_in_place
 from support.state.state_log import transaction, update
 from support.state.swept_replica import GROUP, SweptReplica, stage_pack
+from support.waiting import PATIENCE_S
 
 FILE_BYTES = 1000  # of each LFS file, and of each pack with its index
 
@@ -101,10 +102,10 @@ class CachedReplica(SweptReplica):
         entry = self.log.command(body)
         if entry.index == 2:
             self._apply.submit(GROUP, self.log.entries[:1])
-            self._results.get(timeout=20)
+            self._results.get(timeout=PATIENCE_S)
         self.write(0, entry)
         self._apply.submit(GROUP, [entry])
-        result = self._results.get(timeout=20)
+        result = self._results.get(timeout=PATIENCE_S)
         assert not result.HasField("rejection"), result
         return result
 
@@ -171,7 +172,10 @@ class CachedReplica(SweptReplica):
 
     def has(self, key, digest):
         paths = self.layout.pack_paths(key, digest)
-        return tuple(path.exists() and path.read_bytes() for path in paths) == self.contents[digest]
+        try:
+            return tuple(path.read_bytes() for path in paths) == self.contents[digest]
+        except FileNotFoundError:
+            return False
 
     def loaded_from(self, source):
         """How many files."""

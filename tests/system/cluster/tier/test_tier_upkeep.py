@@ -54,7 +54,8 @@ def test_pushes_outlast_an_outage_and_an_emptied_tier_is_refilled_from_the_backu
         tier.mkdir()
         assert demo.cli("tier", "refill", check=False).returncode  # nobody has confirmed
         demo.cli("tier", "refill", "--yes")
-        eventually(lambda: report_of(demo, "n1").check.healed_files == 4, what="the refill")
+        # Two checks may share the work: one after the id is back, and one in the new epoch.
+        eventually(lambda: len(list(tier.glob("[pl]*/*/*.0.0"))) == 4, what="the refill")
         assert not list(demo.nodes["n1"].data_dir.rglob("*.pack"))
         (tmp_path / "backup").rename(tmp_path / "away")
         check_app(demo, "n1", tmp_path / "clone")

@@ -23,8 +23,10 @@ def test_no_event_is_lost_with_the_delivering_node(tmp_path, work):
         [refused, *_] = receiver.wait(1, 503)
         demo.kill(leader)
         receiver.status = lambda _: 202
+        eventually(lambda: receiver.requests[-1].body["ref"] == refs[-1], what="the last push")
         taken = receiver.wait(len(refs))
-        assert [each.body["ref"] for each in taken] == refs
+        # A request of the dead node may still arrive, and a slow election repeats deliveries.
+        assert list(dict.fromkeys(each.body["ref"] for each in taken)) == refs
         assert taken[0].id == refused.id
         assert taken[0].body["after"] in work.git("ls-remote", demo.url(other, "team/app")).stdout
         for command in ("test", "list", "deliveries", "remove"):

@@ -10,6 +10,7 @@ import pytest
 from support.every_failpoint import at_every_failpoint
 from support.state.cached_replica import FILE_BYTES
 from support.state.swept_replica import GROUP
+from support.waiting import PATIENCE_S
 
 from quorepo.cluster.tier import cached_disk, eviction
 from quorepo.internal.v1 import core_pb2, log_pb2
@@ -23,7 +24,7 @@ class Killed(Exception):
 async def evicted_in_turn(replica, is_here):
     """Shrinks the disk file by file, and returns the keys of `is_here` as they go."""
     order = []
-    async with replica.evicting(), asyncio.timeout(30):
+    async with replica.evicting(), asyncio.timeout(PATIENCE_S):
         for left in reversed(range(len(is_here))):
             replica.disk_bytes = left * FILE_BYTES
             while replica.low():
@@ -171,7 +172,7 @@ async def test_an_eviction_that_is_killed_at_any_unlink_loses_nothing(replica):
 
 
 async def until(condition):
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(PATIENCE_S):
         while not condition():
             await asyncio.sleep(0.01)
 
@@ -210,7 +211,7 @@ async def test_an_eviction_waits_for_no_download(replica):
     for _ in range(cached_disk._STORE_THREADS):
         replica.disk.store_threads.soon(ended.wait)
     try:
-        assert (await asyncio.wait_for(replica.evictor.evict_now("a"), 10)).evicted_bytes
+        assert (await asyncio.wait_for(replica.evictor.evict_now("a"), PATIENCE_S)).evicted_bytes
     finally:
         ended.set()
 
@@ -223,7 +224,7 @@ async def test_a_store_that_fails_is_not_asked_for_the_other_files(replica, monk
 
     def has_copy(file):
         if next(count):
-            timed_out.wait(20)
+            timed_out.wait(PATIENCE_S)
         raise cached_disk.StoreFails("the store does not answer")
 
     monkeypatch.setattr(replica.stores, "has_copy", has_copy)
@@ -242,7 +243,7 @@ async def test_no_lease_waits_while_an_eviction_reads_the_journal(replica, monke
     read = sweeper.named_by_log
 
     async def named_by_log(group):
-        leases.append((await asyncio.wait_for(replica.load("warm"), 10)).lease_ms)
+        leases.append((await asyncio.wait_for(replica.load("warm"), PATIENCE_S)).lease_ms)
         return await read(group)
 
     monkeypatch.setattr(sweeper, "named_by_log", named_by_log)

@@ -11,6 +11,7 @@ from support.backup.archives import flip_byte
 from support.every_failpoint import at_every_failpoint
 from support.state.cached_replica import FILE_BYTES
 from support.state.swept_replica import GROUP
+from support.waiting import PATIENCE_S
 
 from quorepo.cluster.backup.archive.blob_copies import Blob
 from quorepo.cluster.tier import cached_disk, loading
@@ -26,12 +27,12 @@ async def stopped_at(failpoint, work):
     def stand(name):
         if name == failpoint and not reached.is_set():
             reached.set()
-            assert may_go.wait(20)
+            assert may_go.wait(PATIENCE_S)
 
     with at_every_failpoint(stand):
         task = asyncio.create_task(work)
         try:
-            assert await asyncio.to_thread(reached.wait, 20)
+            assert await asyncio.to_thread(reached.wait, PATIENCE_S)
             yield task
         finally:
             may_go.set()
@@ -94,7 +95,7 @@ async def test_a_slow_load_shows_its_progress_and_outlives_its_caller(replica, m
     async with stopped_at("tier.load.before_fsync", replica.loader.answer(request)):
         told = await replica.loader.answer(request)
     assert (told.lease_ms, told.loaded_bytes, told.total_bytes) == (0, FILE_BYTES, FILE_BYTES)
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(PATIENCE_S):
         while lost_leases(replica, "a"):
             await asyncio.sleep(0.01)
     assert replica.has("a", digest)
@@ -250,8 +251,7 @@ async def test_the_written_part_of_a_download_takes_its_room_only_once(replica, 
         assert (await replica.load("next")).lease_ms
 
 
-async def test_evictions_make_room_beside_a_download_that_has_not_begun(replica, monkeypatch):
-    monkeypatch.setattr(loading, "_ROOM_WAIT_S", 5)
+async def test_evictions_make_room_beside_a_download_that_has_not_begun(replica):
     await replica.cold("cold")
     idle = await replica.stored("idle")
     replica.disk_bytes = 2 * FILE_BYTES
@@ -260,10 +260,13 @@ async def test_evictions_make_room_beside_a_download_that_has_not_begun(replica,
     assert not replica.has("idle", idle)
 
 
-async def test_a_write_gets_room_and_does_not_wait_for_an_evictor_that_cannot_help(replica):
+async def test_a_write_gets_room_and_does_not_wait_for_an_evictor_that_cannot_help(
+    replica, monkeypatch
+):
+    monkeypatch.setattr(loading, "_WRITE_WAIT_S", 2 * PATIENCE_S)
     idle, request = await replica.stored("idle"), core_pb2.LoadRequest(room_bytes=FILE_BYTES)
     replica.disk_bytes, replica.evictor.problem = FILE_BYTES, "the store does not answer"
-    await asyncio.wait_for(replica.loader.answer(request), 5)
+    await asyncio.wait_for(replica.loader.answer(request), PATIENCE_S)
     replica.evictor.problem = ""
     async with replica.evicting():
         await replica.loader.answer(request)

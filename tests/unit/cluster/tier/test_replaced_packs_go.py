@@ -5,6 +5,7 @@ import time
 
 from support.state.cached_replica import FILE_BYTES
 from support.state.state_log import replacement
+from support.waiting import PATIENCE_S
 
 from quorepo.cluster.tier import eviction
 
@@ -22,7 +23,7 @@ async def test_replaced_packs_go_early_only_if_nothing_can_be_evicted(replica, m
     def are_kept():
         return any(replica.layout.retired_pack_paths(one)[0].exists() for one in parts)
 
-    async with replica.evicting(), asyncio.timeout(30):
+    async with replica.evicting(), asyncio.timeout(PATIENCE_S):
         replica.disk_bytes = FILE_BYTES
         while replica.low():
             await asyncio.sleep(0.01)

@@ -12,7 +12,7 @@ from support.backup.archives import flip_byte
 from support.backup.played_core import Node, back_up
 from support.backup.s3_servers import fake_s3, seaweedfs, use_keys
 from support.every_failpoint import at_every_failpoint
-from support.state.state_log import REPOSITORY, Machine, replacement, result_of
+from support.state.state_log import REPOSITORY, Machine, replacement, result_of, update
 
 from quorepo.cluster.backup.archive.blob_copies import PIECE_BYTES, Blob, download
 from quorepo.cluster.backup.archive.bucket import Bucket
@@ -359,6 +359,7 @@ def test_an_upload_may_take_longer_than_a_client_would_wait(node, tmp_path, monk
     monkeypatch.setattr(stores, "_TIMEOUT_S", 0.3)
     with fake_s3(tmp_path / "s3", monkeypatch) as store:
         node.enable(store.url)
+        monkeypatch.setattr(TierAndArchive, "check", lambda *_: None)  # has a client's patience
         store.bytes_per_s = 400_000  # the pack and its index take half a second
         assert not node.run("upload")
     assert node.stored() == {name}
@@ -514,6 +515,23 @@ def test_a_follower_reports_a_loss_after_a_load_and_until_the_purge(node):
     node.purge()
     node.run()
     assert not node.tasks.report().check.lost_files
+
+
+def test_a_push_of_the_same_bytes_to_a_new_repository_ends_the_loss_at_once(node):
+    """The operator who replaces a repository must not be told that the new one is lost too."""
+    name = node.push()
+    node.enable(backup=True).run()
+    kept = {path: path.read_bytes() for path in node.layout.quarantine_paths(name)}
+    node.lose(name)
+    node.start().run()
+    assert node.tasks.report().check.lost_files == 1
+    for path, data in kept.items():
+        path.write_bytes(data)
+    packs = stored_among(node.machine.connection, [name])
+    node.machine.push(update("refs/heads/main", 1), repository_id="f" * 32, packs=packs)
+    node.run()
+    assert not node.tasks.report().check.lost_files
+    assert node.has(node.tier, name)
 
 
 def test_a_file_is_not_called_lost_while_the_archive_fails(node):
