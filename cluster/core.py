@@ -400,7 +400,9 @@ class _Core:
         driver: ProposalDriver,
     ) -> None:
         identity = self._formation.identity
-        committed = CommittedMembers(disk.layouts, founding_configuration(identity))
+        committed = CommittedMembers(
+            disk.layouts, founding_configuration(identity), self._settings.changes
+        )
         stack.callback(committed.close)
         self._membership = self._view.membership = Membership(
             host,

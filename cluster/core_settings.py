@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 from quorepo.cluster.backup.archive.core_feed import FeedSettings
@@ -13,6 +13,7 @@ from quorepo.cluster.members.formation import FormationPlan
 from quorepo.cluster.packs.sweep import Retention
 from quorepo.cluster.peer.certificates import Credentials
 from quorepo.cluster.raft.interface import RaftConfig
+from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.tier.cached_disk import Stores
 from quorepo.storage.limits import StorageLimits
 
@@ -46,4 +47,9 @@ class CoreSettings:
     limits: StorageLimits
     serve_without_majority: bool  # git.serve_without_majority
     fence: FenceSettings = dataclasses.field(default_factory=FenceSettings)
-    on_change: Callable[[], None] = lambda: None  # announces changes to the edge
+    changes: Changes | None = None  # shared with the edge
+
+    def on_change(self) -> None:
+        """Announces that a state has changed."""
+        if self.changes is not None:
+            self.changes.count()

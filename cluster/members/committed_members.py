@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.members import DesiredMembers, desired_members
 from quorepo.cluster.state.reader import StateReader
@@ -20,14 +21,25 @@ from quorepo.storage.disk.layout import GroupLayout
 class CommittedMembers:
     """Lives in the core's event loop; `close` ends it."""
 
-    def __init__(self, layouts: Mapping[int, GroupLayout], founding: log_pb2.Configuration) -> None:
+    def __init__(
+        self,
+        layouts: Mapping[int, GroupLayout],
+        founding: log_pb2.Configuration,
+        changes: Changes | None,
+    ) -> None:
         self._readers = {group: StateReader(layout) for group, layout in layouts.items()}
         self._founding = founding
+        self._changes = changes
+        self._known: tuple[int, DesiredMembers] | None = None  # with the number of `changes`
 
     async def desired_members(self) -> DesiredMembers:
         """What the directory wants, as far as this node knows. Raises Unavailable, FatalError."""
+        number = None if self._changes is None else self._changes.number
+        if self._known is not None and self._known[0] == number:
+            return self._known[1]
         reader = self._readers[DIRECTORY_GROUP]
         found: DesiredMembers = await self._in_thread(reader.read, desired_members)
+        self._known = None if number is None else (number, found)
         return found
 
     async def configurations(self) -> dict[int, log_pb2.Configuration]:

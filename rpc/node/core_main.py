@@ -84,7 +84,7 @@ def _run() -> int:
             limits=config.limits,
             serve_without_majority=config.git.serve_without_majority,
             fence=_fence_settings(config),
-            on_change=changes.count if changes else lambda: None,
+            changes=changes,
         )
     )
 
