@@ -73,6 +73,7 @@ from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve, keep_spare
 from quorepo.storage.errors import FatalError, Unavailable
 from quorepo.storage.logs import fields
+from quorepo.storage.process import report_io_error
 
 log = logging.getLogger(__name__)
 
@@ -138,6 +139,7 @@ def run(settings: CoreSettings) -> int:
 def _end_process(error: BaseException) -> None:
     """Ends the process at once, from any thread: nothing more may be acknowledged or written."""
     log.critical("this process ends", exc_info=error, extra=fields(error=str(error)))
+    report_io_error(error)
     logging.shutdown()
     os._exit(FatalError.exit_code_of(error))
 

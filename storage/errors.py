@@ -209,7 +209,8 @@ class FatalError(BaseException):
     """This process must end at once: continuing could lose or invent data.
 
     Not an `Exception`, so that no broad handler swallows it. `exit_code` tells the supervisor
-    whether a restart may help: `EXIT_IO_ERROR` is never answered by an automatic restart.
+    whether a restart may help: `EXIT_IO_ERROR` ends the whole node. Raise it `from` the failed
+    call's error, which decides whether the node notes a disk error (rpc/node/disk_watch.py).
     """
 
     EXIT_BUG: ClassVar[int] = 70

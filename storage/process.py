@@ -5,15 +5,17 @@ Owns the exit codes. Must not import anything heavy: it runs before everything e
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import errno
+import json
 import os
 import resource
 import signal
 import sys
 from collections.abc import Callable
 
-from quorepo.storage.errors import ConfigError, FatalError
+from quorepo.storage.errors import ConfigError, FatalError, QuorepoError
 from quorepo.storage.garbage import collect_seldom
 from quorepo.storage.sampler import offer_samples
 
@@ -21,8 +23,13 @@ EXIT_OK = 0
 EXIT_ALREADY_RUNNING = 75  # sysexits.h EX_TEMPFAIL: the same node runs already
 
 PARENT_VARIABLE = "QUOREPO_PARENT_PID"
+REPORTS_VARIABLE = "QUOREPO_REPORTS_FD"  # a pipe to the supervisor
+DAMAGE = "damage"  # the cause of an I/O error that no call reported: the disk gave wrong data
+_REPORT_CHARACTERS = 330  # as JSON, at most 12 bytes each: a pipe takes 4096 bytes in one piece
 _PR_SET_PDEATHSIG = 1
 _CANNOT_LISTEN = frozenset({errno.EADDRINUSE, errno.EADDRNOTAVAIL})
+
+_reports: list[tuple[str, int]] = []  # this process's name and its pipe, if it has one
 
 
 def die_with_parent(parent: int | None = None) -> None:
@@ -61,6 +68,7 @@ def run_process(name: str, main: Callable[[], int | None]) -> int:
         return FatalError.EXIT_CONFIG
     except OSError as error:
         if FatalError.exit_code_of(error) == FatalError.EXIT_IO_ERROR:
+            report_io_error(error)
             _say(f"{name}: {error}; check the disk")
             return FatalError.EXIT_IO_ERROR
         if error.errno not in _CANNOT_LISTEN:
@@ -68,6 +76,7 @@ def run_process(name: str, main: Callable[[], int | None]) -> int:
         _say(f"{name}: {error}; stop what listens there or choose another address")
         return FatalError.EXIT_CONFIG
     except FatalError as error:
+        report_io_error(error)
         _say(f"{name}: {error}")
         return error.exit_code
 
@@ -76,11 +85,39 @@ def run_child(name: str, main: Callable[[], int | None]) -> int:
     """`run_process` for a process that the supervisor starts; it may open as many files as the
     system lets it, whatever the shell's soft limit is."""
     die_with_parent()
+    if pipe := os.environ.pop(REPORTS_VARIABLE, ""):
+        os.set_inheritable(int(pipe), False)
+        _reports.append((name.removeprefix("quorepo "), int(pipe)))
     collect_seldom()
     offer_samples(name.removeprefix("quorepo "))
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     return run_process(name, main)
+
+
+def report_io_error(error: BaseException) -> None:
+    """Tells the supervisor if `error` ends this process with EXIT_IO_ERROR. Never waits.
+
+    The supervisor then kills all processes of the node, and logs the error itself.
+    """
+    if FatalError.exit_code_of(error) != FatalError.EXIT_IO_ERROR:
+        return
+    what = str(error).partition(";")[0][:_REPORT_CHARACTERS]  # without the advice
+    for name, pipe in _reports:
+        line = json.dumps([name, cause_of(error), what])
+        with contextlib.suppress(BlockingIOError):  # the pipe is full of earlier reports
+            os.write(pipe, f"{line}\n".encode())
+
+
+def cause_of(error: BaseException) -> str:
+    """The name of the errno, the SQLite code or the refusal behind an error; else DAMAGE."""
+    if isinstance(error, OSError):
+        return errno.errorcode.get(error.errno or 0, type(error).__name__)
+    if isinstance(error, QuorepoError):
+        return error.reason
+    if name := getattr(error, "sqlite_errorname", ""):
+        return name
+    return DAMAGE if error.__cause__ is None else cause_of(error.__cause__)
 
 
 def _say(text: str) -> None:

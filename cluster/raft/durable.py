@@ -31,8 +31,8 @@ TEMPORARY_SUFFIX = ".tmp"
 REPLACE_EDGES = ("before_write", "before_fsync", "before_rename", "before_dir_fsync", "done")
 _LOCK_POLL_S = 0.05
 _CHECK = (
-    "this node ends and is not restarted by itself; check the disk (dmesg, smartctl, df), start "
-    f"the node again once it is sound; or, to let it rejoin, {advice_to_empty(is_damaged=True)}"
+    "this node ends; check the disk (dmesg, smartctl, df) and the file's permissions; or, to let "
+    f"the node rejoin, {advice_to_empty(is_damaged=True)}"
 )
 _MAKE_ROOM = "this node starts again until there is room; free space or enlarge the disk"
 

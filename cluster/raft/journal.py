@@ -86,6 +86,7 @@ class Journal:
         self._needed = 0  # durably, no log has anything in the segments before this one
         self._unsynced: dict[int, LogIndex] = {}  # groups that something is queued for
         self._end: tuple[str, int] | None = None  # why nothing is done any more, and the exit code
+        self._ended_by: BaseException | None = None
         self._reader = SegmentReader(self._segments)
         self._writer = SegmentWriter(segment_bytes_max, on_sync, clock_s)
         last = self._segments[max(self._segments)]
@@ -438,7 +439,7 @@ class Journal:
     def _check_usable(self) -> None:
         if self._end is not None:
             reason, exit_code = self._end
-            raise FatalError(reason, exit_code=exit_code)
+            raise FatalError(reason, exit_code=exit_code) from self._ended_by
 
     @contextlib.contextmanager
     def _ends_journal(self) -> Iterator[None]:
@@ -447,6 +448,7 @@ class Journal:
             yield
         except BaseException as error:
             exit_code = error.exit_code if isinstance(error, FatalError) else FatalError.EXIT_BUG
+            self._ended_by = error
             self._end = (f"the journal ended at an earlier error: {error}", exit_code)
             raise
 

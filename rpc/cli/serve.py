@@ -18,6 +18,8 @@ def command(config: str) -> None:
     Exit codes: 0 stopped as asked, 74 I/O error of the disk, 75 the node runs already,
     78 wrong configuration or a data directory that does not fit.
 
+    After an error of its disk the node does not start until `quorepo node clear-disk-error`.
+
     \b
     Examples:
       quorepo serve

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from quorepo.storage.errors import FatalError
-from quorepo.storage.process import run_child
+from quorepo.storage.process import report_io_error, run_child
 
 if TYPE_CHECKING:
     from quorepo.cluster.state.changes import Changes
@@ -49,6 +49,7 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
     failures: list[FatalError] = []
 
     def fail(error: FatalError) -> None:
+        report_io_error(error)  # now, not after the running requests
         failures.append(error)
         failed.set()
         stop.set()

@@ -1,7 +1,7 @@
 """`quorepo serve`: one node in the foreground, as systemd, a container or the demo runs it.
 
-Owns the order of start: configuration, machine, pid file, runtime folder, supervisor. Must not know
-what the processes do.
+Owns the order of start: configuration, note of a disk error, machine, pid file, runtime folder,
+supervisor. Must not know what the processes do.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from quorepo.rpc.node.pid_file import AlreadyRunning, pid_file
 from quorepo.rpc.node.requirements import check_machine
 from quorepo.rpc.node.runtime_dir import runtime_directory
 from quorepo.rpc.node.supervisor import Supervisor, archiver_child, node_children
+from quorepo.storage.disk.disk_error import finding, next_step, read_note
 from quorepo.storage.errors import FatalError
 from quorepo.storage.process import EXIT_ALREADY_RUNNING, EXIT_OK, run_process
 from quorepo.storage.sampler import FIFO_NAME, FOLDER_VARIABLE, offer_samples
@@ -29,8 +30,8 @@ log = logging.getLogger(__name__)
 
 _WHY = {
     FatalError.EXIT_IO_ERROR: (
-        "stopped after an I/O error of the disk; nothing acknowledged is lost as long as a "
-        "majority of nodes lives; check the disk, then start the node again"
+        "stopped because a file could not be used; no disk error was noted; the lines above say "
+        "what failed: check permissions, limits and mounts, then start the node again"
     ),
     FatalError.EXIT_CONFIG: (
         "stopped because the configuration or the data directory does not fit; the line above "
@@ -72,11 +73,14 @@ def _serve(config_argument: str) -> int:
     from quorepo.rpc.config.sections import start_logging
     from quorepo.rpc.edge.access.users_file import load_tokens
     from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
+    from quorepo.rpc.node.disk_watch import DiskWatch
     from quorepo.rpc.node.enrol import enrol
+    from quorepo.rpc.node.out_of_service import probe_context
 
     path = Path(config_argument).absolute()
     config = load_config(path)
     name = config.node.name
+    _refuse_noted_disk(name, config.node.data_dir, path)
     warnings = check_machine(config.node.data_dir)
     start_logging("supervisor", name, config.log)
     for warning in warnings:
@@ -84,7 +88,7 @@ def _serve(config_argument: str) -> int:
     config.backup.check_key()
     config.tier.check_key()
     enrol(config, path)
-    load_peer_credentials(config)
+    credentials = load_peer_credentials(config)
     load_tokens(config.auth.tokens_file)
     if config.listen.ssh:
         load_ssh_credentials(config)
@@ -104,10 +108,28 @@ def _serve(config_argument: str) -> int:
         children = node_children(path, runtime_dir, changes.fileno(), finish_s)
         if config.backup.url or config.tier.url:
             children += (archiver_child(path, runtime_dir),)
-        code = asyncio.run(Supervisor(children).run())
-    if code in _WHY:
+        tls = None if config.http.tls is None else probe_context(credentials)
+        watch = DiskWatch(config.node.data_dir, config.listen.http, tls)
+        stack.callback(watch.close)
+        code = asyncio.run(Supervisor(children, watch=watch).run())
+    if watch.note is not None:
+        unnoted = "" if watch.is_settled else "; the note is not durable, and a start may miss it"
+        found = finding(config.node.data_dir, watch.note)
+        _say(f"node {name!r} stopped: {found}{unnoted}; {next_step(path)}")
+    elif code in _WHY:
         _say(f"node {name!r}: {_WHY[code]}")
     return code
+
+
+def _refuse_noted_disk(name: str, data_dir: Path, config: Path) -> None:
+    """Raises FatalError."""
+    try:
+        if (note := read_note(data_dir)) is None:
+            return
+        why = f"{finding(data_dir, note)}; {next_step(config)}"
+    except OSError as error:
+        why = f"{error}; check the permissions of the data directory, and its disk"
+    raise FatalError(f"node {name!r} was not started: {why}", exit_code=FatalError.EXIT_IO_ERROR)
 
 
 def _own_argument(config: str) -> str:

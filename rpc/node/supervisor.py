@@ -20,10 +20,11 @@ import signal
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Protocol
 
 from quorepo.storage.errors import FatalError
 from quorepo.storage.logs import fields
-from quorepo.storage.process import EXIT_OK, PARENT_VARIABLE
+from quorepo.storage.process import EXIT_OK, PARENT_VARIABLE, REPORTS_VARIABLE
 
 log = logging.getLogger(__name__)
 
@@ -63,6 +64,16 @@ class RestartPolicy:
         return min(previous_s * 2, self.backoff_s_max)
 
 
+class ErrorWatch(Protocol):
+    """A pipe for `process.report_io_error`, and the work that follows a report."""
+
+    reading: int
+    writing: int
+
+    async def settle(self, told_to_stop: asyncio.Event) -> None:
+        """Reads the reports. The node does not end before this returns."""
+
+
 def node_children(
     config: Path, runtime_dir: Path, changes: int, edge_finish_s: float = 0.0
 ) -> tuple[ChildSpec, ...]:
@@ -94,12 +105,20 @@ class Supervisor:
     """Keeps a node's processes running until it is told to stop or one of them must not run
     again."""
 
-    def __init__(self, children: Sequence[ChildSpec], policy: RestartPolicy | None = None) -> None:
+    def __init__(
+        self,
+        children: Sequence[ChildSpec],
+        policy: RestartPolicy | None = None,
+        watch: ErrorWatch | None = None,
+    ) -> None:
         self._children = tuple(children)
         self._policy = policy or RestartPolicy()
         self._processes: dict[str, asyncio.subprocess.Process] = {}
         self._stopping = asyncio.Event()
+        self._told_to_stop = asyncio.Event()
         self._kill_now = asyncio.Event()
+        self._watch = watch
+        self._settling: asyncio.Task[None] | None = None
         self._exit_code = EXIT_OK
         self._starting = 0  # processes whose ids are not known yet
 
@@ -114,6 +133,8 @@ class Supervisor:
         if os.getpid() == 1:
             loop.add_signal_handler(signal.SIGCHLD, self._reap_orphans)
             self._reap_orphans()
+        if self._watch is not None:
+            loop.add_reader(self._watch.reading, self._give_up, self._watch)
         keepers = {spec.name: asyncio.create_task(self._keep(spec)) for spec in self._children}
         try:
             stopping = asyncio.create_task(self._stopping.wait())
@@ -124,6 +145,8 @@ class Supervisor:
                 if not spec.expendable:
                     await keepers[spec.name]
             await asyncio.wait(keepers.values(), timeout=_REAP_WAIT_S)
+            if self._settling is not None:
+                await self._settling
         finally:
             self._kill_all()
             for number in _STOP_SIGNALS:
@@ -135,6 +158,16 @@ class Supervisor:
         if self._stopping.is_set():
             self._kill_now.set()
         self._stopping.set()
+        self._told_to_stop.set()
+
+    def _give_up(self, watch: ErrorWatch) -> None:
+        """After an I/O error, also during a stop, no process may finish its work on the disk."""
+        asyncio.get_running_loop().remove_reader(watch.reading)
+        self._exit_code = FatalError.EXIT_IO_ERROR
+        self._stopping.set()
+        self._kill_now.set()
+        self._kill_all()
+        self._settling = asyncio.create_task(watch.settle(self._told_to_stop))
 
     async def _keep(self, spec: ChildSpec) -> None:
         loop = asyncio.get_running_loop()
@@ -188,13 +221,17 @@ class Supervisor:
 
     async def _start(self, spec: ChildSpec) -> asyncio.subprocess.Process:
         environment = {**os.environ, PARENT_VARIABLE: str(os.getpid())}
+        descriptors = spec.descriptors
+        if self._watch is not None and not spec.expendable:
+            environment[REPORTS_VARIABLE] = str(self._watch.writing)
+            descriptors += (self._watch.writing,)
         self._starting += 1
         try:
             process = await asyncio.create_subprocess_exec(
                 *spec.argv,
                 stdin=asyncio.subprocess.DEVNULL,
                 env=environment,
-                pass_fds=spec.descriptors,
+                pass_fds=descriptors,
             )
             self._processes[spec.name] = process
         finally:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from quorepo.rpc.cli.common.failures import EXIT_REFUSED, EXIT_UNAVAILABLE, EXIT_UNKNOWN, Failure
+from quorepo.rpc.cli.common.output import note
 
 if TYPE_CHECKING:
     from quorepo.cluster.backup.site.takeover import Report, TakeoverSettings
@@ -33,6 +34,7 @@ def stopped_node(config: str, others: Sequence[Path] = ()) -> Iterator[NodeConfi
     """Locks the node's data directory and `others`, and turns errors into Failure."""
     from quorepo.cluster.backup.archive.faults import ArchiveRefused, ArchiveUnavailable
     from quorepo.rpc.config.node_config import load_config
+    from quorepo.storage.disk.disk_error import finding, read_note, refuse_noted
     from quorepo.storage.errors import ConfigError, FatalError, OutcomeUnknown, QuorepoError
 
     try:
@@ -43,6 +45,10 @@ def stopped_node(config: str, others: Sequence[Path] = ()) -> Iterator[NodeConfi
         for data_dir in (node.node.data_dir, *others):
             _lock(data_dir, stack)
         try:
+            refuse_noted(node.node.data_dir, config)
+            for other in others:  # no cluster is built on these
+                if (noted := read_note(other)) is not None:
+                    note(f"warning: {finding(other, noted)}")
             yield node
         except FatalError as error:
             raise Failure(str(error), exit_code=EXIT_REFUSED) from error

@@ -19,6 +19,7 @@ from quorepo.cluster.disk.identity import FORMAT_VERSION
 from quorepo.cluster.wrong_disk import next_step, read_wrong_disk
 from quorepo.rpc.cli.doctor.findings import Finding, Machine
 from quorepo.rpc.node.requirements import file_system, machine_problems
+from quorepo.storage.disk import disk_error
 from quorepo.storage.empty_disk_advice import advice_to_empty
 
 _SYNCS = 20
@@ -83,12 +84,23 @@ def check_data_directory(machine: Machine) -> Iterator[Finding]:
         yield Finding(
             2, "warning", f"{path} is open to other users (mode {mode:04o})", f"chmod 700 {path}"
         )
-    problem = _identity_problem(path, name)
+    problem = _noted_error(path) or _identity_problem(path, name)
     if problem is not None:
         yield problem
         return
     state = f"in use by process {machine.core_pid}" if machine.running else "the node is stopped"
     yield Finding(2, "ok", f"{path}: of {name}, {state}")
+
+
+def _noted_error(path: Path) -> Finding | None:
+    try:
+        note = disk_error.read_note(path)
+    except OSError as error:
+        return Finding(2, "error", str(error), "check the directory's permissions, and its disk")
+    if note is None:
+        return None
+    what = f"the node does not start: {disk_error.finding(path, note)}"
+    return Finding(2, "error", what, disk_error.next_step())
 
 
 def _identity_problem(path: Path, name: str) -> Finding | None:

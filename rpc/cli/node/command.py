@@ -25,6 +25,7 @@ from quorepo.rpc.cli.node.change_dialog import (
     refuse_impossible,
     show_plan,
 )
+from quorepo.rpc.cli.node.clear_disk_error import clear_disk_error
 from quorepo.rpc.cli.node.export import export
 from quorepo.rpc.cli.node.hold import hold
 from quorepo.rpc.cli.node.shrink import shrink
@@ -376,6 +377,7 @@ def undrain(settings: Settings, node: str, dry_run: bool, request_id: str | None
     _drain(settings, node, dry_run, request_id, back=True)
 
 
+command.add_command(clear_disk_error)
 command.add_command(export)
 command.add_command(hold)
 command.add_command(shrink)

@@ -10,7 +10,7 @@ import click
 
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_REFUSED, Failure
 from quorepo.rpc.cli.common.options import config_option, output_option
-from quorepo.rpc.cli.common.output import emit, say
+from quorepo.rpc.cli.common.output import emit, note, say
 from quorepo.rpc.cli.common.progress import progress
 
 _KEEP = "keep the data directory, or a copy of it"
@@ -40,6 +40,7 @@ def export(target: Path, config: str, below: str, output: str) -> None:
     from quorepo.cluster.disk.exporting import export_node
     from quorepo.cluster.tier.offline_loads import OfflineLoads
     from quorepo.rpc.config.node_config import load_config
+    from quorepo.storage.disk.disk_error import finding, read_note
     from quorepo.storage.errors import ConfigError, FatalError, InvalidArgument, Rejected
     from quorepo.storage.names import normalize_path
 
@@ -48,6 +49,8 @@ def export(target: Path, config: str, below: str, output: str) -> None:
     try:
         node = load_config(Path(config))
         below = below.strip("/") and normalize_path(below)
+        if (noted := read_note(node.node.data_dir)) is not None:
+            note(f"warning: {finding(node.node.data_dir, noted)}; write the export to another disk")
         with progress("export") as advance:
             done = export_node(
                 node.node.data_dir,

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from support.commands import run_quorepo
 from support.demo import Demo
 from support.every_failpoint import written_failpoints
 from support.git import WorkTree, clone, git, refs_of
@@ -360,6 +361,10 @@ def test_a_disk_error_ends_the_node_and_it_is_not_started_by_itself_again(
     assert "EIO" in words or "Input/output error" in words
     assert cluster.push(others[1]), "the others go on"
     demo.kill(victim)
+    demo.restart(victim)
+    assert demo.process_of(victim).wait(PATIENCE_S) == FatalError.EXIT_IO_ERROR, "it remembers"
+    config = demo.directory / "config" / f"{victim}.toml"
+    run_quorepo("node", "clear-disk-error", "--config", str(config), "--yes")
     demo.restart(victim)
     for node in demo.nodes:
         cluster.wait_until_it_serves(node)

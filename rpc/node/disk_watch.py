@@ -1,0 +1,141 @@
+"""Decides whether a node's process ended because of its disk, and notes that on the disk.
+
+A process reports its error through a pipe and ends at once, because a write to a failing disk may
+hang while other threads acknowledge. The supervisor does the rest here. Owns which errors are
+noted: never a limit or a permission, which the next start meets again or survives.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import json
+import logging
+import os
+import resource
+import ssl
+import tempfile
+import threading
+import time
+from pathlib import Path
+
+from quorepo.rpc.node.out_of_service import answer_probes
+from quorepo.storage.disk.disk_error import note_of, write_note
+from quorepo.storage.disk.disk_space import keep_spare, make_room
+from quorepo.storage.errors import NO_ROOM
+from quorepo.storage.logs import fields
+from quorepo.storage.process import DAMAGE
+
+log = logging.getLogger(__name__)
+
+_DISK_ERRORS = frozenset((
+    "EIO", "EUCLEAN", "EBADMSG", "ENODEV", "ENXIO", "ENOMEDIUM", "ESHUTDOWN",
+    # Errors of the block layer, which some file systems pass on as they are.
+    "ENODATA", "EILSEQ", "ETIMEDOUT", "ENOLINK", "EREMOTEIO", "EBADE",
+))  # fmt: skip
+# Beginnings of SQLite's codes. SQLite hides the errno, so each failed fsync counts.
+_SQLITE_DISK_ERRORS = (
+    "SQLITE_CORRUPT", "SQLITE_NOTADB", "SQLITE_IOERR_READ", "SQLITE_IOERR_SHORT_READ",
+    "SQLITE_IOERR_FSYNC", "SQLITE_IOERR_DIR_FSYNC", "SQLITE_IOERR_CORRUPTFS", "SQLITE_IOERR_DATA",
+)  # fmt: skip
+# These stand for EIO, but also for a quota or a limit of the file size.
+_SQLITE_WRITE_ERRORS = ("SQLITE_IOERR_WRITE", "SQLITE_IOERR_TRUNCATE")
+_TRIAL_BYTES = 1024 * 1024
+_PIPE_BYTES = 64 * 1024
+_AGAIN_S = 1.0
+_PATIENCE_S = 3.0  # for a note, before the node counts as unable to write it
+
+
+def is_disk_error(cause: str, data_dir: Path, *, was_writable: bool) -> bool:
+    """`cause` is that of `process.report_io_error`. If it leaves doubt, a trial write decides.
+
+    A file system that was read-only from the start is a setting. One that turned read-only failed.
+    """
+    if cause == DAMAGE or cause in _DISK_ERRORS or cause.startswith(_SQLITE_DISK_ERRORS):
+        return True
+    try:
+        with tempfile.TemporaryFile(dir=data_dir) as file:
+            file.write(bytes(_TRIAL_BYTES))
+            file.flush()
+            os.fsync(file.fileno())
+    except OSError as error:
+        if error.errno in NO_ROOM or error.errno == errno.EFBIG:
+            return False
+        if error.errno == errno.EROFS:
+            return was_writable
+        if errno.errorcode.get(error.errno or 0) in _DISK_ERRORS:
+            return True
+    has_size_limit = resource.getrlimit(resource.RLIMIT_FSIZE)[0] != resource.RLIM_INFINITY
+    return cause in _SQLITE_WRITE_ERRORS and not has_size_limit
+
+
+class DiskWatch:
+    """Implements `supervisor.ErrorWatch`. `address` and `tls` are for `answer_probes`."""
+
+    def __init__(self, data_dir: Path, address: str, tls: ssl.SSLContext | None) -> None:
+        self._data_dir, self._address, self._tls = data_dir, address, tls
+        existing = next(path for path in (data_dir, *data_dir.parents) if os.path.exists(path))
+        self._was_writable = os.access(existing, os.W_OK)
+        self.reading, self.writing = os.pipe()
+        os.set_blocking(self.writing, False)
+        self.note: str | None = None  # of a real disk error
+        self.is_settled = False  # the note is durable, or none is needed
+
+    def close(self) -> None:
+        os.close(self.reading)
+        os.close(self.writing)
+
+    async def settle(self, told_to_stop: asyncio.Event) -> None:
+        """Returns once a restart of the node is harmless, or soon after `told_to_stop`."""
+        reports = [json.loads(line) for line in os.read(self.reading, _PIPE_BYTES).splitlines()]
+        for child, cause, what in reports:
+            log.error("process gave up", extra=fields(child=child, cause=cause, error=what))
+        loop, settled = asyncio.get_running_loop(), asyncio.Event()
+
+        def work() -> None:
+            self._note([(cause, what) for _, cause, what in reports])
+            self.is_settled = True
+            with contextlib.suppress(RuntimeError):  # the loop has ended after a stop
+                loop.call_soon_threadsafe(settled.set)
+
+        # Not the loop's executor: the process could not end while the disk hangs.
+        threading.Thread(target=work, name="disk-error", daemon=True).start()
+        waits = [asyncio.create_task(settled.wait())]
+        await asyncio.wait(waits, timeout=_PATIENCE_S)
+        if settled.is_set():
+            return
+        log.error(
+            "this node cannot note its disk error, so it stays up and serves nothing; stop it, and "
+            "check the disk before you start it again",
+            extra=fields(data_dir=str(self._data_dir)),
+        )
+        waits.append(asyncio.create_task(told_to_stop.wait()))
+        probes = asyncio.create_task(answer_probes(self._address, self._tls))
+        await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        for task in (probes, *waits):
+            task.cancel()
+
+    def _note(self, reports: list[tuple[str, str]]) -> None:
+        for cause, what in reports:
+            if is_disk_error(cause, self._data_dir, was_writable=self._was_writable):
+                self.note = note_of(what)
+                self._write_until_durable(self.note)
+                return
+
+    def _write_until_durable(self, note: str) -> None:
+        keep_spare(self._data_dir)
+        told = None
+        while True:
+            try:
+                # The core's file. An empty mount point or a new disk must not get the note.
+                (self._data_dir / "lock").stat()
+                write_note(self._data_dir, note)
+                return
+            except OSError as error:
+                if make_room(error):
+                    continue
+                if error.errno != told:
+                    told = error.errno
+                    log.error("disk error not noted yet", extra=fields(error=str(error)))
+            time.sleep(_AGAIN_S)

@@ -1,0 +1,78 @@
+"""A node's note of a disk error: the file `disk-error` in the data directory.
+
+No node starts while the file exists, so a service manager may restart the node freely. The file
+goes away with the disk, and no export or archive holds it. Owns the file and its words; must not
+know which errors are noted (rpc/node/disk_watch.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import shlex
+from pathlib import Path
+
+from quorepo.storage.disk.layout import fsync_dir, write_durably
+from quorepo.storage.empty_disk_advice import advice_to_empty
+from quorepo.storage.errors import Rejected
+
+FILE_NAME = "disk-error"
+
+
+def note_of(what: str) -> str:
+    """The note of an error that happens now."""
+    return f"at {datetime.datetime.now(datetime.UTC):%Y-%m-%dT%H:%M:%SZ}: {what}"
+
+
+def write_note(data_dir: Path, note: str) -> None:
+    """The note is durable on return. Raises OSError."""
+    path, content = data_dir / FILE_NAME, f"{note}\n".encode()
+    # Even if the disk syncs nothing, this file stops each start until the machine restarts.
+    with contextlib.suppress(FileExistsError), path.open("xb") as file:
+        file.write(content)
+    write_durably(path, content)
+
+
+def read_note(data_dir: Path) -> str | None:
+    """None without a note. The file's existence counts, whatever it holds.
+
+    Raises OSError if nobody can tell whether the file exists.
+    """
+    path = data_dir / FILE_NAME
+    try:
+        path.lstat()
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    try:
+        note = " ".join(path.read_text(encoding="utf-8", errors="replace").split())
+    except OSError as error:
+        return f"at an unknown time: the note cannot be read ({error.strerror})"
+    return note if note.startswith("at ") else "at an unknown time: the note is damaged"
+
+
+def clear_note(data_dir: Path) -> None:
+    """Raises OSError."""
+    (data_dir / FILE_NAME).unlink(missing_ok=True)
+    fsync_dir(data_dir)
+
+
+def finding(data_dir: Path, note: str) -> str:
+    """For people: when, and what."""
+    return f"the disk of {data_dir} failed {note}"
+
+
+def next_step(config: Path | str = "FILE") -> str:
+    """After a failed fsync, the kernel's cache shows data that the disk lacks: hence the mount."""
+    return (
+        "check the disk (dmesg, smartctl, fsck); if it is damaged or you are in doubt, "
+        f"{advice_to_empty(is_damaged=True)}; if it is sound, mount it anew or restart the "
+        f"machine, and run: quorepo node clear-disk-error --config {shlex.quote(str(config))}"
+    )
+
+
+def refuse_noted(data_dir: Path, config: Path | str = "FILE") -> None:
+    """Before a command builds a cluster on this disk. Raises Rejected, OSError."""
+    if (note := read_note(data_dir)) is not None:
+        raise Rejected(
+            f"{finding(data_dir, note)}; nothing was changed", next_step=next_step(config)
+        )

@@ -1,0 +1,98 @@
+"""Which errors a node notes, and that no stop and no hanging process keeps it from that."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import sqlite3
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from quorepo.cluster.raft.durable import fatal_on_os_error
+from quorepo.cluster.raft.recovery import damaged
+from quorepo.cluster.state.database import fatal_from_sqlite
+from quorepo.rpc.node.disk_watch import DiskWatch, is_disk_error
+from quorepo.rpc.node.supervisor import ChildSpec, Supervisor
+from quorepo.storage.disk.disk_error import FILE_NAME, read_note
+from quorepo.storage.errors import FatalError
+from quorepo.storage.process import cause_of
+
+
+def failure(name: str) -> FatalError:
+    """As the journal and the state raise it."""
+    with pytest.raises(FatalError) as caught:  # noqa: PT012
+        if name == "damage":
+            raise damaged(Path("segment"), 0, "its checksum is wrong")
+        if name.startswith("SQLITE"):
+            error = sqlite3.OperationalError("words")
+            error.sqlite_errorcode, error.sqlite_errorname = getattr(sqlite3, name), name
+            raise fatal_from_sqlite(error, "writing") from error
+        with fatal_on_os_error("write", Path("segment")):
+            raise OSError(getattr(errno, name), name)
+    return caught.value
+
+
+@pytest.mark.parametrize(
+    ("name", "trial", "is_noted"),
+    [
+        *((name, "", True) for name in ("EIO", "EUCLEAN", "EBADMSG", "damage", "SQLITE_CORRUPT")),
+        *((name, "", False) for name in ("EACCES", "EPERM", "ENOMEM", "EFBIG", "ENOENT")),
+        ("SQLITE_IOERR_FSYNC", "ENOSPC", True),
+        ("SQLITE_IOERR_WRITE", "", True),
+        ("SQLITE_IOERR_WRITE", "EDQUOT", False),
+        ("SQLITE_IOERR_SHMSIZE", "ENOSPC", False),
+        ("SQLITE_IOERR_NOMEM", "", False),
+        ("SQLITE_READONLY", "EACCES", False),
+        ("SQLITE_CANTOPEN", "", False),  # too many open files
+        ("SQLITE_CANTOPEN", "EIO", True),
+        ("EROFS", "", False),  # of a file elsewhere
+        ("EROFS", "EROFS", True),
+    ],
+)
+def test_only_errors_of_the_disk_are_noted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, trial: str, is_noted: bool
+) -> None:
+    def refuse(**_: object) -> None:
+        raise OSError(getattr(errno, trial), trial)
+
+    if trial:
+        monkeypatch.setattr(tempfile, "TemporaryFile", refuse)
+    cause = cause_of(failure(name))
+    assert is_disk_error(cause, tmp_path, was_writable=True) is is_noted
+    assert not list(tmp_path.iterdir())
+    if trial == "EROFS":
+        assert not is_disk_error(cause, tmp_path, was_writable=False), "it was mounted so"
+
+
+@pytest.mark.parametrize("content", [b"", b"\0\0\xff"])
+def test_a_torn_note_counts(tmp_path: Path, content: bytes) -> None:
+    assert read_note(tmp_path / "new disk") is None
+    (tmp_path / FILE_NAME).write_bytes(content)
+    assert read_note(tmp_path) == "at an unknown time: the note is damaged"
+
+
+FAILS_AS_IT_STOPS = """
+import errno, os, signal
+from quorepo.storage.process import report_io_error, run_child
+def main():
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    os.kill(os.getppid(), signal.SIGTERM)
+    signal.sigwait({signal.SIGTERM})
+    report_io_error(OSError(errno.EIO, "the last sync"))
+    signal.pause()  # as an edge that still has requests
+run_child("quorepo edge", main)
+"""
+
+
+async def test_an_error_during_a_stop_is_noted_and_ends_all_work(tmp_path: Path) -> None:
+    (tmp_path / "lock").touch()
+    edge = ChildSpec("edge", (sys.executable, "-c", FAILS_AS_IT_STOPS))
+    with contextlib.closing(DiskWatch(tmp_path, "127.0.0.1:0", None)) as watch:
+        async with asyncio.timeout(10):
+            assert await Supervisor([edge], watch=watch).run() == os.EX_IOERR
+    assert (read_note(tmp_path) or "").endswith("the last sync")
