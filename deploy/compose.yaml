@@ -14,9 +14,8 @@ x-node: &node
     context: .
     dockerfile: deploy/Dockerfile
   command: ["serve", "--config", "/var/lib/quorepo/quorepo.toml"]
-  # The node restarts its own processes. It ends after an I/O error or with a wrong configuration: then an
-  # operator has to look first, and Docker can't tell these from other ends.
-  restart: "no"
+  # A node remembers an error of its disk, and then refuses each start (docs/recovery.md, "A disk error").
+  restart: unless-stopped
   # A node takes up to 15 s for each of its two processes.
   stop_grace_period: 45s
   read_only: true

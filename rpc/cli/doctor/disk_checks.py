@@ -84,7 +84,7 @@ def check_data_directory(machine: Machine) -> Iterator[Finding]:
         yield Finding(
             2, "warning", f"{path} is open to other users (mode {mode:04o})", f"chmod 700 {path}"
         )
-    problem = _noted_error(path) or _identity_problem(path, name)
+    problem = _noted_error(path, machine.config_file) or _identity_problem(path, name)
     if problem is not None:
         yield problem
         return
@@ -92,7 +92,7 @@ def check_data_directory(machine: Machine) -> Iterator[Finding]:
     yield Finding(2, "ok", f"{path}: of {name}, {state}")
 
 
-def _noted_error(path: Path) -> Finding | None:
+def _noted_error(path: Path, config: Path) -> Finding | None:
     try:
         note = disk_error.read_note(path)
     except OSError as error:
@@ -100,7 +100,7 @@ def _noted_error(path: Path) -> Finding | None:
     if note is None:
         return None
     what = f"the node does not start: {disk_error.finding(path, note)}"
-    return Finding(2, "error", what, disk_error.next_step())
+    return Finding(2, "error", what, disk_error.next_step(config))
 
 
 def _identity_problem(path: Path, name: str) -> Finding | None:

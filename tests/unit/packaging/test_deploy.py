@@ -16,19 +16,15 @@ from quorepo.storage.errors import FatalError
 ROOT = Path(__file__).parents[3]
 
 
-def test_systemd_does_not_restart_what_must_not_be_restarted() -> None:
+def test_systemd_restarts_a_node_unless_its_configuration_is_wrong() -> None:
     unit = (ROOT / "deploy" / "systemd" / "quorepo.service").read_text()
     prevented = re.search(r"^RestartPreventExitStatus=(.*)$", unit, re.MULTILINE)
     assert prevented is not None
-    assert set(prevented[1].split()) == {
-        str(FatalError.EXIT_IO_ERROR),
-        str(FatalError.EXIT_CONFIG),
-    }
+    assert set(prevented[1].split()) == {str(FatalError.EXIT_CONFIG)}
 
 
-def test_docker_does_not_restart_what_must_not_be_restarted() -> None:
-    """It knows no exit codes."""
-    assert {service["restart"] for service in compose()["services"].values()} == {"no"}
+def test_the_containers_survive_a_reboot() -> None:
+    assert {service["restart"] for service in compose()["services"].values()} == {"unless-stopped"}
 
 
 # ---- the container, the compose file and the unit are one thing

@@ -23,6 +23,7 @@ from quorepo.rpc.cli.doctor import disk_checks as disk
 from quorepo.rpc.cli.doctor import network_checks as network
 from quorepo.rpc.cli.doctor.findings import CHECKS, Machine
 from quorepo.rpc.config.node_config import load_config
+from quorepo.storage.disk.disk_error import note_of, write_note
 
 
 @pytest.fixture
@@ -51,6 +52,16 @@ def severities(findings: Findings, number: int) -> set[str]:
 
 def said(findings: Findings, number: int) -> str:
     return "\n".join(f"{f['finding']}\n{f['next_step']}" for f in findings[number])
+
+
+def test_a_noted_disk_error_is_an_error(demo: DemoLayout) -> None:
+    config = load_config(demo.nodes[0].config)
+    config.node.data_dir.mkdir(mode=0o700, exist_ok=True)
+    write_note(config.node.data_dir, note_of("cannot sync the journal"))
+    (finding,) = disk.check_data_directory(Machine(config, demo.nodes[0].config, None))
+    assert finding.severity == "error"
+    assert finding.what.endswith("cannot sync the journal")
+    assert "quorepo node clear-disk-error" in finding.next_step
 
 
 def test_a_node_before_its_first_start(run: Run, demo: DemoLayout) -> None:
