@@ -16,8 +16,8 @@ x-node: &node
   command: ["serve", "--config", "/var/lib/quorepo/quorepo.toml"]
   # A node remembers an error of its disk, and then refuses each start (docs/recovery.md, "A disk error").
   restart: unless-stopped
-  # A node takes up to 15 s for each of its two processes.
-  stop_grace_period: 45s
+  # node.stop_delay_s and node.stop_timeout_s, then up to 15 s for each of the node's two processes.
+  stop_grace_period: 120s
   read_only: true
   tmpfs: ["/tmp"]
   cap_drop: [ALL]

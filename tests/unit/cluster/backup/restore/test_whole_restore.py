@@ -76,6 +76,12 @@ def test_a_moment_comes_back_as_a_new_cluster(lost, node, app):
     assert "holds repositories or users" in node.refusal("--yes")
 
 
+def test_nothing_is_restored_onto_a_disk_that_failed(node, app):
+    node.data.mkdir(exist_ok=True)
+    (node.data / "disk-error").touch()
+    assert "quorepo node clear-disk-error" in node.refusal("--yes")
+
+
 def test_lfs_files_come_back_and_a_lost_file_is_named(lost, node, app):
     files = [b"", b"app 1", bytes(PIECE_BYTES + 1)]  # the second has the bytes of the pack
     oids = [lost.storage.upload(id_of("app"), one) for one in files]
