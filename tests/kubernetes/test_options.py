@@ -1,0 +1,91 @@
+"""Pods run with the operator's Secret and certificate, with SSH, and with a ServiceMonitor."""
+
+import re
+
+import pytest
+import yaml
+from support.waiting import eventually
+
+from kubernetes.reader import reader_with_cluster
+
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
+
+VALUES = {
+    "replicas": 4,
+    "existingSecret": "git-secrets",
+    "tls": {"existingSecret": "company", "api": True},
+    "ssh": {"enabled": True, "port": 22},
+    "config": {"node": {"stop_delay_s": 1}},
+}
+HELM = "git deploy/helm/quorepo -n git -f git.yaml"
+NEW_KEY = "openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+
+
+def rendered(reader, template, settings):
+    text = reader.type(f"helm template {HELM} -s templates/{template} --set {settings}", quiet=True)
+    return yaml.safe_load(text)["spec"]
+
+
+def issue_as_cert_manager_would(reader):
+    asked = rendered(
+        reader,
+        "certificate.yaml",
+        "tls.existingSecret=,tls.certManager.enabled=true,tls.certManager.issuerRef.name=a",
+    )
+    names = ",".join(f"DNS:{name}" for name in asked["dnsNames"])
+    reader.type(f"""
+        {NEW_KEY} -x509 -subj /CN=company -keyout ca.key -out ca.crt
+        {NEW_KEY} -subj /CN=git -keyout tls.key | openssl x509 -req -CA ca.crt -CAkey ca.key \
+            -extfile <(echo 'subjectAltName={names}') -out tls.crt
+        kubectl -n git create secret generic company --from-file=tls.crt,tls.key,ca.crt
+    """)
+
+
+def scrape_as_prometheus_would(reader, token):
+    monitor = rendered(reader, "monitoring.yaml", "monitoring.serviceMonitor.enabled=true")
+    tls = monitor["endpoints"][0]["tlsConfig"]
+    source, name = tls["ca"]["configMap"], tls["serverName"]
+    ca = reader.plane.get("-n", "git", "configmap", source["name"])["data"][source["key"]]
+    (reader.home / "scrape.pem").write_text(ca)
+    address = reader.plane.get("-n", "git", "pod", "git-quorepo-3")["status"]["podIP"]
+    return reader.type(
+        f"curl -fsS --cacert scrape.pem --resolve {name}:7422:{address} "
+        f"-H 'Authorization: Bearer {token}' https://{name}:7422/metrics",
+        quiet=True,
+    )
+
+
+def test_own_secrets_and_certificates_serve_through_a_shrink_and_a_reinstall(tmp_path):
+    with reader_with_cluster(tmp_path) as reader:
+        (reader.home / "git.yaml").write_text(yaml.safe_dump(VALUES))
+        token = "the-token-of-prometheus"
+        for command in reader.steps("Argo CD and Flux"):
+            if "create secret" in command:
+                reader.type(f"""
+                    sum=$(printf {token} | sha256sum | cut -c-64)
+                    echo "prometheus = {{ role = 'read', sha256 = '$sum' }}" >> new/secrets/tokens
+                """)
+        issue_as_cert_manager_would(reader)
+        notes = reader.type(f"helm install {HELM} --wait")
+        commands = re.search(r"first push:\n\n(.*?)\n\n", notes, re.DOTALL)[1]
+        assert "[new branch]" in reader.type(commands)
+        # The nodes ask each other through the API, so each must accept the others' certificate.
+        eventually(lambda: reader.type("quorepo cluster health || true").startswith("healthy"))
+        assert "quorepo_raft_role" in scrape_as_prometheus_would(reader, token)
+
+        reader.type("""
+            ssh-keygen -q -t ed25519 -N '' -f key
+            quorepo user add alice --role read >/dev/null && quorepo user key add alice key.pub
+            export GIT_SSH_COMMAND="ssh -F none -i $HOME/key -o IdentitiesOnly=yes \
+                -o UserKnownHostsFile=$HOME/known -o StrictHostKeyChecking=accept-new"
+        """)
+        listing = "git ls-remote git@git-quorepo.git.svc.cluster.local:team/hello"
+        assert "refs/heads/main" in reader.type(listing)
+
+        reader.type(f"helm upgrade {HELM} --set replicas=3 --wait")
+        assert "git-quorepo-3" not in reader.type("quorepo node list")
+
+        reader.type("helm uninstall git -n git --wait")
+        reader.type("kubectl -n git wait --for=delete pod --all --timeout=2m")
+        reader.type(f"helm install {HELM} --set replicas=3 --wait")
+        assert "refs/heads/main" in reader.type(listing)
