@@ -691,6 +691,7 @@ class FileThreads:
                 f"writing a pack failed: {error}; check the disk below data_dir",
                 exit_code=FatalError.EXIT_IO_ERROR,
             )
+            fatal.__cause__ = error  # `on_fatal` tells a failed disk from a permission by this
             self._on_fatal(fatal)
             raise fatal from error
 

@@ -13,7 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from quorepo.cluster.packs.exchange import FileThreads
 from quorepo.cluster.raft.durable import fatal_on_os_error
+from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.raft.recovery import damaged
 from quorepo.cluster.state.database import fatal_from_sqlite
 from quorepo.rpc.node.disk_watch import DiskWatch, is_disk_error
@@ -67,6 +69,28 @@ def test_only_errors_of_the_disk_are_noted(
     assert not list(tmp_path.iterdir())
     if trial == "EROFS":
         assert not is_disk_error(cause, tmp_path, was_writable=False), "it was mounted so"
+
+
+async def test_a_pack_that_may_not_be_written_is_no_damage() -> None:
+    def refuse() -> None:
+        raise PermissionError(errno.EACCES, "a folder of root")
+
+    causes: list[str] = []
+    threads = FileThreads(1, lambda error: causes.append(cause_of(error)))
+    with pytest.raises(FatalError):
+        await threads.write(refuse)
+    await threads.close()
+    assert causes == ["EACCES"]
+
+
+def test_a_journal_keeps_the_cause_of_its_end(tmp_path: Path) -> None:
+    """Another thread may be the first to end the process."""
+    with Journal.open(tmp_path) as journal:
+        with pytest.raises(FatalError), journal._ends_journal():
+            raise failure("EACCES")
+        with pytest.raises(FatalError, match="an earlier error") as later:
+            journal.sync()
+    assert cause_of(later.value) == "EACCES"
 
 
 @pytest.mark.parametrize("content", [b"", b"\0\0\xff"])
