@@ -274,7 +274,7 @@ class _Core:
             lambda group: disk.stores[group].log_time_ms,
         )
         self._host = self._view.host = host
-        self._view.upkeep = upkeep
+        self._view.upkeep, self._view.unheard = upkeep, transport.unheard
         self._members.verify_here = upkeep.verify
         self._open_admission(stack, disk, driver)
         self._open_membership(stack, host, disk, driver)

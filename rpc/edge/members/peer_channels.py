@@ -7,6 +7,7 @@ means.
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Any, TypeVar
 
 import grpc
@@ -22,11 +23,12 @@ PASSED_ON = "quorepo-passed-on"  # metadata of a call that came from another nod
 _OPTIONS = [
     ("grpc.enable_http_proxy", 0),
     ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.min_reconnect_backoff_ms", 50),
+    ("grpc.min_reconnect_backoff_ms", 1000),  # the time that one connection attempt may take
     ("grpc.max_reconnect_backoff_ms", 500),
     ("grpc.use_local_subchannel_pool", 1),  # or a new channel would share the old connection
 ]
 _SILENT = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+_NEW_CHANNEL_S = 3.0  # a far node may need more than one call's timeout for the handshake
 _LAST_CALLS_S = 3600.0  # on a channel that was replaced; their own timeouts end them sooner
 
 _PROBLEMS = {
@@ -53,6 +55,7 @@ class PeerChannels:
     def __init__(self, config: NodeConfig) -> None:
         self._credentials = None if config.grpc.tls is None else _credentials(config)
         self._channels: dict[str, grpc.aio.Channel] = {}
+        self._opened_at: dict[str, float] = {}
         self._replaced: dict[asyncio.Task[None], grpc.aio.Channel] = {}
 
     async def health(self, address: str, timeout_s: float) -> bool | None:
@@ -124,7 +127,8 @@ class PeerChannels:
     def _failed(self, address: str, channel: grpc.aio.Channel, error: grpc.aio.AioRpcError) -> None:
         """A silent node may come back at another IP address. Its channel would keep a dead
         connection for minutes, and look the name up every 30 to 120 s; a new one does at once."""
-        if error.code() in _SILENT and self._channels.get(address) is channel:
+        is_new = time.monotonic() < self._opened_at[address] + _NEW_CHANNEL_S
+        if error.code() in _SILENT and self._channels.get(address) is channel and not is_new:
             del self._channels[address]
             closing = asyncio.create_task(channel.close(_LAST_CALLS_S))
             self._replaced[closing] = channel
@@ -132,6 +136,7 @@ class PeerChannels:
 
     def _channel(self, address: str) -> grpc.aio.Channel:
         if address not in self._channels:
+            self._opened_at[address] = time.monotonic()
             self._channels[address] = (
                 grpc.aio.insecure_channel(address, options=_OPTIONS)
                 if self._credentials is None

@@ -130,6 +130,17 @@ class Machines:
         self.addresses[name] = address
         self._write_hosts()
 
+    @contextlib.contextmanager
+    def cached_names(self, name: str) -> Iterator[None]:
+        """Within the block a running machine misses each `move`, as behind a cache of DNS."""
+        old = shutil.copy(self._hosts, self.root / "cached-hosts")
+        inside = ["nsenter", "-m", "-t", str(self.processes[name].pid)]
+        subprocess.run([*inside, "mount", "--bind", old, "/etc/hosts"], check=True)
+        try:
+            yield
+        finally:
+            subprocess.run([*inside, "umount", "--lazy", "/etc/hosts"], check=True)
+
     def cut(self, name: str) -> None:
         """Takes a machine off the network: nothing is refused, nothing answers."""
         self._ip("lab", f"link set v-{name} down")

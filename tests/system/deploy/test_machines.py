@@ -219,15 +219,36 @@ def is_over(token: Path) -> bool:
     return False
 
 
+def probe(machines: Machines, name: str, path: str) -> str:
+    """As a kubelet asks: by IP address, without a token, and without checking the certificate."""
+    url = f"https://{machines.addresses[name]}:7420/{path}"
+    return machines.client("curl", "-sSk", "--noproxy", "*", url).stdout
+
+
+def sees_ready(machines: Machines, asked: str, other: str) -> bool:
+    nodes = json.loads(machines.cli(asked, "status", "-o", "json").stdout)["nodes"]
+    return any(node["name"] == other and node["ready"] for node in nodes)
+
+
 def test_a_node_is_found_again_at_another_address(machines: Machines) -> None:
     """Once by its name, which is looked up again; once by another advertised address."""
     machines.found(*NAMES)
     machines.serve(*NAMES)
     machines.wait_ready(*NAMES)
-    machines.kill("n2")
-    machines.move("n2", "10.99.0.77")
-    machines.serve("n2")
-    machines.wait_ready("n2")
+    machines.cli("n1", "cluster", "transfer-leader", "--to", "n1")
+    eventually(lambda: sees_ready(machines, "n1", "n2"), what="the edges are connected")
+    with machines.cached_names("n3"):
+        machines.move("n2", "10.99.0.77")  # first, so that no connection is closed in order
+        machines.kill("n2")
+        before = len(machines.log("n2"))
+        machines.serve("n2")
+        for said in ("msg=serving", "edge is serving"):
+            eventually(lambda said=said: said in machines.log("n2")[before:], what=said)
+        # If the leader were stopped now, the other two would be no majority.
+        assert probe(machines, "n2", "readyz") == "not ready: catching-up\n"
+        assert probe(machines, "n2", "healthz") == "ok\n"
+    eventually(lambda: probe(machines, "n2", "readyz") == "ready\n", timeout_s=15, what="found")
+    eventually(lambda: sees_ready(machines, "n1", "n2"), timeout_s=10, what="by the edge too")
     everybody_is_connected(machines)
     machines.kill("n3")
     config = machines.folder("n3") / "quorepo.toml"
