@@ -28,7 +28,7 @@ class Node:
     def __init__(self, folder, bridge, port, token, certificate):
         self.folder, self.bridge = folder, bridge
         self.api = Api(port, token, certificate)
-        self.services = network.Services(self.api, port)
+        self.services = network.Services(self.api, port, self.spawn)
         self.claims = Claims(self.api, folder / "claims")
         self.pods = {}  # by uid
         self._certificate = Path(certificate)

@@ -62,7 +62,8 @@ class Bridge:
 class Services(asyncio.DatagramProtocol):
     """Answers DNS queries, and forwards each new connection to one of the ready endpoints."""
 
-    def __init__(self, api, api_port):
+    def __init__(self, api, api_port, spawn):
+        self._spawn = spawn  # keeps a task, which asyncio does not
         self._api = api
         self._api_port = api_port
         self._services = {}  # by (namespace, name)
@@ -128,7 +129,7 @@ class Services(asyncio.DatagramProtocol):
                     with contextlib.closing(onward):
                         await asyncio.gather(_copy(reader, onward), _copy(answers, writer))
 
-        return await asyncio.start_server(forward, address, port)
+        return await asyncio.start_server(lambda *ends: self._spawn(forward(*ends)), address, port)
 
     def _addresses(self, name):
         *host, service, namespace = ["", *name.removesuffix(f".svc.{DOMAIN}").split(".")]
@@ -165,7 +166,10 @@ def _variable(name):
 
 
 async def _copy(reader, writer):
-    while data := await reader.read(1 << 16):
-        writer.write(data)
-        await writer.drain()
-    writer.write_eof()
+    try:
+        while data := await reader.read(1 << 16):
+            writer.write(data)
+            await writer.drain()
+        writer.write_eof()
+    except OSError:
+        writer.close()  # the other end learns of the break
