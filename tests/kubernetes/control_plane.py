@@ -145,7 +145,7 @@ class ControlPlane:
     ) -> subprocess.CompletedProcess[str]:
         done = subprocess.run(
             [*self.enter, *argv], input=stdin, env=self.environment, cwd=ROOT,
-            capture_output=True, text=True, timeout=2 * PATIENCE_S, check=False,
+            capture_output=True, text=True, timeout=4 * PATIENCE_S, check=False,
         )  # fmt: skip
         assert not check or done.returncode == 0, f"{argv}\n{done.stdout}{done.stderr}"
         return done
