@@ -179,6 +179,8 @@ async def test_the_edge_serves_before_during_and_after_a_core_and_stops_in_order
         _out, log = await asyncio.to_thread(process.communicate, timeout=PATIENCE_S)
         assert process.returncode == 0, log.decode()
         assert TOKEN.encode() not in log
+        assert b"/info/refs" in log
+        assert b"/healthz" not in log
         assert b"msg=change action=push outcome=applied" in log
 
 

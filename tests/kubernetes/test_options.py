@@ -1,5 +1,6 @@
-"""Pods run with the operator's Secret and certificate, with SSH, and with a ServiceMonitor."""
+"""Pods run with the operator's Secret and certificate, and with the chart's other options."""
 
+import json
 import re
 
 import pytest
@@ -55,6 +56,23 @@ def scrape_as_prometheus_would(reader, token):
     )
 
 
+def check_spread_and_budget(reader):
+    pods = reader.plane.get("-n", "git", "pods", "-l", "app.kubernetes.io/component=node")["items"]
+    machines = reader.plane.get("nodes", *{pod["spec"]["nodeName"] for pod in pods})["items"]
+    zones = {machine["metadata"]["labels"]["topology.kubernetes.io/zone"] for machine in machines}
+    assert (len(machines), len(zones)) == (len(pods), 3)
+
+    def evict(pod):
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
+        return reader.plane.kubectl(
+            "create", "--raw", f"/api/v1/namespaces/git/pods/{pod}/eviction", "-f", "-",
+            stdin=json.dumps(eviction), check=False,
+        )  # fmt: skip
+
+    eventually(lambda: not evict("git-quorepo-0").returncode, what="the first eviction")
+    assert "disruption budget" in evict("git-quorepo-1").stderr
+
+
 def test_own_secrets_and_certificates_serve_through_a_shrink_and_a_reinstall(tmp_path):
     with reader_with_cluster(tmp_path) as reader:
         (reader.home / "git.yaml").write_text(yaml.safe_dump(VALUES))
@@ -89,3 +107,4 @@ def test_own_secrets_and_certificates_serve_through_a_shrink_and_a_reinstall(tmp
         reader.type("kubectl -n git wait --for=delete pod --all --timeout=2m")
         reader.type(f"helm install {HELM} --set replicas=3 --wait")
         assert "refs/heads/main" in reader.type(listing)
+        check_spread_and_budget(reader)

@@ -124,7 +124,10 @@ def git_application(
 
 
 def _level(request: web.Request, status: str) -> int:
-    """A push has a line of its own, and so has a refused login; every git begins with a 401."""
+    """A push has a line of its own, and so has a refused login; every git begins with a 401.
+    A good answer to a probe, which may come every two seconds, tells nothing."""
+    if status == "200" and request.path in ("/healthz", "/readyz"):
+        return logging.DEBUG
     change = request.get(RECORD)
     is_told = status == "401" or (change is not None and change.has_line)
     return logging.DEBUG if is_told else logging.INFO
