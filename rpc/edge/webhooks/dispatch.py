@@ -71,6 +71,7 @@ class Dispatch:
 
     async def run(self) -> None:
         """Runs for ever."""
+        told = ""  # a node can wait for hours, and its log must still show why
         while True:
             seen, idle_since = self._reads.change_number, None
             try:
@@ -78,10 +79,13 @@ class Dispatch:
                     self.stuck, idle_since = [], seen
                 elif await self._should_deliver():
                     await self._deliver()
+                told = ""
             except* FatalError:
                 raise
             except* QuorepoError as errors:
-                log.info("webhooks wait", extra=fields(why=str(errors.exceptions[0])))
+                if (why := str(errors.exceptions[0])) != told:
+                    log.info("webhooks wait", extra=fields(why=why))
+                told = why
             except* Exception:  # the saved cursors are a safe place to begin again
                 log.exception("webhooks begin again")
             await self._reads.rest(_LEAD_S, unchanged_since=idle_since)
