@@ -54,9 +54,14 @@ class Reader:
             print(f"$ {command}  # {time.monotonic() - began:.0f} s\n{printed}", end="", flush=True)
         return printed
 
-    def steps(self, heading):
-        """Yields each command of a section before it is typed, and writes the section's files."""
+    def steps(self, heading, instead=()):
+        """Yields each command of a section before it is typed, and writes the section's files.
+
+        `instead` has pairs of a text on the page and what this reader types in its place.
+        """
         for language, text in sections()[heading]:
+            for shown, own in instead:
+                text = text.replace(shown, own)
             if language == "yaml" and (named := re.match(r"# (\S+\.yaml)\n", text)):
                 (self.home / named[1]).write_text(text)
             elif language == "console":
@@ -67,9 +72,9 @@ class Reader:
                     printed = self.type(command)
                     assert not shown or is_as_shown(printed, shown), f"{command}\n{printed}"
 
-    def follow(self, *headings):
+    def follow(self, *headings, instead=()):
         for heading in headings:
-            for _ in self.steps(heading):
+            for _ in self.steps(heading, instead):
                 pass
 
     def give_a_backup(self):
