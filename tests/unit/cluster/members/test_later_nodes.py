@@ -5,13 +5,18 @@ from __future__ import annotations
 import asyncio
 import random
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from support.nodes.forming import ADDRESSES, Machines
 
 from quorepo.cluster.disk.identity import WAITS_FOR_ADD
+from quorepo.cluster.members.formation import voter
+from quorepo.cluster.members.membership import Membership
 from quorepo.cluster.peer.authority import make_bootstrap_secret
-from quorepo.internal.v1 import peer_pb2
+from quorepo.cluster.state.levels import LEVEL
+from quorepo.cluster.state.member_levels import Levels
+from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.layout import write_durably
 
 
@@ -78,3 +83,20 @@ async def test_a_proof_is_for_one_replica_and_one_secret(machines, secret) -> No
     secret.unlink()
     assert not member.shares_secret(request)
     assert not member.shares_secret(peer_pb2.RejoinRequest(replica_id="n5@0"))
+
+
+async def test_a_new_name_displaces_no_replica_of_any_group() -> None:
+    """The newcomer has heard a member that is behind; only the other group has its name."""
+    configurations = [
+        log_pb2.Configuration(replicas=[voter("n1", "n1@0", "a:1")]),
+        log_pb2.Configuration(replicas=[voter("n1", "n1@0", "a:1"), voter("n4", "n4@0", "x:1")]),
+    ]
+    host = SimpleNamespace(
+        status=lambda group: SimpleNamespace(role="leader", configuration=configurations[group])
+    )
+    unused = dict.fromkeys(("members", "driver", "metrics"))
+    leader = Membership(host, (0, 1), "n1@0", levels=Levels(LEVEL), **unused)
+    request = peer_pb2.RejoinRequest(node="n4", replica_id="n4@1", level=LEVEL, only_new_name=True)
+    answer = await leader.rejoin(request)
+    assert not answer.accepted
+    assert "quorepo node replace n4" in answer.reason
