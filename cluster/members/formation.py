@@ -443,22 +443,23 @@ class Formation:
             only_new_name=bool(proof) and not self._plan.rejoin_empty,
         )
         failpoint("formation.before_rejoining")
+        reasons = []
         for peer, member in members.items():
             if asked_for_by and member.cluster_id not in asked_for_by:
                 continue
             try:
                 answer = await self._calls.rejoin(peer, request, 10.0)
             except (grpc.RpcError, OSError, TimeoutError) as error:
-                log.info(
-                    "rejoin not answered", extra=fields(peer=str(peer), error=str(error)[:200])
-                )
+                details = error.details() if isinstance(error, grpc.aio.AioRpcError) else error
+                reasons.append(f"{peer}: {str(details)[:200]}")
                 continue
             if answer.accepted:
                 failpoint("formation.after_rejoining")
                 self._join(member.cluster_id, member.configuration)
                 log.info("cluster rejoined", extra=fields(replica=self.identity.replica_id))
                 return
-            self._tell("not taken in yet", peer=str(peer), reason=answer.reason)
+            reasons.append(f"{peer}: {answer.reason}")
+        self._tell("not taken in yet", reason=" | ".join(reasons))
         await asyncio.sleep(_ASK_INTERVAL_S)
 
     async def _with_those_they_know(
