@@ -99,7 +99,7 @@ class Reader:
 
     @contextlib.contextmanager
     def pushing(self, url):
-        """Pushes one new branch after another while the body runs. No push may fail."""
+        """Pushes one new branch after another while the body runs. Yields the list of failures."""
         failures, done = [], threading.Event()
 
         def push():
@@ -113,16 +113,15 @@ class Reader:
                     self.pushed[ref] = oid
 
         def wait_for_a_push():
-            count = len(self.pushed)
-            eventually(lambda: failures or len(self.pushed) > count, what="a push")
+            count = len(self.pushed) + len(failures)
+            eventually(lambda: len(self.pushed) + len(failures) > count, what="a push")
 
         pusher = threading.Thread(target=push)
         pusher.start()
         try:
             wait_for_a_push()
-            yield
+            yield failures
             wait_for_a_push()
         finally:
             done.set()
             pusher.join()
-        assert not failures, "\n".join(failures)

@@ -1,0 +1,150 @@
+"""The chart's pods run, and the commands of docs/kubernetes.md do what the page says."""
+
+import json
+import re
+
+import pytest
+from support.waiting import eventually
+
+from kubernetes.node.network import cable_of
+from kubernetes.reader import reader_with_cluster
+
+pytestmark = pytest.mark.system
+
+URL = "https://git-quorepo.git.svc.cluster.local:7420/team/hello"
+INSTALL = "helm install git deploy/helm/quorepo -n git -f git.yaml --wait"
+
+
+def pods(reader):
+    """The pods of the nodes, by their ordinal."""
+    found = reader.plane.get("-n", "git", "pods", "-l", "app.kubernetes.io/component=node")
+    return {int(pod["metadata"]["name"].rpartition("-")[2]): pod for pod in found["items"]}
+
+
+def addresses(reader):
+    return {pod["status"]["podIP"] for pod in pods(reader).values()}
+
+
+def log_of(reader, number):
+    return reader.plane.kubectl("-n", "git", "logs", f"git-quorepo-{number}", check=False).stdout
+
+
+def status(reader):
+    return json.loads(reader.type("quorepo status -o json", quiet=True))
+
+
+def check_cluster(reader, size):
+    """All pods are members, none has crashed, and each serves every acknowledged push."""
+    names = {f"git-quorepo-{number}" for number in range(size)}
+    assert {node["name"] for node in status(reader)["nodes"]} == names
+    running, main = pods(reader), reader.git("rev-parse", "main").stdout.strip()
+    assert sorted(running) == list(range(size))
+    for number, pod in running.items():
+        assert pod["status"]["containerStatuses"][0]["restartCount"] == 0, number
+        only_there = f"http.curloptResolve={URL.split('/')[2]}:{pod['status']['podIP']}"
+        listed = reader.git("-c", only_there, "ls-remote", "--refs", URL).stdout
+        refs = {ref: oid for oid, ref in map(str.split, listed.splitlines())}
+        assert refs.items() >= {"refs/heads/main": main, **reader.pushed}.items()
+
+
+def upgrade_under_pushes(reader):
+    before = addresses(reader)
+    with reader.pushing(URL) as failures:
+        reader.follow("Upgrade")
+    assert failures == []
+    assert not before & addresses(reader), "every pod was replaced, and has a new address"
+
+
+def test_install_push_as_the_notes_say_and_upgrade_under_pushes(tmp_path):
+    with reader_with_cluster(tmp_path) as reader:
+        reader.follow("Install")
+        notes = reader.plane.helm("get", "notes", "git", "-n", "git").stdout
+        commands = re.search(r"The way to the first push:\n\n(.*?)\n\n", notes, re.DOTALL)[1]
+        assert "[new branch]" in reader.type(commands)
+        upgrade_under_pushes(reader)
+        check_cluster(reader, 3)
+
+
+def grow(reader):
+    """Follows the section up to its second change of `replicas`; returns its other steps."""
+    steps = reader.steps("Grow and shrink")
+    next(command for command in steps if "replicas: 3" in command)
+    return steps
+
+
+def restore(reader):
+    reader.give_a_backup()
+    reader.type("helm upgrade git deploy/helm/quorepo -n git -f git.yaml --wait")
+    reader.type("quorepo backup now")
+    before = status(reader)["cluster_id"]
+    reader.follow("Work on a node's volume", "Hold all nodes", "The release is still there")
+    reader.follow("Run the restore", "Start the new cluster")
+    assert status(reader)["cluster_id"] != before
+    check_cluster(reader, 3)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+def test_the_whole_life_of_a_cluster(tmp_path):
+    with reader_with_cluster(tmp_path) as reader:
+        reader.follow("Install", "The first push")
+        with reader.pushing(URL) as failures:
+            shrinking = grow(reader)
+        assert failures == []
+        check_cluster(reader, 5)
+        upgrade_under_pushes(reader)
+        check_cluster(reader, 5)
+        with reader.pushing(URL) as failures:
+            reader.follow("A lost volume")
+        assert failures == []
+        check_cluster(reader, 5)
+        with reader.pushing(URL):  # the page says that one can fail; none may be lost
+            list(shrinking)
+        check_cluster(reader, 3)
+        restore(reader)
+        grow(reader)
+        check_cluster(reader, 5)
+
+        next(command for command in reader.steps("Uninstall") if "delete pvc" in command)
+        reader.type(INSTALL)
+        check_cluster(reader, 5)
+
+
+@pytest.mark.slow
+def test_a_destroyed_cluster_gives_way_to_a_new_one_with_a_secret_of_the_user(tmp_path):
+    with reader_with_cluster(tmp_path) as reader:
+        reader.follow("Install", "Uninstall", "Argo CD and Flux")
+        reader.type(f"{INSTALL} --set existingSecret=git-secrets")
+        reader.follow("The first push", instead=[("git-quorepo-secrets", "git-secrets")])
+        check_cluster(reader, 3)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+def test_three_lost_volumes_beside_two_silent_members_found_no_second_cluster(tmp_path):
+    with reader_with_cluster(tmp_path) as reader:
+        reader.follow("Install", "The first push")
+        grow(reader)
+        for number in (3, 4):
+            cable = cable_of(pods(reader)[number]["status"]["podIP"])
+            reader.plane.run("ip", "link", "set", cable, "down")
+        lost = "git-quorepo-{0,1,2}"
+        reader.type(f"kubectl -n git delete pvc data-{lost} --wait=false")
+        reader.type(f"kubectl -n git delete pod {lost}")
+        for number in range(3):
+            eventually(lambda n=number: "but a cluster is on record" in log_of(reader, n))
+        waited = reader.type(
+            f"! kubectl -n git wait --for=condition=Ready pod/{lost} --timeout=15s"
+        )
+        assert waited.count("timed out") == 3
+        assert reader.git("ls-remote", URL, check=False).returncode
+        assert log_of(reader, 0).count("webhooks wait") <= 1, "the reason must stay in sight"
+
+        # The way out is the page's recovery, here on a pod that is no founder.
+        of_five = [("{0,1,2}", "{0..4}"), ("{1,2}", "{0,1,2,4}")]
+        on_pod_3 = [("git 0", "git 3"), ("git-quorepo-0", "git-quorepo-3")]
+        reader.follow(
+            "Work on a node's volume", "Hold all nodes", "Recover from a lost majority",
+            "Start the new cluster", instead=of_five + on_pod_3,
+        )  # fmt: skip
+        check_cluster(reader, 5)
