@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
+from typing import TYPE_CHECKING
 
 from aiohttp import web
 
@@ -21,10 +22,12 @@ from quorepo.rpc.edge.audit.auditor import AuditedVisit
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S
 from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
 from quorepo.rpc.edge.http.http_server import end_keep_alive, stop_listening
-from quorepo.rpc.edge.ssh.ssh_server import SshServer
 from quorepo.rpc.edge.wiring import Edge
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.logs import fields
+
+if TYPE_CHECKING:  # a node without listen.ssh does not load that library
+    from quorepo.rpc.edge.ssh.ssh_server import SshServer
 
 log = logging.getLogger(__name__)
 
