@@ -210,7 +210,8 @@ class Loads:
         """Runs for ever. `await has_tier()` asks the state; a tier is never disabled."""
         while True:
             try:
-                self.is_on = self.is_on or await has_tier()
+                if not self.is_on and await has_tier():
+                    self.is_on = True
                 if time.monotonic() >= self._renew_at:
                     await self.renew()
             except Unavailable as error:

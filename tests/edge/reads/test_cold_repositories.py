@@ -1,11 +1,13 @@
 """Listings of an evicted repository load nothing, and every reader of objects loads it first."""
 
+import asyncio
 import concurrent.futures
 import contextlib
 import functools
 import os
 import subprocess
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from support.edge import edge_config, running_edge
@@ -17,6 +19,7 @@ from support.raw_http import request
 from support.waiting import eventually
 
 from quorepo.rpc.edge.fetch import fetch
+from quorepo.rpc.edge.reads.loads import Loads
 from quorepo.storage.errors import StorageFull
 from quorepo.v1 import commit_pb2, ref_pb2, repository_pb2
 
@@ -96,6 +99,20 @@ def test_a_node_that_never_had_the_packs_loads_them_once_for_its_tags(tmp_path, 
             assert refs_of(server.url("a/b"))["refs/tags/v1^{}"] == work.head()
             assert len(server.core.tier.requests) == loads
             evict(server, "a/b")
+
+
+async def test_a_late_look_for_the_tier_does_not_undo_an_eviction_s_news(tmp_path):
+    loads, looked = Loads(mock.AsyncMock(), tmp_path, expects_tier=False), asyncio.Event()
+
+    async def has_tier():
+        await loads.evict(1, "a", 10.0)
+        looked.set()
+        return False
+
+    renewing = asyncio.create_task(loads.keep_renewing(has_tier))
+    await looked.wait()
+    renewing.cancel()
+    assert loads.is_on
 
 
 @pytest.mark.parametrize("version", [0, 2])
