@@ -115,7 +115,8 @@ def test_a_noted_disk_starts_no_node_until_the_note_is_cleared(node: Node, tmp_p
 
 def test_a_limit_is_not_noted(node: Node) -> None:
     node.inside = ["prlimit", "--fsize=16384"]  # SQLite calls EFBIG an I/O error
-    assert node.start().wait(PATIENCE_S) == 74
+    # Under the limit, Python would leave torn .pyc files.
+    assert node.start(PYTHONDONTWRITEBYTECODE="1").wait(PATIENCE_S) == 74
     assert "SQLITE_IOERR" in node.said()
     assert not (node.data / "disk-error").exists()
     node.inside = []
