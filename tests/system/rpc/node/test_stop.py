@@ -58,17 +58,20 @@ def test_pushes_under_way_survive_the_stop_of_the_leader(demo: Demo, tmp_path: P
     name = demo.leader(STORAGE)
     node, other = demo.nodes[name], next(one for one in demo.nodes if one != name)
     http = [node.http.removeprefix("http://")]
-    ssh = next(one["ssh"] for one in demo.status()["nodes"] if one["name"] == name)
+    ssh_of = {one["name"]: one["ssh"] for one in demo.status()["nodes"]}
+    ssh = [ssh_of[name]]
     key, go = with_key(demo.directory.parent / "key"), tmp_path / "go"
     works = {way: large_tree(tmp_path / way) for way in ("http", "ssh", "api", "http2", "ssh2")}
-    works["lfs"] = LfsTree(tmp_path / "lfs")
-    works["lfs"].commit("large", {"noise.bin": os.urandom(LARGE)})
+    for way in ("lfs", "sshlfs"):
+        works[way] = LfsTree(tmp_path / way)
+        works[way].commit("large", {f"{n}.bin": os.urandom(LARGE) for n in range(2)})
+    targets = {"http": http, "lfs": http, "ssh": ssh, "sshlfs": ssh, "api": [node.grpc]}
     hooks = [wait_in_hook(works[way], go) for way in ("http2", "ssh2")]
     with ThreadPoolExecutor(len(works)) as threads, contextlib.ExitStack() as stack:
         stack.callback(go.touch)
         slow = {
             way: stack.enter_context(Balancer(lambda to=to: to, HALF))
-            for way, to in {"http": http, "lfs": http, "ssh": [ssh], "api": [node.grpc]}.items()
+            for way, to in targets.items()
         }
         fast = stack.enter_context(Balancer(lambda: http))
         ways = {
@@ -76,7 +79,8 @@ def test_pushes_under_way_survive_the_stop_of_the_leader(demo: Demo, tmp_path: P
             "lfs": (f"http://admin:{demo.token}@{slow['lfs'].address}/", {}),
             "http2": (f"http://admin:{demo.token}@{fast.address}/", {}),
             "ssh": (f"ssh://git@{slow['ssh'].address}/", key),
-            "ssh2": (f"ssh://git@{ssh}/", key),
+            "sshlfs": (f"ssh://git@{slow['sshlfs'].address}/", key),
+            "ssh2": (f"ssh://git@{ssh[0]}/", key),
             "api": ("cluster:", through_the_api(slow["api"].address, demo.token)),
         }
         pushes = [
@@ -88,9 +92,9 @@ def test_pushes_under_way_survive_the_stop_of_the_leader(demo: Demo, tmp_path: P
         eventually(lambda: all(hook.exists() for hook in hooks), what="git waits in its hooks")
 
         os.kill(node.pid, signal.SIGTERM)
-        addresses = (http[0], ssh, node.grpc)
+        addresses = (http[0], ssh[0], node.grpc)
         eventually(lambda: not any(map(listens, addresses)), what="it takes no connections")
-        http[0] = demo.nodes[other].http.removeprefix("http://")
+        http[0], ssh[0] = demo.nodes[other].http.removeprefix("http://"), ssh_of[other]
         eventually(lambda: demo.leader(STORAGE, ask=other) != name, what="another node leads")
         assert node.alive()
 
