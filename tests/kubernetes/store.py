@@ -26,7 +26,8 @@ def running_store(plane, folder):
 if __name__ == "__main__":
     server = FakeS3(Path(sys.argv[1]), GATEWAY)
     rights = ["s3:ListBucket", "s3:GetObject", "s3:PutObject"]
-    server.policies["node"] = {"Statement": [{"Effect": "Allow", "Action": rights, "Resource": "*"}]}
+    allowed = {"Effect": "Allow", "Action": rights, "Resource": "*"}
+    server.policies["node"] = {"Statement": [allowed]}
     threading.Thread(target=server.serve_forever, daemon=True).start()
     print(server.url, flush=True)
     sys.stdin.read()

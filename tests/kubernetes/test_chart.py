@@ -214,6 +214,26 @@ def test_a_rendering_without_lookup_never_replaces_the_secrets_or_the_record(rel
     assert release.data("configmap", "git-quorepo-cluster") == RECORD["data"]
 
 
+def test_no_release_holds_a_command_that_a_rollback_would_repeat(release):
+    values = {"maintenance": {"pod": "git-quorepo-0", "command": "restore --yes"}}
+    assert "only for `helm template`" in release.helm("install", values=values, check=False).stderr
+    release.helm("install")
+    assert "only for `helm template`" in release.helm("upgrade", values=values, check=False).stderr
+
+
+def test_the_expiry_has_neither_the_nodes_credentials_nor_their_secret(everything):
+    pod = only(everything, "CronJob")["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+    assert pod["serviceAccountName"] == "git-quorepo-expire"
+    for container in pod["containers"]:
+        assert container["envFrom"] == [{"secretRef": {"name": "git-store-expire"}}]
+    assert {one["name"] for one in pod["volumes"]} == {"tmp", "admin", "keys", "archive"}
+
+
+def test_a_second_site_founds_nothing_and_may_be_one_pod(offline, tmp_path):
+    config = node_config(offline.render({"join": ["a.test:7423"], "replicas": 1}), tmp_path)
+    assert (config.cluster.join, config.cluster.bootstrap_expect) == (["a.test:7423"], None)
+
+
 def test_with_an_existing_secret_each_rendering_is_the_same(offline, everything):
     assert offline.render(EVERYTHING) == everything
     assert "Secret" not in {kind for kind, _ in everything}
@@ -370,6 +390,10 @@ def test_the_packaged_chart_works_as_a_subchart(control_plane, tmp_path):
         ("tls.certManager.enabled=true", "needs tls.certManager.issuerRef.name"),
         ("tls.certManager.enabled=true,tls.existingSecret=a", "not both"),
         ("tls.api=true", "tls.api needs tls.existingSecret"),
+        ("join={a:7423},replicas=0", "must be at least 1"),
+        ("expire.enabled=true", "needs config.backup.url or config.tier.url"),
+        ("expire.keep=30", "/expire/keep"),
+        ("maintenance.command=doctor,maintenance.pod=far-quorepo-0", "such as git-quorepo-0"),
     ],
 )
 def test_wrong_values_are_refused(offline, setting, message):

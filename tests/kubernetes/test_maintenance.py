@@ -1,6 +1,7 @@
 """The commands of docs/kubernetes.md that need a node's volume, the stores, or a second site.
 
 The tests share one release with an encrypted backup and tier. Each leaves it with three voters.
+The test of the second site comes last, because its learners stay.
 """
 
 import json
@@ -27,6 +28,7 @@ def reader(tmp_path_factory):
     with running_cluster(folder) as plane, running_store(plane, folder / "bucket") as bucket:
         reader = Reader(plane)
         make_namespaces(plane)
+        # The first step of a section writes its files of values.
         next(installing := reader.steps("Install"))
         next(reader.steps("Expire the backup and the tier"))
         stores = {
@@ -192,14 +194,17 @@ def test_a_second_site_takes_over_and_the_first_returns(reader):
     reader.type("kubectl -n far wait --for=condition=Ready pod/far-quorepo-0 --timeout=200s")
     assert served(reader, far) == pushed
     pushed = push(reader, far)
+    grown = values_in(reader, "far.yaml") | {"replicas": 3, "join": []}
+    (reader.home / "far.yaml").write_text(yaml.safe_dump(grown))
+    reader.type("helm upgrade far deploy/helm/quorepo -n far -f far.yaml --wait")
+    far_pods = [pod.replace("git", "far") for pod in PODS]
 
     reader.follow("The first site returns")
     reader.type("kubectl -n git wait --for=condition=Ready pod/git-quorepo-{0,1,2} --timeout=200s")
-    assert members(reader) == {"far-quorepo-0": "voter", **dict.fromkeys(PODS, "learner")}
+    assert members(reader) == dict.fromkeys(far_pods, "voter") | dict.fromkeys(PODS, "learner")
     for pod in PODS:
         reader.type(f"quorepo node promote {pod} --yes")
-    reader.type("quorepo node demote far-quorepo-0 --yes")
-    reader.type("helm upgrade git deploy/helm/quorepo -n git -f git.yaml --wait")
-    reader.type("kubectl -n git rollout status statefulset/git-quorepo")
+    for pod in far_pods:
+        reader.type(f"quorepo node demote {pod} --yes")
     wait_for_three_voters(reader)
     assert served(reader) == pushed
