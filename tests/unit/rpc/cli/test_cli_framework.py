@@ -24,9 +24,9 @@ from quorepo.rpc.cli.common.failures import EXIT_CODES, Failure
 from quorepo.rpc.cli.common.progress import progress
 from quorepo.rpc.cli.main import root
 
-# They run a node, print a script or speak git: no results to give a format to.
+# They run or hold a node, print a script or speak git: no results to give a format to.
 SHELLS = ("bash", "zsh", "fish")
-WITHOUT_FORMAT = {"demo", "serve", "transfer", *(f"completion {shell}" for shell in SHELLS)}
+WITHOUT_FORMAT = {"demo", "serve", "node hold", "transfer", *(f"completion {s}" for s in SHELLS)}
 
 
 def test_every_command_has_an_example_of_itself_in_its_help(run: Run) -> None:
