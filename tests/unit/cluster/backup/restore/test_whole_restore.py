@@ -246,6 +246,13 @@ def test_a_killed_restore_goes_on_at_its_first_moment(lost, heir, app, step):
     assert NodeIdentity.open(heir.data, "heir").cluster_id == report["cluster_id"]
 
 
+def test_a_node_that_joins_by_the_secret_gets_no_other_ca(tmp_path, lost, app):
+    node = NewNode(tmp_path / "far", lost.root, "--bootstrap-expect=1", "--join=127.0.0.1:7423")
+    node.config.write_text(node.config.read_text().replace("bootstrap_expect = 1", ""))
+    node.restore()
+    assert not (tmp_path / "far/tls/ca.pem").exists(), "its start derives the CA from the secret"
+
+
 def test_refusals_say_what_to_do(lost, node, app):
     assert "--config FILE" in CliRunner().invoke(root, ["restore", "--from", str(lost.root)]).stderr
     assert "add --repository" in node.refusal("--at", "before:1.1")
