@@ -124,6 +124,13 @@ def only(objects, kind):
     return one
 
 
+def own_file(pod):
+    """The quorepo.toml that the pod mounts. It is part of the pod, so no upgrade changes it."""
+    (volume,) = (one for one in pod["spec"]["volumes"] if one["name"] == "config")
+    (item,) = volume["downwardAPI"]["items"]
+    return pod["metadata"]["annotations"][item["fieldRef"]["fieldPath"].split("'")[1]]
+
+
 def node_config(objects, folder, ordinal=0):
     """The configuration as the node of this pod loads it."""
     nodes = only(objects, "StatefulSet")
@@ -134,7 +141,7 @@ def node_config(objects, folder, ordinal=0):
         value = one.get("value", f"{name}-{ordinal}")
         environment[one["name"]] = re.sub(r"\$\((\w+)\)", lambda m: environment[m[1]], value)
     path = folder / "quorepo.toml"
-    path.write_text(objects["ConfigMap", f"{name}-config"]["data"]["quorepo.toml"])
+    path.write_text(own_file(nodes["spec"]["template"]))
     return load_config(path, environment)
 
 
@@ -169,6 +176,8 @@ def test_the_api_server_takes_the_chart_and_every_pod_is_restricted(release, val
     pods = pods_of(objects)
     maintenance = {"pod": "git-quorepo-1", "command": "node export /export/a", "exportClaim": "a"}
     pods.append(only(release.render({**values, "maintenance": maintenance}), "Pod"))
+    (node,) = (pod for pod in pods if pod["metadata"]["name"] == "git-quorepo")
+    assert tomllib.loads(own_file(pods[-1])) == tomllib.loads(own_file(node))
     assert len(pods) == (4 if values else 3)  # nodes, shrink, maintenance, and expiry if enabled
     assert not release.submit("create", pods, "--validate=strict").stderr
 

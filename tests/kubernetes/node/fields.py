@@ -47,7 +47,7 @@ POD = _fields(
     securityContext=_fields(f"{_USER} fsGroup fsGroupChangePolicy"),
     volumes=_fields(
         "name", emptyDir=_fields("sizeLimit medium"), secret=_FILES, configMap=_FILES,
-        persistentVolumeClaim=_fields("claimName"),
+        persistentVolumeClaim=_fields("claimName"), downwardAPI=_fields("defaultMode items"),
         projected=_fields("defaultMode", sources=_SOURCES),
     ),
 )  # fmt: skip

@@ -146,13 +146,19 @@ envFrom:
 {{- end }}
 {{- end }}
 
-{{/* 288 is the mode 0440. A node gets no token in plain text. */}}
+{{/*
+The pod must have the annotation quorepo.toml. In a shared ConfigMap, a wrong value or a key of the
+next version would also reach the old pods. 288 is the mode 0440. A node gets no token in plain text.
+*/}}
 {{- define "quorepo.nodeVolumes" -}}
 - name: tmp
   emptyDir: {}
 - name: config
-  configMap:
-    name: {{ include "quorepo.fullname" . }}-config
+  downwardAPI:
+    items:
+      - path: quorepo.toml
+        fieldRef:
+          fieldPath: metadata.annotations['quorepo.toml']
 - name: secrets
   secret:
     secretName: {{ include "quorepo.secretName" . | quote }}

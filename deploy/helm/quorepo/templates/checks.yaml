@@ -18,7 +18,7 @@
 {{- end }}
 {{- end }}
 
-{{- /* All pods share the file, so after a typo none of them could start again. */}}
+{{- /* A typo would keep the first restarted pod from starting. */}}
 {{- define "quorepo.refuseUnknown" }}
 {{- $known := first . }}
 {{- range $key, $value := last . }}

@@ -18,7 +18,7 @@ metadata:
     {{- merge (dict "app.kubernetes.io/component" "maintenance") (omit $.Values.podLabels "app.kubernetes.io/name" "app.kubernetes.io/instance") | toYaml | nindent 4 }}
   # Argo CD neither creates this Pod nor ends it.
   annotations:
-    {{- merge (dict "argocd.argoproj.io/hook" "Skip" "argocd.argoproj.io/sync-options" "Prune=false") $.Values.podAnnotations | toYaml | nindent 4 }}
+    {{- merge (dict "quorepo.toml" (include "quorepo.toml" $) "argocd.argoproj.io/hook" "Skip" "argocd.argoproj.io/sync-options" "Prune=false") $.Values.podAnnotations | toYaml | nindent 4 }}
 spec:
   {{- include "quorepo.pod" $ | nindent 2 }}
   restartPolicy: Never

@@ -18,7 +18,8 @@ spec:
       labels:
         {{- merge (include "quorepo.nodeLabels" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
       annotations:
-        checksum/config: {{ include "quorepo.toml" . | sha256sum | quote }}
+        quorepo.toml: |
+          {{- include "quorepo.toml" . | trim | nindent 10 }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
