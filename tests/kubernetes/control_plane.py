@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import json
 import secrets
-import socket
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
@@ -16,6 +15,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from support.demo import free_base_port
 from support.waiting import PATIENCE_S, eventually
 
 from kubernetes.node.network import SERVICE_RANGE
@@ -44,8 +44,7 @@ class ControlPlane:
         self.folder = folder
         self.certificate = folder / "apiserver.crt"  # the server's own, and its CA
         self.token = secrets.token_hex(16)  # of the cluster's administrator
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self.port = free.getsockname()[1]
+        self.port = free_base_port(1)
         self.environment = {
             "PATH": f"{PROGRAMS}:/usr/sbin:/usr/bin:/sbin:/bin",
             "HOME": str(folder / "home"),

@@ -24,7 +24,8 @@ CONTAINER = {
     "name": "main", "image": "any", "command": ["python", "-c", LOOK_AROUND],
     "env": [
         {"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}},
-        {"name": "GREETING", "value": "$(POD) $$(POD) $(UNSET)"},
+        {"name": "WORD", "valueFrom": {"secretKeyRef": {"name": "words", "key": "first"}}},
+        {"name": "GREETING", "value": "$(WORD) $(POD) $$(POD) $(UNSET)"},
     ],
     "securityContext": {"readOnlyRootFilesystem": True},
     "volumeMounts": [{"name": "data", "mountPath": "/data"}],
@@ -49,6 +50,8 @@ def test_a_container_is_confined_probed_and_killed(tmp_path):
         plane.kubectl("label", "namespace", "other", "pod-security.kubernetes.io/enforce-")
         pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "one"}, "spec": SPEC}
         plane.kubectl("-n", "other", "create", "-f", "-", stdin=json.dumps(pod))
+        secret = "secret", "generic", "words", "--from-literal=first=hello"
+        plane.kubectl("-n", "other", "create", *secret)  # the pod has waited for it
 
         def last_end():
             containers = plane.get("-n", "other", "pod/one")["status"].get("containerStatuses")
@@ -57,6 +60,6 @@ def test_a_container_is_confined_probed_and_killed(tmp_path):
         assert eventually(last_end)["exitCode"] == 137, "PID 1 gets no SIGTERM that it ignores"
         assert json.loads(plane.kubectl("-n", "other", "logs", "--previous", "one").stdout) == {
             "pid": 1, "user": [7, 10001, 8], "capabilities": 0, "host": "one",
-            "writable": ["/data"], "greeting": "one $(POD) $(UNSET)", "api": "10.96.0.1",
+            "writable": ["/data"], "greeting": "hello one $(POD) $(UNSET)", "api": "10.96.0.1",
             "token": "0o100640",
         }  # fmt: skip

@@ -2,12 +2,13 @@
 
 import json
 import re
+from pathlib import Path
 
 import pytest
 from support.waiting import eventually
 
 from kubernetes.node.network import cable_of
-from kubernetes.reader import reader_with_cluster
+from kubernetes.reader import reader_with_cluster, sections
 
 pytestmark = pytest.mark.system
 
@@ -148,3 +149,10 @@ def test_three_lost_volumes_beside_two_silent_members_found_no_second_cluster(tm
             "Start the new cluster", instead=of_five + on_pod_3,
         )  # fmt: skip
         check_cluster(reader, 5)
+
+
+def test_a_test_follows_each_section_that_has_commands():
+    tests = "".join(file.read_text() for file in Path(__file__).parent.glob("test_*.py"))
+    with_commands = [name for name, blocks in sections().items() if "console" in dict(blocks)]
+    assert len(with_commands) > 10
+    assert [name for name in with_commands if f'"{name}"' not in tests] == []

@@ -35,7 +35,6 @@ class Container:
         self._pod = pod
         self._spec = spec
         self._process = None
-        self._variables = {}
         self.code = None  # of the last run
         self.status = {
             "name": spec["name"], "image": spec["image"], "imageID": "", "restartCount": 0,
@@ -95,7 +94,7 @@ class Container:
 
     async def _plan(self):
         spec, pod, variables = self._spec, self._pod, await self._environment()
-        self._variables = {**image.ENVIRONMENT, "HOSTNAME": pod.hostname, **variables}
+        environment = {**image.ENVIRONMENT, "HOSTNAME": pod.hostname, **variables}
         arguments = spec.get("args", [] if "command" in spec else image.CMD)
         argv = [_expand(w, variables) for w in (*spec.get("command", image.ENTRYPOINT), *arguments)]
         mounts = [*image.MOUNTS, *((f"/etc/{f.name}", str(f), True) for f in pod.etc.iterdir())]
@@ -104,7 +103,7 @@ class Container:
             mounts.append((mount["mountPath"], str(folder), read_only or "readOnly" in mount))
         return {
             "root": str(pod.folder / "root"), "hostname": pod.hostname, "mounts": mounts,
-            "folder": spec.get("workingDir", image.WORKDIR), "environment": self._variables,
+            "folder": spec.get("workingDir", image.WORKDIR), "environment": environment,
             "argv": self._as_user(argv),
         }  # fmt: skip
 
@@ -144,15 +143,10 @@ class Container:
         await self._stop("the pod is deleted")
 
     async def _stop(self, why):
-        """The grace period includes preStop. The end of the process cancels this."""
+        """The end of the process cancels this."""
         self._pod.note(f"stopping {self._spec['name']}: {why}")
-        grace_s = self._pod.grace_s
-        pause_s = (
-            self._spec.get("lifecycle", {}).get("preStop", {}).get("sleep", {}).get("seconds", 0)
-        )
-        await asyncio.sleep(min(pause_s, grace_s))
         self._process.terminate()
-        await asyncio.sleep(max(grace_s - pause_s, 2))
+        await asyncio.sleep(max(self._pod.grace_s, 2))
         self._pod.note(f"killing {self._spec['name']}: the grace period is over")
         self._process.kill()
 
@@ -192,12 +186,6 @@ class Container:
             await asyncio.sleep(next_at - clock())
 
     async def _probe(self, probe):
-        if "exec" in probe:
-            process = await asyncio.create_subprocess_exec(
-                "nsenter", f"--target={self._process.pid}", "--all", "--root", "--wd",
-                *self._as_user(probe["exec"]["command"]), env=self._variables,
-            )  # fmt: skip
-            return await process.wait() == 0
         asked = probe.get("httpGet") or probe["tcpSocket"]
         named = {port.get("name"): port["containerPort"] for port in self._spec.get("ports", ())}
         port = asked["port"] if isinstance(asked["port"], int) else named[asked["port"]]

@@ -9,12 +9,9 @@ def _fields(names="", **nested):
 
 
 _REFERENCE = _fields("name key optional")
-_HANDLERS = _fields(
-    exec=_fields("command"), httpGet=_fields("path port scheme"), tcpSocket=_fields("port")
-)
 _PROBE = _fields(
     "initialDelaySeconds periodSeconds timeoutSeconds failureThreshold",
-    successThreshold=[1], **_HANDLERS,
+    successThreshold=[1], httpGet=_fields("path port scheme"), tcpSocket=_fields("port"),
 )  # fmt: skip
 _USER = "runAsUser runAsGroup runAsNonRoot seccompProfile"
 _CONTAINER = _fields(
@@ -32,7 +29,6 @@ _CONTAINER = _fields(
         capabilities=_fields(drop=["ALL"]),
     ),
     startupProbe=_PROBE, livenessProbe=_PROBE, readinessProbe=_PROBE,
-    lifecycle=_fields(preStop=_fields(sleep=_fields("seconds"))),
 )  # fmt: skip
 _FILES = _fields("name secretName optional defaultMode items")
 _SOURCES = _fields("serviceAccountToken downwardAPI", secret=_FILES, configMap=_FILES)

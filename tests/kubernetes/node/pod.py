@@ -80,8 +80,8 @@ class Pod:
         self.held.clear()
         self._phase = "Succeeded" if all(c.code == 0 for c in self._main) else "Failed"
         self.note(f"{self._phase}, exit codes {[c.code for c in self.containers.values()]}")
-        reporter.cancel()
-        await self._report()
+        self.changed.set()
+        await reporter
         await self.deleted.wait()
         shutil.rmtree(self.folder / "volumes", ignore_errors=True)
         options = {
@@ -146,9 +146,11 @@ class Pod:
             (self.etc / name).write_text(text)
 
     async def _keep_reporting(self):
-        while True:
+        """One report at a time, so that none overtakes the last."""
+        while self._phase in ("Pending", "Running"):
             await self._report()
             await self.changed.wait()
+        await self._report()
 
     async def _report(self):
         self.changed.clear()
