@@ -45,6 +45,7 @@ def running_cluster(folder: Path) -> Iterator[ControlPlane]:
         with ControlPlane(folder / "control-plane", _CONTROLLERS, enter) as plane:
             path = f"{Path(sys.executable).parent}:{plane.environment['PATH']}"
             plane.environment = {**ENVIRONMENT, **plane.environment, "PATH": path}
+            del plane.environment["GIT_CONFIG_GLOBAL"]  # the operator has a home
             api = {"port": plane.port, "token": plane.token, "certificate": str(plane.certificate)}
             print(json.dumps(api), file=node.stdin, flush=True)
             try:

@@ -18,7 +18,8 @@ ENVIRONMENT = {
     "PATH": os.environ["PATH"],
     "HOME": "/nonexistent",
     "LC_ALL": "C.UTF-8",
-    "GIT_CONFIG_GLOBAL": "/dev/null",
+    # Not /dev/null: root's `git config --global` would rename a file over it.
+    "GIT_CONFIG_GLOBAL": "/proc/none/gitconfig",
     "GIT_CONFIG_SYSTEM": str(Path(__file__).with_name("gitconfig")),
     "GIT_TEMPLATE_DIR": "",  # no sample hooks: they are most of the files of a new repository
     "GIT_TERMINAL_PROMPT": "0",

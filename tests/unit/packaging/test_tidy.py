@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from support.git import ENVIRONMENT
 
 ROOT = Path(__file__).resolve().parents[3]
 FUNCTION_LINES_MAX = 70
@@ -150,3 +151,7 @@ def test_nothing_is_left_for_later() -> None:
         if marks.search(line)
     ]
     assert wrong == []
+
+
+def test_git_cannot_write_the_global_configuration_of_the_tests() -> None:
+    assert not Path(ENVIRONMENT["GIT_CONFIG_GLOBAL"]).parent.exists()
