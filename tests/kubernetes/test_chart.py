@@ -213,6 +213,14 @@ def test_secrets_and_record_survive_a_new_chart_a_rollback_and_a_reinstall(relea
     assert "records a cluster, but its Secret git-quorepo-secrets is missing" in refused.stderr
 
 
+def test_a_new_size_is_refused_before_any_hook_runs(release):
+    values = {"persistence": {"size": "1.5Ti"}}  # the API server spells it 1536Gi
+    release.helm("install", values=values)
+    release.helm("upgrade", values=values)
+    refused = release.helm("upgrade", values={"replicas": 3}, check=False)
+    assert 'must stay {"size":"1.5Ti"' in refused.stderr
+
+
 def test_a_rendering_without_lookup_never_replaces_the_secrets_or_the_record(release):
     release.submit("apply", release.render({}, "--no-hooks").values())
     secrets = release.data("secret", "git-quorepo-secrets")

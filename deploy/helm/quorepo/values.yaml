@@ -10,7 +10,7 @@ join: []
 # No image is published: build deploy/Dockerfile and push the image to your registry.
 image:
   repository: quorepo
-  tag: ""  # default: the chart's appVersion
+  tag: ""  # default: the chart's appVersion. Quote a tag that looks like a number, or use --set-string.
   digest: ""  # "sha256:…", instead of the tag
   pullPolicy: IfNotPresent
 imagePullSecrets: []
@@ -22,7 +22,7 @@ clusterDomain: cluster.local
 # Sections and keys of quorepo.toml (docs/configuration.md). A change restarts the pods, one at a time.
 config:
   node:
-    # A stopping pod serves so long, until the Services have dropped it,
+    # In whole seconds: a stopping pod serves so long, until the Services have dropped it,
     stop_delay_s: 10
     # and then waits at most so long for its pushes.
     stop_timeout_s: 60
@@ -148,7 +148,7 @@ podSecurityContext:
   runAsUser: 10001
   runAsGroup: 10001
   fsGroup: 10001
-  # With `Always`, each start would open the node's keys to the group, and the node would refuse them.
+  # With `Always`, each start would first visit every file of the volume.
   fsGroupChangePolicy: OnRootMismatch
   runAsNonRoot: true
   seccompProfile:

@@ -8,6 +8,7 @@ Owns the rules and the words. Must not know how the status was taken or how prob
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
@@ -473,14 +474,19 @@ def _of_node(
             "node_silent",
             "warning",
             f"{node.name} does not answer at {node.grpc_address or 'its gRPC address'}",
-            "is it running? Start it as it was started; its log says why it ended"
-            if stays_here(node.grpc_address)
-            else f"is it running? On {node.name}: systemctl status quorepo, then "
-            "systemctl start quorepo; its log says why it ended",
+            f"is it running? {_how_to_start(node)}; its log says why it ended",
         )
     elif not node.condition.superseded_by:
         yield from _of_disk(node, is_cache=status.tier.enabled)
         yield from _of_part(node, status)
+
+
+def _how_to_start(node: cluster_pb2.NodeStatus) -> str:
+    if stays_here(node.grpc_address):
+        return "Start it as it was started"
+    if pod := re.match(r"([^.]+)\.[^.]+\.([^.]+)\.svc\.", node.grpc_address):
+        return f"Look at its pod: kubectl -n {pod[2]} describe pod {pod[1]}"
+    return f"On {node.name}: systemctl status quorepo, then systemctl start quorepo"
 
 
 def _for_a_removed_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> str:

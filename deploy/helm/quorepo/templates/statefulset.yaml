@@ -1,8 +1,16 @@
 {{- $name := include "quorepo.fullname" . -}}
+{{- /* Kubernetes would refuse the change too, but only after the shrink hook has removed members. */ -}}
+{{- $persistence := toJson .Values.persistence -}}
+{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "metadata" "annotations" "quorepo.persistence" $persistence -}}
+{{- if ne $installed $persistence -}}
+{{- fail (printf "persistence cannot change after the install, and must stay %s. To enlarge the volumes, edit each claim" $installed) -}}
+{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   {{- include "quorepo.metadata" (list . "") | nindent 2 }}
+  annotations:
+    quorepo.persistence: {{ quote $persistence }}
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}-peers

@@ -125,6 +125,10 @@ SITUATIONS = {
         ["n3 does not answer at n3:7421", "systemctl start quorepo",
          "tolerates no further failure (3 voters, 2 reachable, majority 2)", "bring back n3"],
     ),
+    "a pod is down": (
+        all_of(down(2), node(2, grpc_address="n3.n-peers.git.svc.cluster.local:7421")), "degraded",
+        {"node_silent", "next_failure"}, None, NONE_MAY_FAIL, ["kubectl -n git describe pod n3"],
+    ),
     "a node of a demo is down": (
         all_of(down(2), node(2, grpc_address="127.0.0.1:9021")), "degraded",
         {"node_silent", "next_failure"}, None, NONE_MAY_FAIL, ["Start it as it was started"],
