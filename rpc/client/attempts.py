@@ -84,6 +84,7 @@ class Attempts:
         self._old_nodes = 0
         self._failed_loads = 0
         self._of_load: ApiError | None = None  # the last answer that told of a load
+        self._cause: ApiError | None = None  # why a node was last not reached, if not by a timeout
         self._certainty: Certainty[ApiError] = Certainty()
 
     def time_left_s(self) -> float:
@@ -116,6 +117,8 @@ class Attempts:
             self.check_settled(error)
             raise error
         self._failures += 1
+        if error.reason == "TRANSPORT" and error.code != "DEADLINE_EXCEEDED":
+            self._cause = error
         delay_s = self._delay_s(error)
         if delay_s >= self.time_left_s():
             raise self.gave_up(error) from error
@@ -134,8 +137,11 @@ class Attempts:
             return self._of_load
         if isinstance(last, Unavailable) or last.reason != "TRANSPORT":
             return last
+        # The call's end may have cut the last attempt short, which then names no cause.
+        is_cut = last.code == "DEADLINE_EXCEEDED" and self._cause is not None
+        before = f" (before that: {self._cause})" if is_cut else ""
         return Unavailable(
-            f"{last}; nothing was changed",
+            f"{last}{before}; nothing was changed",
             reason="UNAVAILABLE",
             code=last.code,
             request_id=self.request_id,

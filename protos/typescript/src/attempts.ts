@@ -15,6 +15,7 @@ export class Attempts {
   requestId = "";
   changes = false;
   #doubt?: QuorepoError; // never goes away
+  #former?: QuorepoError; // of the attempt before
   #failures = 0;
   #unfitNodes = 0;
   #end = Infinity;
@@ -40,11 +41,15 @@ export class Attempts {
     const now = performance.now();
     this.#end = Math.min(this.#end, this.deadline, now + this.patienceMs);
     if (!isLast && (inDoubt ? this.repeatable : mayPass) && now + delayMs < this.#end) {
+      this.#former = error;
       return delayMs;
     }
     if (this.#doubt && !this.#settles(error)) throw this.#unknown(error, this.requestId);
     if (error.reason === "TRANSPORT") {
-      error = new QuorepoError(error.message, "UNAVAILABLE", "rejected", { cause: error.cause });
+      // The call's end may have cut the last attempt short, which then names no cause.
+      const former = this.#former?.message ?? error.message;
+      const message = former === error.message ? former : `${error.message}; before that: ${former}`;
+      error = new QuorepoError(message, "UNAVAILABLE", "rejected", { cause: error.cause });
     }
     throw Object.assign(error, { requestId: this.requestId });
   }

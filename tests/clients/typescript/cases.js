@@ -92,6 +92,12 @@ const cases = {
     assert.throws(() => clientOf(healthy), /must be an array/);
     assert.throws(() => clientOf(["http://git.invalid"]), /unencrypted/);
 
+    let asked = 0; // the last attempt gets no answer, and the first one tells why
+    const failing = http.createServer((_, answer) => asked++ || answer.writeHead(502).end());
+    await new Promise((done) => failing.unref().listen(0, "127.0.0.1", done));
+    const late = clientOf([`http://127.0.0.1:${failing.address().port}`], { timeoutMs: 3000 });
+    await assert.rejects(late.ref.getRef(main), { reason: "UNAVAILABLE", message: /HTTP 502/ });
+
     // The node refuses while the client still sends.
     const large = upload(null, { repository: "no/such" }, Array(64).fill(Buffer.alloc(256 * 1024)));
     await assert.rejects(client.operation.commitFiles(large), { reason: "NOT_FOUND", conclusion: "rejected" });
@@ -177,7 +183,7 @@ const cases = {
     const trusting = clientOf(endpoints, { tls: { ca: readFileSync(CA, "utf8") } });
     const { commitOid } = await trusting.operation.commitFiles(upload());
     assert.equal((await trusting.ref.getRef(main)).ref.oid, commitOid);
-    const refused = clientOf(endpoints).repository.createRepository({ path: "a/c" }, { timeoutMs: 1000 });
+    const refused = clientOf(endpoints).repository.createRepository({ path: "a/c" }, { timeoutMs: 3000 });
     await assert.rejects(refused, { reason: "UNAVAILABLE", conclusion: "rejected", message: /certificate/ });
   },
 };

@@ -445,6 +445,13 @@ def test_a_refusal_is_not_repeated() -> None:
         attempts.failed(refusal)
 
 
+def test_a_last_attempt_that_was_cut_short_does_not_hide_the_cause() -> None:
+    attempts = Attempts(1000.0, 1.0, 1)
+    attempts.failed(errors.ApiError("bad certificate", reason="TRANSPORT", code="UNAVAILABLE"))
+    cut = errors.ApiError("timed out", reason="TRANSPORT", code="DEADLINE_EXCEEDED")
+    assert "timed out (before that: bad certificate)" in str(attempts.gave_up(cut))
+
+
 def self_signed(name: str) -> tuple[bytes, bytes]:
     """Certificate and key of 127.0.0.1, PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
