@@ -143,8 +143,6 @@ generate: $(VENV)/.dev
 	$(call page,config_reference,configuration.md)
 	$(call page,metrics_reference,metrics.md)
 	cp deploy/prometheus/*.yml deploy/grafana/*.json deploy/helm/quorepo/files/
-	$(BIN)/python -c 'from quorepo.rpc.config_reference import key_list; print(key_list())' \
-	    > build/keys.txt && mv build/keys.txt deploy/helm/quorepo/files/config-keys.txt
 
 clean:
 	rm -rf build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache

@@ -95,16 +95,6 @@ def reference() -> str:
     return "\n".join([*parts, _FOR_EXPERTS, _table(others)])
 
 
-def key_list() -> str:
-    """Every dotted key, one a line. The Helm chart refuses the others."""
-    return "\n".join(
-        f"{name}.{key}"
-        for name, model in _sections(NodeConfig)
-        for key, field in model.model_fields.items()
-        if section_model(field.annotation) is None
-    )
-
-
 def _sections(model: type[BaseModel], prefix: str = "") -> Iterator[tuple[str, type[BaseModel]]]:
     for key, field in model.model_fields.items():
         section = section_model(field.annotation)

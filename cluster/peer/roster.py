@@ -44,7 +44,10 @@ class Roster:
         removed = {node_of_replica(replica_id) for replica_id in _removed(configurations)}
         if node in known or node not in removed:
             return ""
-        return f"node {node!r} was removed from this cluster"
+        return (
+            f"node {node!r} was removed from this cluster, and never joins again with its old "
+            f"data; to bring it back, {advice_to_empty(node)} or give it a new volume"
+        )
 
 
 def _members(configurations: Iterable[log_pb2.Configuration]) -> set[str]:

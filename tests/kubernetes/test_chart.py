@@ -9,12 +9,12 @@ import tomllib
 
 import pytest
 import yaml
+from support.commands import run_quorepo
 from support.nodes.manual_pages import page
 
 from kubernetes.control_plane import CHART, ROOT
 from quorepo.cluster.peer.authority import read_bootstrap_secret
 from quorepo.rpc.config.node_config import load_config
-from quorepo.rpc.config_reference import key_list
 from quorepo.rpc.edge.access.users_file import load_users
 from quorepo.version import __version__
 
@@ -131,18 +131,22 @@ def own_file(pod):
     return pod["metadata"]["annotations"][item["fieldRef"]["fieldPath"].split("'")[1]]
 
 
+def environment_of(container, pod_name=""):
+    environment = {}
+    for one in container["env"]:
+        value = one.get("value", pod_name)
+        environment[one["name"]] = re.sub(r"\$\((\w+)\)", lambda m: environment[m[1]], value)
+    return environment
+
+
 def node_config(objects, folder, ordinal=0):
     """The configuration as the node of this pod loads it."""
     nodes = only(objects, "StatefulSet")
     name = nodes["metadata"]["name"]
     (container,) = nodes["spec"]["template"]["spec"]["containers"]
-    environment = {}
-    for one in container["env"]:
-        value = one.get("value", f"{name}-{ordinal}")
-        environment[one["name"]] = re.sub(r"\$\((\w+)\)", lambda m: environment[m[1]], value)
     path = folder / "quorepo.toml"
     path.write_text(own_file(nodes["spec"]["template"]))
-    return load_config(path, environment)
+    return load_config(path, environment_of(container, f"{name}-{ordinal}"))
 
 
 def test_the_chart_has_the_version_of_the_package():
@@ -150,11 +154,10 @@ def test_the_chart_has_the_version_of_the_package():
     assert chart["version"] == chart["appVersion"] == __version__
 
 
-def test_the_chart_has_todays_alerts_dashboards_and_keys():
+def test_the_chart_has_todays_alerts_and_dashboards():
     """Copies, because Flux drops symbolic links and helm warns of each."""
     originals = [*ROOT.glob("deploy/prometheus/*.yml"), *ROOT.glob("deploy/grafana/*.json")]
     wanted = {one.name: one.read_text() for one in originals}
-    wanted["config-keys.txt"] = f"{key_list()}\n"
     found = {one.name: one.read_text() for one in (CHART / "files").iterdir()}
     stale = [name for name in wanted | found if wanted.get(name) != found.get(name)]
     assert not stale, "run `make generate`"
@@ -219,6 +222,42 @@ def test_a_new_size_is_refused_before_any_hook_runs(release):
     release.helm("upgrade", values=values)
     refused = release.helm("upgrade", values={"replicas": 3}, check=False)
     assert 'must stay {"size":"1.5Ti"' in refused.stderr
+
+
+def test_an_install_that_would_leave_members_without_a_pod_is_refused(release):
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": spec}
+    release.submit("create", [{**claim, "metadata": {"name": "data-git-quorepo-3"}}])
+    release.helm("install")  # no record, as before a restore into a new namespace
+    release.fill_record()
+    release.helm("upgrade")  # as after a shrink
+    release.plane.helm("uninstall", "git", "-n", release.namespace)
+    refused = release.helm("install", check=False).stderr
+    assert "data-git-quorepo-3 shows that this cluster had more members" in refused
+    release.helm("install", values={"replicas": 4})
+
+
+def test_the_hook_judges_the_configuration_and_needs_nothing_that_the_upgrade_brings(
+    offline, tmp_path
+):
+    extra = [
+        {"name": kind, "valueFrom": {kind: {"name": "new", "key": "a"}}}
+        for kind in ("secretKeyRef", "configMapKeyRef")
+    ]
+    objects = offline.render({**EVERYTHING, "extraEnv": extra})
+    pod, node = (only(objects, kind)["spec"]["template"] for kind in ("Job", "StatefulSet"))
+    (check,) = pod["spec"]["initContainers"]
+    assert own_file(pod) == own_file(node)
+    assert check["image"] == node["spec"]["containers"][0]["image"]
+    config, admin = pod["spec"]["volumes"]
+    assert config["name"] == "config"
+    sources = [*admin["projected"]["sources"], *check["envFrom"]]
+    sources += [one["valueFrom"] for one in check["env"] if "valueFrom" in one]
+    assert [named.get("optional") for one in sources for named in one.values()] == [True] * 5
+
+    path = tmp_path / "quorepo.toml"  # none of the files that it names is there
+    path.write_text(own_file(pod))
+    run_quorepo(*check["args"], environment=environment_of(check) | {"QUOREPO_CONFIG": str(path)})
 
 
 def test_a_rendering_without_lookup_never_replaces_the_secrets_or_the_record(release):
@@ -402,8 +441,6 @@ def test_the_packaged_chart_works_as_a_subchart(control_plane, tmp_path):
         ("config.node.stop_timeout_s=5min", "/config/node/stop_timeout_s"),
         ("config.cluster.bootstrap_expect=5", "sets config.cluster.bootstrap_expect itself"),
         ("config.http.tls.names={a}", "sets config.http.tls.names itself"),
-        ("config.backup.ulr=s3://a", "config.backup.ulr is no key"),
-        ("config.http.tls.client_ca=a", "config.http.tls.client_ca is no key"),
         ("tls.certManager.enabled=true", "needs tls.certManager.issuerRef.name"),
         ("tls.certManager.enabled=true,tls.existingSecret=a", "not both"),
         ("tls.api=true", "tls.api needs tls.existingSecret"),

@@ -5,6 +5,7 @@ import re
 from pathlib import Path
 
 import pytest
+from support.nodes.manual_pages import page
 from support.waiting import eventually
 
 from kubernetes.node.network import cable_of
@@ -14,6 +15,7 @@ pytestmark = pytest.mark.system
 
 URL = "https://git-quorepo.git.svc.cluster.local:7420/team/hello"
 INSTALL = "helm install git deploy/helm/quorepo -n git -f git.yaml --wait"
+HOOK_LOG = "kubectl -n git logs job/git-quorepo-shrink"
 
 
 def pods(reader):
@@ -56,14 +58,28 @@ def upgrade_under_pushes(reader):
     assert not before & addresses(reader), "every pod was replaced, and has a new address"
 
 
+def refuse_a_wrong_configuration(reader):
+    wrong = "--set config.limits.push_bytes_max=lots,config.backup.ulr=a"
+    reader.type(f"! {INSTALL.replace('install', 'upgrade')} {wrong}")
+    said = reader.type(f"{HOOK_LOG} -c config")
+    assert "limits.push_bytes_max: " in said
+    assert "unknown key 'backup.ulr'" in said
+    nodes = reader.plane.get("-n", "git", "statefulset", "git-quorepo")
+    assert nodes["metadata"]["generation"] == 1
+
+
 def test_install_push_as_the_notes_say_and_upgrade_under_pushes(tmp_path):
     with reader_with_cluster(tmp_path) as reader:
         reader.follow("Install")
         notes = reader.plane.helm("get", "notes", "git", "-n", "git").stdout
         commands = re.search(r"The way to the first push:\n\n(.*?)\n\n", notes, re.DOTALL)[1]
         assert "[new branch]" in reader.type(commands)
+        refuse_a_wrong_configuration(reader)
         upgrade_under_pushes(reader)
+        assert "no member has to go" in reader.type(f"{HOOK_LOG} -c quorepo")
         check_cluster(reader, 3)
+        one_pod = re.search(r"`(quorepo cluster health --context .*?)`", page("kubernetes.md"))[1]
+        assert "healthy" in reader.type(one_pod)
 
 
 def grow(reader):
@@ -139,7 +155,8 @@ def test_three_lost_volumes_beside_two_silent_members_found_no_second_cluster(tm
         )
         assert waited.count("timed out") == 3
         assert reader.git("ls-remote", URL, check=False).returncode
-        assert log_of(reader, 0).count("webhooks wait") <= 1, "the reason must stay in sight"
+        for line in ("webhooks wait", "an end is put off"):
+            assert log_of(reader, 0).count(line) <= 1, "the reason must stay in sight"
 
         # The way out is the page's recovery, here on a pod that is no founder.
         of_five = [("{0,1,2}", "{0..4}"), ("{1,2}", "{0,1,2,4}")]

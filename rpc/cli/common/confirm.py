@@ -39,7 +39,7 @@ def confirm(question: str, *, yes: bool, again: str) -> None:
 
 
 def confirm_by_name(
-    danger: str, cluster_name: str, *, force: bool, typed: str | None, again: str
+    danger: str, cluster_name: str, *, force: bool, typed: str | None, again: str, safe: str = ""
 ) -> None:
     """Asks for the name of the cluster before something that may lose data or the quorum.
 
@@ -49,14 +49,19 @@ def confirm_by_name(
         force: --force was given; without it nothing is even asked.
         typed: the value of --cluster-name, None when it is to be asked for.
         again: the command that does it in spite of the danger.
+        safe: the step that ends the danger, if there is one. It is always named before `again`.
 
     Raises:
         Failure: refused; nothing was changed.
     """
     if not force:
         raise Failure(
-            f"refused: {danger}; nothing was changed", next_step=again, exit_code=EXIT_REFUSED
+            f"refused: {danger}; nothing was changed",
+            next_step=f"{safe}; or, to do it all the same: {again}" if safe else again,
+            exit_code=EXIT_REFUSED,
         )
+    if safe:
+        danger += f" (the safe way: {safe})"
     if typed is None:
         if not sys.stdin.isatty():
             raise Failure(

@@ -137,7 +137,7 @@ def carry_out(
             status = client.cluster.status()
             confirm_by_name(
                 "; ".join(plan.refusals), status.cluster_id, force=force, typed=cluster_name,
-                again=f"{again} --force",
+                again=f"{again} --force", safe=_safe_step(plan, status),
             )  # fmt: skip
             request.force, request.confirm_cluster = True, status.cluster_id
         else:
@@ -147,6 +147,20 @@ def carry_out(
         change = client.call(request).change
         document["change"] = change_document(_wait(settings, client, change))
     return document
+
+
+def _safe_step(plan: Any, status: Any) -> str:
+    """How the change keeps the majority; empty if it is refused for another reason."""
+    if all(group.after.tolerates >= 0 for group in plan.groups):
+        return ""
+    silent = {
+        replica.node
+        for group in status.groups
+        for replica in group.replicas
+        if not replica.reachable
+        and (plan.action == "promote" if replica.node == plan.node else replica.votes)
+    }
+    return f"bring back {', '.join(sorted(silent)) or 'the silent nodes'} first"
 
 
 def is_learner(client: Client, node: str) -> bool | None:

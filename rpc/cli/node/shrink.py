@@ -26,6 +26,7 @@ from quorepo.rpc.cli.node.change_dialog import carry_out, wait_for_end
 
 _VOTERS_MIN = 3
 _RETRY_INTERVAL_S = 1.0
+_HEALTH_SAYS_HOW = "quorepo cluster health says how"
 
 
 @click.command("shrink")
@@ -42,10 +43,11 @@ _RETRY_INTERVAL_S = 1.0
 def shrink(
     settings: Settings, to: int, prefix: str, statefulset: str | None, dry_run: bool, yes: bool
 ) -> None:
-    """Removes the members with a number of --to or more, the highest first.
+    """Removes the members with a number of --to or more: silent ones first, then the highest.
 
     The nodes are numbered from 0, as the pods of a StatefulSet are. Each removal has the checks of
-    `node remove`, and three voters must stay. After an interruption, run the command again.
+    `node remove`. Three voters must stay, and all voters that stay must serve within --timeout.
+    After an interruption, run the command again.
 
     \b
     Example:
@@ -85,12 +87,39 @@ def _replicas_of(statefulset: str) -> int:
 
 
 def _surplus(settings: Settings, prefix: str, to: int) -> tuple[list[str], Any]:
-    """The nodes that must go, the highest first, and the running change if it is of one of them."""
+    """The nodes that must go, in order, and the running change if it is of one of them.
+
+    Waits for the voters that stay, because each removal makes the cluster depend more on them.
+    """
     from quorepo.v1 import cluster_pb2
 
-    with api_client(settings, one_node=True) as client:
-        client.cluster.history(1)  # answers only when this node knows all that a majority knows
-        answer = client.call(cluster_pb2.ListNodesRequest())
+    deadline = time.monotonic() + settings.timeout_s
+    while True:
+        with api_client(settings, one_node=True) as client:
+            client.cluster.history(1)  # answers only when this node knows all that a majority knows
+            answer = client.call(cluster_pb2.ListNodesRequest())
+        names = _in_order(answer, prefix, to)
+        absent = [
+            node.name
+            for node in answer.nodes
+            if node.member == "voter"
+            and node.name not in names
+            and not (node.reachable and node.ready)
+        ]
+        if not names or not absent:
+            return names, answer.running if answer.running.node in names else None
+        if time.monotonic() >= deadline:
+            raise Failure(
+                f"voters that would stay do not serve: {', '.join(absent)}",
+                conclusion="nothing was changed",
+                next_step=f"bring back or replace {', '.join(absent)}; {_HEALTH_SAYS_HOW}",
+                exit_code=EXIT_REFUSED,
+            )
+        time.sleep(_RETRY_INTERVAL_S)
+
+
+def _in_order(answer: Any, prefix: str, to: int) -> list[str]:
+    """The nodes that must go. Until the silent ones have gone, the majority may need the others."""
     members = {n.name: n.member for n in answer.nodes if n.member in ("voter", "learner")}
     if answer.running.node:
         members.setdefault(answer.running.node, "")
@@ -105,7 +134,10 @@ def _surplus(settings: Settings, prefix: str, to: int) -> tuple[list[str], Any]:
             conclusion="nothing was changed",
             next_step="quorepo node list",
         )
-    names = sorted((n for n in numbers if numbers[n] >= to), key=numbers.__getitem__, reverse=True)
+    heard = {node.name for node in answer.nodes if node.reachable}
+    names = sorted(
+        (n for n in numbers if numbers[n] >= to), key=lambda n: (n in heard, -numbers[n])
+    )
     voters = sum(part == "voter" for name, part in members.items() if name not in names)
     if names and voters < _VOTERS_MIN:
         raise Failure(
@@ -114,7 +146,7 @@ def _surplus(settings: Settings, prefix: str, to: int) -> tuple[list[str], Any]:
             next_step="keep more nodes; quorepo node list shows which nodes vote",
             exit_code=EXIT_REFUSED,
         )
-    return names, answer.running if answer.running.node in names else None
+    return names
 
 
 def _remove_all(settings: Settings, prefix: str, to: int, first: Sequence[str]) -> list[str]:
@@ -128,6 +160,8 @@ def _remove_all(settings: Settings, prefix: str, to: int, first: Sequence[str]) 
             if not left:
                 return list(seen)
             _step(settings, left[0], running)
+            if running is None or running.kind == "remove":  # the next look may fail
+                left.remove(left[0] if running is None else running.node)
             failing_since = None
         except Failure as failure:
             # A Service may still lead to the node that has just left.
@@ -151,10 +185,15 @@ def _step(settings: Settings, node: str, running: Any) -> None:
 
     if running is None:
         request = cluster_pb2.RemoveNodeRequest(node=node)
-        carry_out(
-            settings, "remove", request,
-            yes=True, force=False, cluster_name=None, dry_run=False, request_id=None,
-        )  # fmt: skip
+        try:
+            carry_out(
+                settings, "remove", request,
+                yes=True, force=False, cluster_name=None, dry_run=False, request_id=None,
+            )  # fmt: skip
+        except Failure as failure:
+            if "--force" in failure.next_step:  # no smaller cluster is worth that risk
+                failure.next_step = f"mend the cluster first; {_HEALTH_SAYS_HOW}"
+            raise
         return
     with api_client(settings, one_node=True) as client:
         if running.kind != "remove":  # it may wait for a node that never runs again

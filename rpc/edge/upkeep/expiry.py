@@ -53,6 +53,7 @@ class Expiry:
     async def run(self) -> None:
         """Runs for ever."""
         pause_s, idle_since = _INTERVAL_S, None
+        told = ""  # a node can wait for hours, and its log must still show why
         while True:
             await self.reads.rest(pause_s, unchanged_since=idle_since)
             seen, idle_since = self.reads.change_number, None
@@ -62,11 +63,13 @@ class Expiry:
                 else:
                     self.metrics.end_overdue.set(0)
                     idle_since = seen
-                pause_s = _INTERVAL_S
+                pause_s, told = _INTERVAL_S, ""
             except QuorepoError as error:
                 pause_s = min(2 * pause_s, _INTERVAL_S_MAX)
                 level = logging.INFO if isinstance(error, NotDue | Unavailable) else logging.WARNING
-                log.log(level, "an end is put off", extra=fields(error=str(error)))
+                if str(error) != told:
+                    log.log(level, "an end is put off", extra=fields(error=str(error)))
+                told = str(error)
 
     async def delete_due(self) -> None:
         """One round. Raises NotDue, and what `Core.propose` raises."""

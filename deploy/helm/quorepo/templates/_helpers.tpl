@@ -148,17 +148,22 @@ envFrom:
 
 {{/*
 The pod must have the annotation quorepo.toml. In a shared ConfigMap, a wrong value or a key of the
-next version would also reach the old pods. 288 is the mode 0440. A node gets no token in plain text.
+next version would also reach the old pods.
 */}}
+{{- define "quorepo.configVolume" -}}
+name: config
+downwardAPI:
+  items:
+    - path: quorepo.toml
+      fieldRef:
+        fieldPath: metadata.annotations['quorepo.toml']
+{{- end }}
+
+{{/* 288 is the mode 0440. A node gets no token in plain text. */}}
 {{- define "quorepo.nodeVolumes" -}}
 - name: tmp
   emptyDir: {}
-- name: config
-  downwardAPI:
-    items:
-      - path: quorepo.toml
-        fieldRef:
-          fieldPath: metadata.annotations['quorepo.toml']
+- {{ include "quorepo.configVolume" . | indent 2 | trim }}
 - name: secrets
   secret:
     secretName: {{ include "quorepo.secretName" . | quote }}

@@ -18,18 +18,4 @@
 {{- end }}
 {{- end }}
 
-{{- /* A typo would keep the first restarted pod from starting. */}}
-{{- define "quorepo.refuseUnknown" }}
-{{- $known := first . }}
-{{- range $key, $value := last . }}
-{{- $path := print (index $ 1) $key }}
-{{- if contains (printf "\n%s\n" $path) $known }}
-{{- else if and (kindIs "map" $value) (contains (printf "\n%s." $path) $known) }}
-{{- include "quorepo.refuseUnknown" (list $known (print $path ".") $value) }}
-{{- else }}
-{{- fail (printf "config.%s is no key of quorepo.toml: see docs/configuration.md" $path) }}
-{{- end }}
-{{- end }}
-{{- end }}
-{{- include "quorepo.refuseUnknown" (list (print "\n" (.Files.Get "files/config-keys.txt" | replace "\r" "")) "" .Values.config) }}
 {{- include "quorepo.refuseOverlap" (list "config" .Values.config (include "quorepo.ownConfig" . | fromYaml)) }}

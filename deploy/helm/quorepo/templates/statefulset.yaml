@@ -1,9 +1,15 @@
 {{- $name := include "quorepo.fullname" . -}}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
 {{- /* Kubernetes would refuse the change too, but only after the shrink hook has removed members. */ -}}
 {{- $persistence := toJson .Values.persistence -}}
-{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "metadata" "annotations" "quorepo.persistence" $persistence -}}
+{{- $installed := $running | dig "metadata" "annotations" "quorepo.persistence" $persistence -}}
 {{- if ne $installed $persistence -}}
 {{- fail (printf "persistence cannot change after the install, and must stay %s. To enlarge the volumes, edit each claim" $installed) -}}
+{{- end -}}
+{{- /* Without a StatefulSet no hook removes members, so those without a pod would still vote. */ -}}
+{{- $claim := printf "data-%s-%d" $name (int .Values.replicas) -}}
+{{- if and (not $running) (lookup "v1" "ConfigMap" .Release.Namespace (print $name "-cluster")).data (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim) -}}
+{{- fail (printf "replicas is %d, but the claim %s shows that this cluster had more members. Install with one replica for each claim, and then lower replicas by `helm upgrade`. Or, only if a shrink has removed those members already, delete their claims" (int .Values.replicas) $claim) -}}
 {{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet

@@ -116,6 +116,11 @@ def test_what_would_cost_the_majority_needs_force_and_the_typed_name(own_cluster
     remove = ("node", "remove", "n2")
     for options, words in (
         (("--yes",), "would lose its majority: 1 of 2 voters reachable"),
+        (
+            (),
+            "next: bring back n3 first; or, to do it all the same: quorepo node remove n2 --force",
+        ),
+        (("--force",), "(the safe way: bring back n3 first)"),
         (("--force",), f"next: quorepo node remove n2 --force --cluster-name {cluster_id}"),
         (("--force", "--yes"), "that needs the cluster's name, and nobody can be asked"),
         (("--force", "--cluster-name", "another"), "'another' is not the name of this cluster"),

@@ -99,7 +99,12 @@ def test_five_start_at_once_and_shrink_to_three(nodes: Nodes) -> None:
     assert (refused.returncode, "2 voters would stay" in refused.stderr) == (REFUSED, True)
     assert "no member is named 'm'" in nodes.cli(0, *SHRINK, "--to=3", "--prefix=m").stderr
     assert "remove n4, n3" in nodes.cli(0, *SHRINK, "--to=3", "--dry-run").stdout
+    assert nodes.cli(0, "node", "drain", "n1").returncode == 0
+    refused = nodes.cli(0, *SHRINK, "--to=3", "--timeout=5")
+    assert (refused.returncode, "--force" in refused.stderr) == (REFUSED, False)
+    assert "next: bring back or replace n1;" in refused.stderr
     assert nodes.members() == ["n0", "n1", "n2", "n3", "n4"]
+    assert nodes.cli(0, "node", "undrain", "n1").returncode == 0
     # The node that is asked first leaves first.
     others = [f"--endpoint=127.0.0.1:{nodes.port + 10 * n + 1}" for n in (4, 3, 0)]
     done = nodes.cli(4, *SHRINK, "--to=3", *others)
@@ -117,7 +122,7 @@ def test_a_later_node_is_replaced_removed_and_added_again(nodes: Nodes) -> None:
     assert nodes.cli(0, "node", "replace", "n3", "--yes").returncode == 0
     nodes.wait_for(3, "serving")
     nodes.stop(0, 1)
-    assert "would lose its majority" in nodes.cli(2, *SHRINK, "--to=3").stderr
+    assert "do not serve: n0, n1;" in nodes.cli(2, *SHRINK, "--to=3", "--timeout=10").stderr
     nodes.start(0, 1)
     nodes.wait_for(0, "serving")
     nodes.wait_for(1, "serving")

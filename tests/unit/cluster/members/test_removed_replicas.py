@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from concurrent.futures import Future
 from typing import Any
 
@@ -113,6 +114,7 @@ def test_a_node_is_removed_when_no_replica_of_it_is_left() -> None:
     assert known.node_problem("n2") == ""
     assert known.node_problem("n9") == ""  # a newcomer that this node has not heard of
     assert "node 'n3' was removed" in known.node_problem("n3")
+    assert re.search("quorepo node export .* a new volume", known.node_problem("n3"))
 
 
 def test_a_replica_is_heard_as_long_as_one_group_has_it() -> None:

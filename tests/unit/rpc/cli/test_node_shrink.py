@@ -1,10 +1,17 @@
-"""The hook of a chart must not block an upgrade that lowers nothing."""
+"""`node shrink` blocks no upgrade that lowers nothing, and never gambles with the majority."""
 
 from __future__ import annotations
+
+import contextlib
+from unittest.mock import Mock
 
 import pytest
 from support.cli import runner
 from support.kubernetes_api import in_a_pod
+
+from quorepo.rpc.cli.common.failures import EXIT_PARTLY, EXIT_REFUSED, Failure
+from quorepo.rpc.cli.node import shrink as module
+from quorepo.v1 import cluster_pb2
 
 STATEFULSET = "/apis/apps/v1/namespaces/git/statefulsets/git"
 
@@ -23,3 +30,57 @@ def test_only_a_larger_statefulset_needs_the_cluster(tmp_path, monkeypatch, repl
         refused = run(*shrink)
     assert refused.exit_code == 1
     assert "HTTP 401" in refused.stderr
+
+
+@pytest.fixture
+def seven(tmp_path, monkeypatch):
+    """Seven voters that serve, and a function that shrinks them to three."""
+    nodes = {
+        n: cluster_pb2.NodeStatus(name=f"n{n}", member="voter", reachable=True, ready=True)
+        for n in range(7)
+    }
+    client = Mock(call=lambda _: cluster_pb2.ListNodesResponse(nodes=nodes.values()))
+    monkeypatch.setattr(module, "api_client", lambda *_, **__: contextlib.nullcontext(client))
+    monkeypatch.setattr(module, "_RETRY_INTERVAL_S", 0.01)
+
+    def shrink(remove):
+        monkeypatch.setattr(module, "carry_out", lambda *given, **_: remove(int(given[2].node[1])))
+        return runner(tmp_path, "127.0.0.1:1")(
+            "node", "shrink", "--to=3", "--prefix=n", "--yes", "--timeout=0.1"
+        )
+
+    return nodes, shrink
+
+
+def test_silent_members_go_first(seven):
+    """Without n6, three of six voters would answer."""
+    nodes, shrink = seven
+    for n in (3, 4, 5):
+        nodes[n].reachable = nodes[n].ready = False
+    assert "done: remove n5, n4, n3, n6" in shrink(nodes.pop).stdout
+
+
+def test_a_voter_that_stays_and_stops_serving_ends_the_removals(seven):
+    nodes, shrink = seven
+
+    def remove(n):
+        del nodes[n]
+        nodes[1].ready = False
+
+    refused = shrink(remove)
+    assert (refused.exit_code, len(nodes)) == (EXIT_PARTLY, 6)
+    assert "bring back or replace n1;" in refused.stderr
+
+
+def test_a_voter_that_restarts_is_waited_for(seven, monkeypatch):
+    nodes, shrink = seven
+    nodes[1].ready = False
+    clock = Mock(monotonic=lambda: 0, sleep=lambda _: setattr(nodes[1], "ready", True))
+    monkeypatch.setattr(module, "time", clock)
+    assert "done: remove n6, n5, n4, n3" in shrink(nodes.pop).stdout
+
+
+def test_a_refused_removal_does_not_advise_force(seven):
+    refusal = Failure("refused", next_step="node remove n6 --force", exit_code=EXIT_REFUSED)
+    refused = seven[1](Mock(side_effect=refusal))
+    assert (refused.exit_code, "--force" in refused.stderr) == (EXIT_REFUSED, False)
