@@ -108,6 +108,7 @@ class PeerLink:
         self._incoming = False
         self._outgoing = False
         self._reported = False
+        self._is_undecided = True  # no attempt has ended yet, or the peer asked for another
         self._last_note = ("", "")
         self._call: Any = None
         self._wakeup = asyncio.Event()
@@ -152,6 +153,11 @@ class PeerLink:
     def is_up(self) -> bool:
         """Whether this node's stream to the peer is."""
         return self._outgoing
+
+    @property
+    def may_live(self) -> bool:
+        """False once an attempt to reach the peer has failed, until the peer answers again."""
+        return self._outgoing or self._is_undecided
 
     def tell(self, address: str) -> None:
         """The peer was found to listen at `address`."""
@@ -405,7 +411,8 @@ class PeerLink:
         return cause
 
     def _note(self, cause: str, text: str) -> None:
-        """Logs once per change, not once per attempt."""
+        """An attempt has failed. Logs once per change, not once per attempt."""
+        self._is_undecided = text.endswith("; try again")  # it knows this node's former start
         # The addresses and ports in an unreachable peer's text differ between attempts.
         news = (cause, text if cause == "refused" else "")
         if news != self._last_note:

@@ -237,9 +237,9 @@ class PeerTransport:
         return {r for r, link in self._links.items() if r in self._members and not link.is_up}
 
     def unheard(self) -> set[str]:
-        """The replica ids of members that answer this node's call, but do not call it."""
-        links = self._links.items()
-        return {r for r, link in links if r in self._members and link.is_up} - self._incoming.keys()
+        """The replica ids of members that may live, but do not call this node."""
+        living = {r for r, link in self._links.items() if r in self._members and link.may_live}
+        return living - self._incoming.keys()
 
     def tell(self, replica_id: str, address: str) -> None:
         """The replica was found to listen at `address`."""

@@ -164,6 +164,8 @@ def test_every_change_can_be_repeated_on_every_node(demo):
                 with grpc.insecure_channel(node.grpc) as channel:
                     answers.append(case.told(invoke(channel, demo.token, call)))
             assert answers == [answers[0]] * 3, name
+        for mirror in list(client.mirrors.list()):  # they fail, and would spoil the health
+            client.mirrors.remove(mirror.path, mirror.url)
 
 
 def test_a_revocation_ends_a_watch_and_a_bundle_url_on_another_node(demo):

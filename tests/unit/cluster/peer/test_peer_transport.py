@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import logging
 import random
+import socket
 import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -29,8 +30,8 @@ from support.peer_nodes import (
 
 from quorepo.cluster.peer.clients import open_channel
 from quorepo.cluster.peer.incoming import Incoming
-from quorepo.cluster.peer.link import TransportLimits
-from quorepo.internal.v1 import peer_pb2, peer_pb2_grpc
+from quorepo.cluster.peer.link import PeerLink, TransportLimits
+from quorepo.internal.v1 import log_pb2, peer_pb2, peer_pb2_grpc
 
 
 @pytest_asyncio.fixture(params=["stream", "direct"])
@@ -274,6 +275,20 @@ async def test_a_node_on_a_new_disk_does_not_call_itself(lab: Lab) -> None:
     assert two.transport.unreached() == set()
     connected = [s.labels for m in two.metrics.peer_connected.collect() for s in m.samples]
     assert connected == [{"peer": "n1"}]
+
+
+async def test_a_member_may_live_until_a_call_to_it_has_failed(lab: Lab) -> None:
+    node = await lab.node("n1")
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        dead = log_pb2.Replica(replica_id="n2@d1", node="n2", peer_address=address)
+        seen, start = [], PeerLink.start
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(PeerLink, "start", lambda link: seen.append(link.may_live) or start(link))
+            node.transport.set_replicas([node.replica(), dead])
+            await wait_until(lambda: bool(seen) and not node.transport.unheard())
+    assert seen == [True]
 
 
 async def test_newer_stream_supersedes_the_older_one(lab: Lab) -> None:
