@@ -10,6 +10,8 @@ from support.commands import run_quorepo
 from support.demo import Demo
 from support.git import WorkTree, git, refs_in
 from support.git_lfs import LfsTree
+from support.lfs_http import lfs_at
+from support.lfs_pointers import pointer
 
 import quorepo
 
@@ -31,10 +33,15 @@ def content_of(folder):
 def cut(tmp_path_factory):
     """The state has forgotten the last pushes, and the files of small packs are torn."""
     folder = tmp_path_factory.mktemp("export")
-    work, sha256 = LfsTree(folder / "work"), WorkTree(folder / "sha256", object_format="sha256")
+    work, sha256 = WorkTree(folder / "work"), WorkTree(folder / "sha256", object_format="sha256")
+    # `make test` has no git-lfs, so the files go by its API.
+    (work.path / ".gitattributes").write_text("*.bin filter=lfs diff=lfs merge=lfs -text\n")
     with Demo(folder / "demo", "--set", 'git.hidden_refs=["refs/keep"]', nodes=1) as demo:
         node, config = demo.nodes["n1"], demo.directory / "config/n1.toml"
-        first = work.commit("large", {"large": random.Random(0).randbytes(300_000), "a.bin": "a"})
+        demo.cli("repo", "create", "team/app")
+        lfs_at(demo, "n1", "team/app").upload(b"a")
+        large = random.Random(0).randbytes(300_000)
+        first = work.commit("large", {"large": large, "a.bin": pointer(b"a")})
         work.git("tag", "--annotate", "--message=Release", "v1")
         sha256.commit("longer ids")
         sha256.git("push", "-q", demo.url("n1", "other/sha256"), "main")
@@ -50,7 +57,8 @@ def cut(tmp_path_factory):
         states.mkdir()
         for path in node.data_dir.glob("groups/1/state.*"):
             shutil.copy(path, states)
-        last = work.commit("only in the journal", {"b.bin": "b"})
+        lfs_at(demo, "n1", "team/app").upload(b"b")
+        last = work.commit("only in the journal", {"b.bin": pointer(b"b")})
         work.git("push", "-q", demo.url("n1", "team/app"), "main")
         demo.kill("n1")
         assert export(config, folder / "first").returncode == 0
@@ -85,11 +93,15 @@ def test_every_acknowledged_push_is_exported_and_the_disk_stays_as_it_is(cut, tm
     for folder in folders.values():
         git("--git-dir", folder, "fsck", "--strict")
         git("--git-dir", folder, "rev-parse", "--verify", "HEAD")
-    cloned = LfsTree(tmp_path / "clone", url=(tmp_path / "out/team/app.git").as_uri()).path
-    assert [(cloned / name).read_text() for name in ("a.bin", "b.bin")] == ["a", "b"]
     assert sorted(path.name for path in (tmp_path / "out").iterdir()) == [
         "deleted", "other", "team", "unnamed",
     ]  # fmt: skip
+
+
+def test_git_lfs_clones_the_files_of_an_export(cut, tmp_path):
+    assert export(cut[0], tmp_path / "out").returncode == 0
+    cloned = LfsTree(tmp_path / "clone", url=(tmp_path / "out/team/app.git").as_uri()).path
+    assert [(cloned / name).read_text() for name in ("a.bin", "b.bin")] == ["a", "b"]
 
 
 def test_below_chooses_a_folder_and_the_target_must_be_safe(cut, tmp_path):
