@@ -32,7 +32,7 @@ _LEAD_BYTES_MAX = 16 * 1024 * 1024  # by which an upload may be ahead of its slo
 _STALLED_S = 5.0  # a voter that takes nothing for this long loses its stream, if others suffice
 _SILENT_S = 120.0  # an upload without news for this long has lost its edge
 _READ_BYTES = 1024 * 1024
-_UPLOAD_NAME = re.compile(r"upload-[0-9a-f]{32}\.tmp")
+_UPLOAD_NAME = re.compile(r"upload-(?:[0-9]+-)?[0-9a-f]{32}\.tmp")
 
 
 class LfsCopies:

@@ -6,7 +6,7 @@
           objects/pack/pack-<sha256>.pack, .idx
       quarantine/<sha256>.pack, .idx           verified and durable, invisible to readers
       quarantine/<sha256>.<kind>               what was derived from such a pack (git/derived.py)
-      quarantine/upload-<uuid>.tmp             a pack that is still coming in
+      quarantine/upload-<pid>-<uuid>.tmp       a pack that is still coming in
       quarantine/spare-<uuid>.tmp              empty, for the next small pack (unsynced_packs.py)
       retired/<id>.git/                        deleted repositories
       retired/packs/pack-<sha256>.pack, .idx   packs that consolidation or a prune removed
@@ -137,8 +137,9 @@ class GroupLayout:
         return self.lfs / f"{name[:2]}/{name}"
 
     def new_upload(self) -> Path:
-        """A fresh name for a pack that is about to come in; nothing is created."""
-        return self.quarantine / f"upload-{uuid.uuid4().hex}.tmp"
+        """A fresh name for a file that is about to come in; nothing is created. The name has this
+        process's id, so that a starting edge leaves the files of its core alone."""
+        return self.quarantine / f"upload-{os.getpid()}-{uuid.uuid4().hex}.tmp"
 
     def create(self) -> None:
         """Creates the folders of the group, durably."""

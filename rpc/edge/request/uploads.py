@@ -175,7 +175,7 @@ class Incoming:
 
 
 class Upload:
-    """One `quarantine/upload-<uuid>.tmp`; gone when the `async with` block ends, in any way."""
+    """One `quarantine/upload-*.tmp`; gone when the `async with` block ends, in any way."""
 
     def __init__(self, layout: GroupLayout, disk: DiskReserve) -> None:
         """`disk` is asked before each write whether this node takes anything new."""
@@ -257,12 +257,15 @@ class Upload:
 
 def remove_abandoned_uploads(layout: GroupLayout) -> int:
     """Removes what an edge that was killed left behind; only before this edge takes its first push.
+    The files of running processes stay, because the core may be writing them.
 
     Returns:
         How many files.
     """
     count = 0
     for path in layout.quarantine.glob("upload-*.tmp"):
-        path.unlink(missing_ok=True)
-        count += 1
+        pid = path.name.split("-")[1]
+        if not pid.isdigit() or int(pid) == os.getpid() or not Path("/proc", pid).exists():
+            path.unlink(missing_ok=True)
+            count += 1
     return count
