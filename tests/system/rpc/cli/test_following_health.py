@@ -67,7 +67,8 @@ def test_from_a_learner_whose_first_site_is_gone_and_from_the_old_site(tmp_path,
         )
         assert "warning: this cluster was superseded" in machines.git("clone", "a", "old").stderr
         follower.heal("a")
-        eventually(lambda: machines.health("b")["verdict"] == "healthy")  # a has just started
+        machines.cli("node", "wait", "a", at="b")  # the steps waited at a alone
+        assert machines.health("b")["verdict"] == "healthy"
         assert machines.roles("b") == {"a": "learner", "b": "voter"}
         assert branches(machines, "a") > {"main", "only-archived", "second-site"}
 

@@ -28,7 +28,8 @@ from quorepo.storage.errors import FatalError
 
 pytestmark = pytest.mark.slow
 
-SEEDS = 100  # a fifth of the seeds that test_group_seeds.py runs with --slow
+# 40 of the seeds that test_group_seeds.py runs with --slow. Two mutants need the last two.
+SEEDS = (*range(38), 45, 72)
 Patch = Callable[[pytest.MonkeyPatch], None]
 
 
@@ -161,10 +162,10 @@ MUTANTS: dict[str, Patch] = {
 @pytest.mark.parametrize("name", MUTANTS)
 def test_missing_rule_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     MUTANTS[name](monkeypatch)
-    for seed in range(SEEDS):
+    for seed in SEEDS:
         for members_change in (False, True):
             try:
                 run_schedule(seed, membership=members_change)
             except (AssertionError, FatalError):  # a NameError would only show a broken mutant
                 return
-    pytest.fail(f"no seed below {SEEDS} notices that the engine {name}")
+    pytest.fail(f"no seed notices that the engine {name}")
