@@ -91,10 +91,11 @@ def _wait(command: int, ends: set[signal.Signals]) -> tuple[int | None, signal.S
     watched = signal.SIGHUP in ends and _has_terminal()
     while (code := _reap(command)) is None and time.monotonic() < patience_end:
         got = signal.sigtimedwait({*ends, signal.SIGCHLD}, _LOOK_S)
-        number = signal.Signals(got.si_signo) if got else None
+        # After a stop (Ctrl-Z) that outlasts the timeout, Python returns arbitrary bytes.
+        number = next((end for end in ends if got and got.si_signo == end), None)
         if number is None and told is None and watched and not _has_terminal():
             number = signal.SIGHUP
-        if number in (None, signal.SIGCHLD):
+        if number is None:
             continue
         if number == told == signal.SIGINT:  # a second Ctrl-C: somebody is in a hurry
             break
