@@ -14,6 +14,7 @@ from support.git import ENVIRONMENT, WorkTree, git
 from support.other_clients import installed
 
 OLD, NEW = VERSIONS = "3.3.0", "3.7.1"  # of Debian 12 and of conda-forge
+ATTRIBUTES = "*.bin filter=lfs diff=lfs merge=lfs -text\n"
 _FILTER = {
     "clean": "git-lfs clean -- %f",
     "smudge": "git-lfs smudge -- %f",
@@ -53,7 +54,7 @@ class LfsTree(WorkTree):
         self.environment = {**with_git_lfs(version), **(environment or {})}
         if url is None:
             super().__init__(path, object_format=object_format)
-            (path / ".gitattributes").write_text("*.bin filter=lfs diff=lfs merge=lfs -text\n")
+            (path / ".gitattributes").write_text(ATTRIBUTES)
         else:
             self.path = path
             git("clone", "--quiet", url, str(path), environment=self.environment)

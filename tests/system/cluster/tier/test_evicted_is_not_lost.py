@@ -10,6 +10,7 @@ import urllib.request
 import pytest
 from support.demo import Demo
 from support.git import WorkTree, clone, refs_of
+from support.git_lfs import ATTRIBUTES
 from support.lfs_http import lfs_at
 from support.lfs_pointers import pointer
 from support.waiting import PATIENCE_S, eventually
@@ -17,8 +18,6 @@ from support.waiting import PATIENCE_S, eventually
 import quorepo
 
 pytestmark = pytest.mark.system
-
-ATTRIBUTES = "*.bin filter=lfs diff=lfs merge=lfs -text\n"
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,7 @@ import pytest
 from support.commands import run_quorepo
 from support.demo import Demo
 from support.git import WorkTree, git, refs_in
-from support.git_lfs import LfsTree
+from support.git_lfs import ATTRIBUTES, LfsTree
 from support.lfs_http import lfs_at
 from support.lfs_pointers import pointer
 
@@ -35,7 +35,7 @@ def cut(tmp_path_factory):
     folder = tmp_path_factory.mktemp("export")
     work, sha256 = WorkTree(folder / "work"), WorkTree(folder / "sha256", object_format="sha256")
     # `make test` has no git-lfs, so the files go by its API.
-    (work.path / ".gitattributes").write_text("*.bin filter=lfs diff=lfs merge=lfs -text\n")
+    (work.path / ".gitattributes").write_text(ATTRIBUTES)
     with Demo(folder / "demo", "--set", 'git.hidden_refs=["refs/keep"]', nodes=1) as demo:
         node, config = demo.nodes["n1"], demo.directory / "config/n1.toml"
         demo.cli("repo", "create", "team/app")
