@@ -19,6 +19,8 @@ KINDS = {"read": 6, "create": 3, "delete": 3, "rename": 4, "fork": 1, "write": 4
 ABSENT = "not found"
 TAKEN = "already exists"
 
+STATES_MAX = 500_000  # bounds the memory of a search; 400 calls usually need a few thousand
+
 
 class Timed(Protocol):
     """A call: when it began and ended, by the monotonic clock, in seconds."""
@@ -166,6 +168,7 @@ def explained(calls: Sequence[Timed], start: Any = State()) -> tuple[int, list[T
         seen.add((first, done, found, state))
         if first == heard:
             return len(calls), []
+        assert len(seen) < STATES_MAX, f"no verdict: the search gave up after {best} calls"
         possible = _possible(calls[:heard], first, done)
         count = first + sum(n < heard for n in done)
         if count > best:
@@ -173,7 +176,9 @@ def explained(calls: Sequence[Timed], start: Any = State()) -> tuple[int, list[T
         end = min(calls[n].ended for n in possible)
         unheard = [n for n in range(heard, len(calls)) if calls[n].began <= end and n not in done]
         known = dict(found)
-        for n in unheard + possible:
+        # The call that ended first goes on top of the stack, as it most likely took effect first.
+        # A wrong guess may show only much later, and each unheard call multiplies the way back.
+        for n in unheard + sorted(possible, key=lambda n: -calls[n].ended):
             for after, now_found in state.after(calls[n], known.get(n, "")):
                 others = frozenset(each for each in found if each[0] != n)
                 if now_found:

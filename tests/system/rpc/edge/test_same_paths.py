@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from support.demo import Demo
 from support.git import WorkTree
-from support.load import ref_rivals
-from support.load.one_order import KINDS, explained, told
+from support.load import one_order, ref_rivals
+from support.load.one_order import KINDS, Call, explained, told
 from support.load.rivals import PathRival, linearizable
 from support.nodes.mishaps import Mishaps
 from support.waiting import eventually
@@ -28,6 +28,8 @@ def check(rivals: list[PathRival], folder: Path) -> None:
     for number, call in enumerate(calls):
         if call.kind == "write" and call.detail not in read:
             calls[number] = dataclasses.replace(call, detail="unread")
+    # No answer depends on a write that was neither answered nor read.
+    calls = [call for call in calls if (call.detail, call.ended) != ("unread", math.inf)]
     assert explained(calls)[0] == len(calls), told(calls)
 
 
@@ -49,6 +51,23 @@ def suffer(rivals, mishaps):
         mishaps.happen()
         due = answers() + 100
         eventually(lambda due=due: answers() >= due, what="answers")
+
+
+def test_the_search_is_short_and_bounded_when_many_answers_were_lost(monkeypatch):
+    monkeypatch.setattr(one_order, "STATES_MAX", 1000)
+    calls = [
+        Call("create", "a", "", "A", 0, 1),
+        Call("create", "b", "", "B", 0, 1),
+        Call("write", "a", "first", "ok", 2, 4),
+        Call("write", "a", "second", "ok", 3, 5),
+        *(Call("write", "b", f"lost {n}", "", 6, math.inf) for n in range(10)),
+    ]
+    assert explained([*calls, Call("read", "a", "", "A second", 7, 8)]) == (15, [])
+
+    stale = Call("read", "a", "", "A ", 7, 8)
+    assert explained([*calls[:4], stale]) == (4, [stale])
+    with pytest.raises(AssertionError, match="no verdict"):
+        explained([*calls, stale])
 
 
 def test_one_order_explains_every_answer(cluster: Demo, tmp_path: Path) -> None:
