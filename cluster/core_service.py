@@ -47,6 +47,7 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.logs import Work, fields, work_for
+from quorepo.storage.tasks import log_failure
 
 log = logging.getLogger(__name__)
 
@@ -355,9 +356,11 @@ class CoreService(core_pb2_grpc.CoreServicer):
     ) -> core_pb2.CoreEvictResponse:
         if self.evictor is None:
             await context.abort(grpc.StatusCode.UNAVAILABLE, self._not_serving(request.group))
+        eviction = asyncio.create_task(self.evictor.evict_now(request.repository_id))
+        log_failure(eviction, "evict")
         try:
             # An eviction that has dropped its packs from `DurablePacks` must come to its end.
-            return await asyncio.shield(self.evictor.evict_now(request.repository_id))
+            return await asyncio.shield(eviction)
         except QuorepoError as error:
             await _refuse(context, _TIER_FAILS, error)
 

@@ -22,6 +22,7 @@ from quorepo.cluster.state.levels import LEVEL_MIN
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.logs import fields
+from quorepo.storage.tasks import log_failure
 
 log = logging.getLogger(__name__)
 
@@ -143,6 +144,7 @@ class MemberCalls:
         if request.start:
             if self._starting is None or self._starting.done():
                 self._starting = asyncio.create_task(self._compare_and_start())
+                log_failure(self._starting, "start verify")
             await asyncio.wait([self._starting], timeout=_STATUS_TIMEOUT_S)
             if self._starting.done():
                 self._starting.result()

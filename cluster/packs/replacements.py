@@ -39,6 +39,7 @@ from quorepo.storage.errors import CorruptPack, InvalidArgument, QuorepoError, U
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import PackSetDescription, describe
+from quorepo.storage.tasks import log_failure
 from quorepo.storage.upkeep.replacement import NewPack
 from quorepo.storage.upkeep.upkeep_jobs import (
     CheckPruneAgain,
@@ -232,6 +233,7 @@ class ReplacementChecks:
         if task is None:
             task = asyncio.create_task(self._check(key, group, body, ahead))
             self._running[key] = task
+            log_failure(task, "check replacement")
             task.add_done_callback(lambda _: self._running.pop(key, None))
         await asyncio.shield(task)
 

@@ -33,6 +33,7 @@ from quorepo.storage.git.fetch_jobs import (
 )
 from quorepo.storage.git.fetch_request import Negotiation
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.tasks import log_failure
 
 # Makes the answer in the new file, if one is needed, and returns the job's result.
 Build = Callable[[Path, Tell], Awaitable[BuiltPack]]
@@ -89,6 +90,7 @@ class Answer:
         answer."""
         if not self.is_sealed and (self._trailer is None or _has_failed(self._trailer)):
             self._trailer = asyncio.get_running_loop().run_in_executor(_hashing, self._hash)
+            log_failure(self._trailer, "hash pack")
 
     async def trailer(self) -> bytes:
         """What follows the parts: nothing, or their hash. After `start_trailer`."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -130,6 +131,28 @@ async def test_a_long_check_renews_the_retention_of_its_pack(setup: Setup, monke
         stack.push_async_callback(setup.checks.close)
         await setup.checks.check(GROUP, setup.command(result).replace_packs, ahead=True)
     assert staged.stat().st_mtime > index.stat().st_mtime
+
+
+@pytest.mark.parametrize(("error", "tracebacks"), [(Unavailable, 0), (ValueError, 1)])
+async def test_after_the_caller_left_only_a_bug_logs_a_traceback(
+    setup, monkeypatch, caplog, error, tracebacks
+):
+    ended = asyncio.Event()
+
+    async def fail_without_a_caller(*_):
+        asyncio.current_task().add_done_callback(lambda _: ended.set())
+        caller.cancel()
+        await asyncio.wait([caller])
+        raise error("the pack went")
+
+    monkeypatch.setattr(setup.checks, "_compare", fail_without_a_caller)
+    body = setup.command(setup.merged()).replace_packs
+    caller = asyncio.create_task(setup.checks.check(GROUP, body))
+    await ended.wait()
+    await setup.checks.close()
+    caller = None
+    gc.collect()  # asyncio reports a task when it is freed
+    assert caplog.text.count(f"{error.__name__}: the pack went") == tracebacks
 
 
 async def test_entry_passes_once_its_pack_was_checked(setup: Setup) -> None:
