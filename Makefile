@@ -82,8 +82,9 @@ test: $(VENV)/.dev
 	$(PYTEST) --suites first $(TEST_ARGS)
 
 # All tests, or those of some suites: SUITES="edge web". TEST_ARGS="--slow" adds the long runs.
+# Without the `=`, pytest takes the suite `deploy` for the folder of that name.
 test-all test-suites: $(VENV)/.dev
-	$(PYTEST) $(if $(SUITES),--suites "$(SUITES)") $(TEST_ARGS)
+	$(PYTEST) $(if $(SUITES),--suites="$(SUITES)") $(TEST_ARGS)
 
 # Everything, with the slow tests, in parts. PARTS="tier chaos" runs some of them.
 test-release:

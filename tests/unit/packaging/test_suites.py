@@ -1,6 +1,9 @@
 """Each test has a suite, each suite is selected by some change, and doubt selects everything."""
 
+import os
 import re
+import subprocess
+import sys
 
 import pytest
 from support import suites
@@ -67,6 +70,18 @@ def test_changes_count_whether_they_are_committed_or_not(tmp_path):
     assert sorted(changed) == ["edited", "moved", "new näme", "untracked\udcff"]
     for unknown in ("0" * 40, "", "HEAD"):
         assert suites.select(suites.changed_since(unknown, work.path))[0] == list(SUITES)
+
+
+@pytest.mark.parametrize("name", [name for name in SUITES if (ROOT / name).exists()])
+def test_make_finds_a_suite_that_has_the_name_of_a_folder(name):
+    make = ["make", f"VENV={sys.prefix}", f"--old-file={sys.prefix}/.dev", "test-suites"]
+    done = subprocess.run(
+        [*make, f"SUITES={name}", "TEST_ARGS=--collect-only -q"],
+        cwd=ROOT, env={"PATH": os.environ["PATH"]}, capture_output=True, text=True,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stdout + done.stderr
+    tests = re.findall(r"(?m)^tests/(.*?)::(.*)", done.stdout)
+    assert {suites.suite_of(*test)[0] for test in tests} == {name}
 
 
 def test_the_base_is_a_whole_commit_id():
