@@ -127,6 +127,20 @@ def test_a_purge_by_path_takes_no_successor(client):
 
 
 @pytest.mark.usefixtures("tag")
+def test_a_purge_names_all_copies_and_its_repeat_the_forks(api, client, work):
+    work.git("push", api.under_test.url("team/copy"), "main")
+    client.repositories.fork(APP, "team/fork")
+    client.repositories.delete(APP)
+    request_id = str(new_request_uuid())
+
+    def named(**options):
+        return {fork.path for fork in client.repositories.purge(path=APP, **options).forks}
+
+    assert named(dry_run=True) == named(request_id=request_id) == {"team/copy", "team/fork"}
+    assert named(request_id=request_id) == {"team/fork"}
+
+
+@pytest.mark.usefixtures("tag")
 def test_cached_answers_go_after_a_purge(api, client, work, tmp_path):
     edge = api.under_test.edge
     work.git("clone", "--depth=1", api.under_test.url(APP), str(tmp_path / "clone"))

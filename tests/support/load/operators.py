@@ -19,10 +19,10 @@ Work = Callable[[Client, str, str], None]
 
 
 def prepare(client: Client, path: str) -> None:
-    """A repository with a file on main, and a branch to merge into."""
+    """A repository with a file on main, and a branch to merge into. It shares no pack."""
     client.repositories.create(path, default_branch="main")
     client.operations.commit_files(
-        path, "main", [FileAction("create", "file", b"content\n")], message="base", author=ADA
+        path, "main", [FileAction("create", "file", b"content\n")], message=path, author=ADA
     )
     client.operations.create_branch(path, "merged", "main")
 
