@@ -16,7 +16,8 @@ from quorepo.storage.errors import AlreadyExists, Unavailable
 
 
 def check(seed: int) -> None:
-    calls = run(seed)
+    # A read whose client died changed nothing and told nothing, but would multiply the search.
+    calls = [call for call in run(seed) if call.kind != "read" or call.answer]
     count, _ = explained(calls)
     assert count == len(calls), f"seed {seed}: {told(calls)}"
 
@@ -31,6 +32,7 @@ def test_one_order_explains_what_all_were_told(seed: int) -> None:
     [
         pytest.param(239, id="creation refused for a repository that was taken back elsewhere"),
         pytest.param(1721, id="undeletion refused for one that was taken back elsewhere"),
+        pytest.param(2628, id="the search gave up among reads without an answer"),
         pytest.param(11137, id="rename moved the path of an undeletion under way"),
     ],
 )
