@@ -102,7 +102,7 @@ class _Builder:
         pack = self._pack
         self._tables.types += entry_types(self._objects, pack)
         self._tables.offsets.extend(pack.iter_offsets())
-        self._tables.offsets.append(pack.pack_bytes - pack.object_format.hash_bytes)
+        self._tables.offsets.append(pack.entries_end)
         for header in map(pack.header, pack.iter_offsets()):
             base = NOTHING
             if header.base_offset is not None:

@@ -66,7 +66,7 @@ class Splice:
 
     def finish(self) -> None:
         """Writes the rest of the pack's entries."""
-        end = self._pack.pack_bytes - self._pack.object_format.hash_bytes
+        end = self._pack.entries_end
         self._copy(self._pack, self._copied, end)
 
     def _new_distance(self, offset: int) -> tuple[int, int, bytes] | None:

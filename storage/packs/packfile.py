@@ -190,6 +190,14 @@ class PackFile:
         """Size of the pack file in bytes."""
         return len(self._loaded())
 
+    @property
+    def entries_end(self) -> int:
+        """The offset of the trailer. Raises DamagedPack if the file is too short to have one."""
+        end = self.pack_bytes - self.object_format.hash_bytes
+        if end < 0:
+            raise self.damaged(self.pack_bytes, "the file is truncated")
+        return end
+
     def preload(self, pack: bytes, index: bytes) -> None:
         """Takes the contents of a pack that has no files yet."""
         self._contents = pack
@@ -263,7 +271,7 @@ class PackFile:
             give_up()
             # Built outside the lock: several threads at once may do it for nothing, none waits.
             table = self._table = self._stored_table() or sorted_entries(
-                self._loaded_index().offsets(), self.pack_bytes - self.object_format.hash_bytes
+                self._loaded_index().offsets(), self.entries_end
             )
         return table
 

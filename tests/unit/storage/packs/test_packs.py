@@ -10,6 +10,7 @@ import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -33,7 +34,7 @@ from quorepo.storage.errors import DamagedPack, NotFound
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.object_cache import ObjectCache
 from quorepo.storage.packs.pack_set import PackCache, PackSet, PackSetDescription, describe
-from quorepo.storage.packs.packfile import BLOB, TYPE_NAMES, inflate
+from quorepo.storage.packs.packfile import BLOB, TYPE_NAMES, PackFile, inflate
 from quorepo.storage.packs.packindex import write_index
 from quorepo.storage.workers.jobs import decode, encode
 
@@ -273,6 +274,21 @@ def test_damage_on_disk_is_reported_as_such(tmp_path: Path) -> None:
     store.cache = PackCache()
     with pytest.raises(DamagedPack, match="shorter than"):
         store.packs.get(bytes(20))
+
+
+def test_a_pack_cut_to_less_than_a_trailer_is_reported_as_damaged(tmp_path: Path) -> None:
+    store, writer = PackStore(tmp_path), PackWriter()
+    writer.whole(BLOB, b"content")
+    digest = store.add(writer.finish()).digest
+    path, index_path = store.layout.pack_paths(store.repository_id, digest)
+    intact = path.read_bytes()
+    for size in range(ObjectFormat.SHA1.hash_bytes):
+        path.write_bytes(intact[:size])
+        report = Mock()
+        pack = PackFile(path, index_path, digest, ObjectFormat.SHA1, on_damage=report)
+        with pytest.raises(DamagedPack, match="truncated"):
+            pack.entry_table()
+        report.assert_called_once()
 
 
 def test_many_threads_read_one_set(tmp_path: Path) -> None:
