@@ -144,6 +144,7 @@ class PackFile:
         "_elsewhere",
         "_index",
         "_index_path",
+        "_last_path",
         "_lock",
         "_on_damage",
         "_table",
@@ -167,6 +168,7 @@ class PackFile:
         self._elsewhere = elsewhere
         self._on_damage = on_damage
         self.path = path
+        self._last_path = path  # where `is_removed` last found the file
         self.digest = digest
         self.object_format = object_format
         self.number = next(_pack_numbers)  # of this object in this process, for caches
@@ -208,9 +210,14 @@ class PackFile:
         Looks at the disk."""
         if self._contents is None and self._index is None:
             return False
-        return not os.path.exists(self.path) and not any(
-            os.path.exists(path) for path, _ in self._elsewhere()
-        )
+        # Idle processes ask this of every open pack, and a search costs over ten times one stat.
+        if os.path.exists(self._last_path):
+            return False
+        for path in (self.path, *(path for path, _ in self._elsewhere())):
+            if os.path.exists(path):
+                self._last_path = path
+                return False
+        return True
 
     def is_sound(self) -> bool:
         """Whether the open files have their hashes, even if a scrub has replaced them since. Reads

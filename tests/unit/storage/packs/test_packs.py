@@ -242,6 +242,24 @@ def test_the_cache_lets_go_of_packs_that_were_removed(tmp_path: Path) -> None:
     assert not store.cache.let_removed_go()
 
 
+def test_a_moved_pack_is_searched_once_for_each_move(tmp_path: Path) -> None:
+    """The packs of deleted repositories stay open, and idle processes check them on a timer."""
+    store, writer = PackStore(tmp_path), PackWriter()
+    writer.whole(BLOB, b"content")
+    digest = store.add(writer.finish()).digest
+    home, index = store.layout.pack_paths(store.repository_id, digest)
+    moved = tmp_path / "moved.pack"
+    search = Mock(return_value=[(moved, index)])
+    pack = PackFile(home, index, digest, store.object_format, search)
+    assert pack.object_count == 1
+    for moves, (source, target) in enumerate([(home, moved), (moved, home), (home, moved)], 1):
+        source.rename(target)
+        assert not any(pack.is_removed() for _ in range(3))
+        assert search.call_count == moves
+    moved.unlink()
+    assert pack.is_removed()
+
+
 def test_a_missing_file_is_a_damaged_pack(tmp_path: Path) -> None:
     store = PackStore(tmp_path)
     store.digests = [bytes(32)]
