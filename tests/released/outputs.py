@@ -175,11 +175,14 @@ tier expire --dry-run
 tier refill --dry-run
 tier forget none --dry-run
 """
+SINCE_LEVEL_12 = """
+access rule keys {prefix}/a
+"""
 
 
 def commands_of(level: int) -> str:
     later = {6: SINCE_LEVEL_6, 7: SINCE_LEVEL_7, 8: SINCE_LEVEL_8, 9: SINCE_LEVEL_9}
-    later[10] = SINCE_LEVEL_10
+    later |= {10: SINCE_LEVEL_10, 12: SINCE_LEVEL_12}
     return COMMANDS + "".join(lines.lstrip() for since, lines in later.items() if level >= since)
 
 

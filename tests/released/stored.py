@@ -5,11 +5,21 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
+import pysequoia
 from support.git import WorkTree, refs_of
 from support.lfs_http import lfs_at
 
 import quorepo
-from quorepo.types import CommitResult, Event, FileAction, RefUpdate, Revision, Signature, Webhook
+from quorepo.types import (
+    CommitResult,
+    Event,
+    FileAction,
+    MirrorFolder,
+    RefUpdate,
+    Revision,
+    Signature,
+    Webhook,
+)
 from released.mixed import MixedDemo
 
 ADA = Signature("Ada", "ada@example.org")
@@ -28,6 +38,7 @@ class Stored:
     def __init__(self, demo: MixedDemo, folder: Path) -> None:
         self._demo, self._folder = demo, folder
         self.webhooks: list[Webhook] = []
+        self.policies = None
         with demo.client("n1") as client:
             self._push_small(client)
             self._push_large(client)
@@ -76,6 +87,17 @@ class Stored:
         for path in (SHA256, LFS):
             self._demo.cli("tier", "evict", path, "--yes")
 
+    def add_policies(self) -> None:
+        """A ban, a rule and a key for signatures, and a mirrored folder. Needs level 12."""
+        with self._demo.client("n1") as client:
+            client.rules.set("signed/", "*", no_webhooks=True, require_signatures=True)
+            key = pysequoia.Tsk.generate("Ada <ada@example.org>").extract_certificate()
+            client.users.add_key("ada", str(key))
+            only = MirrorFolder(repositories=("org/*",))
+            client.mirrors.add("forge/", "https://127.0.0.1:1/", "pull", folder=only)
+            self.policies = policies_of(client)
+        assert all(self.policies)
+
     def _push_small(self, client: quorepo.Client) -> None:
         """Packs that travelled in the log: merged ones, and one that came later."""
         work = WorkTree(self._folder / "small")
@@ -117,6 +139,15 @@ def write(client: quorepo.Client, path: str, content: str, request_id: str = "")
         message=f"{content}\n",
         author=ADA,
         request_id=request_id or None,
+    )
+
+
+def policies_of(client: quorepo.Client) -> tuple[list, list, list]:
+    """What `add_policies` has stored."""
+    return (
+        list(client.rules.list("signed/")),
+        [one.fingerprint for one in client.users.get("ada").keys],
+        [(one.path, one.url, one.folder) for one in client.mirrors.list("forge/")],
     )
 
 

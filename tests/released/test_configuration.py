@@ -53,6 +53,9 @@ auth.tokens_file = "/srv/secrets/tokens"
 ssh.host_key_file = "/srv/secrets/host-key"
 git.hidden_refs = ["refs/internal"]
 git.fsck = { "old/app" = { missingSpaceBeforeDate = "ignore" } }
+git.signing_key_file = "/srv/secrets/signing-key"
+git.signing_email = "git@example.com"
+git.other_signing_key_files = ["/srv/secrets/former.pub"]
 imports.ca_file = "/srv/tls/sources.pem"
 callbacks.ca_file = "/srv/tls/forge.pem"
 log.level = "debug"

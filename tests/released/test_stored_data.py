@@ -33,6 +33,7 @@ from released.stored import (
     Stored,
     asked_again,
     events_of,
+    policies_of,
 )
 
 pytestmark = pytest.mark.system
@@ -107,6 +108,8 @@ def store_all(demo: MixedDemo, release: Release, folder: Path) -> Stored:
         stored.add_lfs()
     if release.level >= 10:
         stored.add_tier()
+    if release.level >= 12:
+        stored.add_policies()
     return stored
 
 
@@ -146,6 +149,9 @@ def check_access(demo: Demo, stored: Stored) -> None:
         assert not client.repositories.exists(LARGE)
         with pytest.raises(errors.PermissionDenied, match="rule"):
             client.operations.delete_branch(SMALL, "b0")
+    if stored.policies:
+        with quorepo.Client(demo.nodes["n1"].grpc, token=demo.token) as client:
+            assert policies_of(client) == stored.policies
 
 
 def check_lfs(demo: Demo, stored: Stored) -> None:
