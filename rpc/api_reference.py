@@ -162,6 +162,8 @@ def _field_type(field: _Field, message: descriptor_pb2.DescriptorProto) -> str:
         name = _Field.Type.Name(field.type).removeprefix("TYPE_").lower()
     if field.options.Extensions[options_pb2.is_text]:
         name += " (text)"
+    if level := field.options.Extensions[options_pb2.level]:
+        name += f" ([level {level}](api-details.md#options-and-older-nodes))"
     if field.label == _Field.LABEL_REPEATED:
         return f"repeated {name}"
     if field.proto3_optional:

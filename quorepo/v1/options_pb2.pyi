@@ -119,9 +119,15 @@ Global___CallFacts: _TypeAlias = CallFacts  # noqa: Y015
 
 CALL_FIELD_NUMBER: _builtins.int
 IS_TEXT_FIELD_NUMBER: _builtins.int
+LEVEL_FIELD_NUMBER: _builtins.int
 call: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MethodOptions, Global___CallFacts]
 """The facts of a method."""
 is_text: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.bool]
 """True: the bytes are a name, a path or a message, and `quorepo api` shows them as text.
 False: they are content, a digest or a cursor, and `quorepo api` shows them in base64.
+"""
+level: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.int]
+"""The level that a request needs if it sets this field. Send such a request to the method
+`METHODAtLevelN`, such as `PruneRepositoryAtLevel13`: an older node refuses that name, but
+would drop the field. Of a stream, only the header may have such fields.
 """

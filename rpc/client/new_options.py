@@ -1,7 +1,8 @@
 """Explains why a node of an older release refused a request.
 
-Such a node drops a field that it does not know. So a new field takes the place of one that the node
-requires, and the node complains about the missing one. Uses no network.
+Such a node drops a field that it does not know. So each option up to level 12 has a field that
+takes the place of a required one, and the node complains about the missing one. Later options state
+their level instead (`rpc/common/option_levels.py`), so this table does not grow. Uses no network.
 """
 
 from __future__ import annotations

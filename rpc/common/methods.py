@@ -16,6 +16,7 @@ from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import Message
 
 import quorepo.v1
+from quorepo.rpc.common.option_levels import newest_option, path_at
 from quorepo.v1 import options_pb2
 
 PACKAGE = "quorepo.v1"
@@ -50,6 +51,10 @@ class Method:
     def name(self) -> str:
         """SERVICE/METHOD."""
         return self.path.removeprefix(f"/{PACKAGE}.")
+
+    def path_for(self, request: Message) -> str:
+        """Returns a path that only nodes serve which know the request's options."""
+        return path_at(self.path, newest_option(request)[0])
 
 
 def described(descriptor: MethodDescriptor) -> Method:

@@ -8,6 +8,7 @@ import { Attempts } from "./attempts.js";
 import { errorOfAttempt, QuorepoError } from "./errors.js";
 import { call as callFacts, Effect } from "./gen/api.js";
 import { services } from "./gen/tables.js";
+import { atLevel } from "./levels.js";
 import { type PartOf, type RequestOf, withNewFields } from "./new_fields.js";
 import { Node, wasRefused } from "./node.js";
 import { giveIds, newRequestId } from "./request_ids.js";
@@ -220,14 +221,27 @@ function messagesOf(method: DescMethod, request: any, attempts: Attempts) {
 /** One attempt. The only answer of an upload counts once its stream has ended well. */
 async function* exchange(node: Node, method: any, input: any, headers: HeadersInit, signal: AbortSignal): AsyncGenerator<unknown> {
   if (method.methodKind === "unary") {
-    return yield (await node.transport.unary(method, signal, undefined, headers, input)).message;
+    return yield (await node.transport.unary(atLevel(method, input), signal, undefined, headers, input)).message;
   }
   const uploads = method.methodKind === "client_streaming";
-  const sent = uploads ? input : (async function* () { yield input; })();
-  const { message: answers } = await node.transport.stream(method, signal, undefined, headers, sent);
+  const [first, sent] = await peeked(uploads ? input : (async function* () { yield input; })(), signal);
+  const { message: answers } = await node.transport.stream(atLevel(method, first), signal, undefined, headers, sent);
   if (!uploads) return yield* answers;
   let only;
   for await (only of answers);
   if (!only) throw new Error("the stream ended without an answer");
   yield only;
+}
+
+/** Returns the first message, and a stream that still begins with it. */
+async function peeked(messages: AsyncGenerator<any>, signal: AbortSignal): Promise<[any, AsyncIterable<any>]> {
+  const held = [messages.next()];
+  await Promise.race([held[0], once(signal, "abort")]);
+  signal.throwIfAborted();
+  const iterator = {
+    next: () => held.pop() ?? messages.next(),
+    throw: messages.throw.bind(messages),
+    return: messages.return.bind(messages),
+  };
+  return [(await held[0]).value, { [Symbol.asyncIterator]: () => iterator }];
 }

@@ -128,7 +128,7 @@ class Transport:
         async def start(endpoint: _Endpoint, attempt_timeout_s: float, metadata: _Metadata) -> Any:
             sent = SentMessages(messages())
             call: Any = endpoint.channel.stream_unary(
-                method.path,
+                method.path_for(header),
                 request_serializer=lambda message: message.SerializeToString(),
                 response_deserializer=method.response.FromString,
             )
@@ -175,7 +175,7 @@ class Transport:
             if messages is not None:
                 open_call = endpoint.channel.stream_stream
             call: Any = open_call(
-                method.path,
+                method.path_for(request),
                 request_serializer=lambda message: message.SerializeToString(),
                 response_deserializer=method.response.FromString,
             )(
@@ -212,7 +212,7 @@ class Transport:
         def start(endpoint: _Endpoint, attempt_timeout_s: float, metadata: _Metadata) -> Any:
             channel = endpoint.channel if method.quick else endpoint.work_channel
             return channel.unary_unary(
-                method.path,
+                method.path_for(request),
                 request_serializer=type(request).SerializeToString,
                 response_deserializer=method.response.FromString,
             )(request, timeout=attempt_timeout_s, metadata=metadata)

@@ -16,7 +16,6 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.ref_patterns import checked_patterns, is_all_hidden, may_overlap
 from quorepo.rpc.edge.access.signed_tokens import Minted, MintedReach, Reach, sign
-from quorepo.rpc.edge.core_client.rejections import MembersTooOld
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.storage.disk.layout import new_repository_id
@@ -165,13 +164,8 @@ class Minter:
         return resources
 
     async def _require_level(self, level: int, version: str, what: str) -> None:
-        if self._directory.level < level:
-            await self._directory.confirm()  # it may have risen a moment ago
-        if self._directory.level < level:
-            raise MembersTooOld(
-                f"no token can {what} while a member runs a quorepo before {version}",
-                next_step="upgrade all nodes; `quorepo status` shows their versions",
-            )
+        refusal = f"no token can {what} while a member runs a quorepo before {version}"
+        await self._directory.require_level(level, refusal)
 
 
 def checked_ttl_s(asked_s: float, default_s: float) -> float:

@@ -19,7 +19,9 @@ import grpc.aio
 from aiohttp import HttpVersion11, web
 from google.rpc import status_pb2
 
+from quorepo.cluster.state.levels import LEVEL
 from quorepo.rpc.common.methods import Method, all_methods
+from quorepo.rpc.common.option_levels import paths_up_to
 from quorepo.rpc.edge.grpc import openapi
 from quorepo.rpc.edge.grpc.connect_messages import CONTENT_TYPES, Codec, envelope
 from quorepo.rpc.edge.grpc.interceptor import Methods
@@ -40,24 +42,25 @@ _OFF = "this node serves no API on its HTTP port: set api.over_http = true, or u
 def connect_routes(methods: Methods | None) -> list[web.RouteDef]:
     """A POST for each call but the two-way streams. Without `methods` the node says that it serves
     none."""
-    served = {
-        method.path: method
+    served = [
+        method
         for method in all_methods()
         if not (method.descriptor.client_streaming and method.descriptor.server_streaming)
-    }
+    ]
+    by_path = {path: method for method in served for path in paths_up_to(method.path, LEVEL)}
     threads = ThreadPoolExecutor(_JSON_THREADS, "json")
 
     async def post(request: web.Request) -> web.StreamResponse:
         if methods is None:
             return _unimplemented(request, _OFF)
-        if (method := served.get(request.path)) is None:
+        if (method := by_path.get(request.path)) is None:
             why = "this node has no such call, or it is a two-way stream, which needs gRPC"
             return _unimplemented(request, f"{request.path[1:200]}: {why}")
         return _refusal(request, method) or await _Call(request, method, threads).serve(methods)
 
     @functools.cache
     def described() -> str:
-        return json.dumps(openapi.document(served.values()))
+        return json.dumps(openapi.document(served))
 
     async def describe(_request: web.Request) -> web.Response:
         return web.json_response(text=described())

@@ -23,7 +23,9 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
+from quorepo.cluster.state.levels import LEVEL
 from quorepo.rpc.common.methods import PACKAGE, method_named
+from quorepo.rpc.common.option_levels import has_levels, newest_option, paths_up_to
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.cookies import Cookies
@@ -100,6 +102,7 @@ class _Facts:
     changes: bool = False
     needs_open_slots: bool = False
     audited_as_read: bool = True
+    may_need_level: bool = False
 
 
 def _facts(path: str) -> _Facts:
@@ -109,7 +112,16 @@ def _facts(path: str) -> _Facts:
     method = method_named(path)
     # A push asks for a slot itself, and answers a refusal in git's protocol.
     needs_open_slots = method.changes_repository and method.action != "push"
-    return _Facts(name, method.action, method.changes, needs_open_slots, method.audited_as_read)
+    # A read needs only this node to know its options.
+    may_need_level = method.changes and has_levels(method.descriptor.input_type)
+    return _Facts(
+        name,
+        method.action,
+        method.changes,
+        needs_open_slots,
+        method.audited_as_read,
+        may_need_level,
+    )
 
 
 class Methods(grpc.GenericRpcHandler):
@@ -171,8 +183,8 @@ class Methods(grpc.GenericRpcHandler):
         """The methods of one service."""
         for name, handler in handlers.items():
             method = f"/{service}/{name}"
-            is_open = service in _OPEN_SERVICES
-            self._handlers[method] = handler if is_open else self._wrap(handler, method)
+            wrapped = handler if service in _OPEN_SERVICES else self._wrap(handler, method)
+            self._handlers |= dict.fromkeys(paths_up_to(method, LEVEL), wrapped)
 
     def _wrap(self, handler: Any, method: str) -> Any:
         facts = _facts(method)
@@ -215,7 +227,10 @@ class Methods(grpc.GenericRpcHandler):
                 with await self._admit(request, context, facts, change), _CallSlot(self._calls):
                     if received is _decoded and isinstance(request, HttpBody):
                         request = await _only(request, change)
-                    response = await behaviour(received(request, change), context)
+                    request = received(request, change)
+                    if facts.may_need_level:
+                        request = await self._at_level(request)
+                    response = await behaviour(request, context)
                     encoded = _encoded(response)
                 if change is not None:
                     answered(change, response)
@@ -247,7 +262,10 @@ class Methods(grpc.GenericRpcHandler):
                 ):
                     if received is _decoded and isinstance(request, HttpBody):
                         request = await _only(request, change)
-                    answers = behaviour(received(request, change), context)
+                    request = received(request, change)
+                    if facts.may_need_level:
+                        request = await self._at_level(request)
+                    answers = behaviour(request, context)
                     async with contextlib.aclosing(answers) as responses:
                         async for response in responses:
                             visit.note_read()
@@ -317,6 +335,17 @@ class Methods(grpc.GenericRpcHandler):
         visit.is_read = facts.audited_as_read
         visit.deadline = asyncio.get_running_loop().time() + time_left_s(context, math.inf)
         return visit
+
+    async def _at_level(self, request: Any) -> Any:
+        """Returns the message or the stream, unless it has an option that a member may not know."""
+        first = request
+        if not isinstance(request, Message):
+            request = Requests(request)
+            first = await request.first()
+        level, option = (0, "") if first is None else newest_option(first)
+        if level:
+            await self._directory.require_level(level, f"the option {option} needs level {level}")
+        return request
 
     async def _guests_path(self, request: Any) -> str:
         if not isinstance(request, HttpBody):

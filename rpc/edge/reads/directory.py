@@ -24,6 +24,7 @@ from quorepo.cluster.state.recovery_schema import current_timeline, uses_access
 from quorepo.rpc.config.sections import AuthSection, NodeSection
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.core_client.client import Core
+from quorepo.rpc.edge.core_client.rejections import MembersTooOld
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
 from quorepo.rpc.edge.reads.timestamp_file import TimestampFile
 from quorepo.rpc.edge.request.origin import Clock
@@ -135,6 +136,15 @@ class Directory:
     def level(self) -> int:
         """The level that the cluster has reached."""
         return self.remembered(self._level)
+
+    async def require_level(self, level: int, refusal: str) -> None:
+        """Raises MembersTooOld with this message unless the cluster has reached the level."""
+        if self.level < level:
+            await self.confirm()  # it may have risen a moment ago
+        if self.level < level:
+            raise MembersTooOld(
+                refusal, next_step="upgrade all nodes; `quorepo status` shows their versions"
+            )
 
     @property
     def timeline(self) -> int:
