@@ -1,62 +1,123 @@
-"""Computes new deltas for objects whose stored delta base is not sent.
+"""Computes deltas, for fetches and for merged packs. Format: gitformat-pack(5).
 
 Owns finding what two versions of one thing have in common. Must not know packs or what is sent.
 
-A common head and tail is found by comparing halves; what lies between them is cut into tokens
-(lines of a file, entries of a tree) and matched by a table of the base's tokens, so that the cost
-is linear. dulwich's `create_delta` is not used: against this one it took 100 to 400 times as long
-on texts of 170 KB and made deltas 8 to 18 times as large. Format of a delta: gitformat-pack(5).
+A few bytes of the target are looked up in the base, and each match is extended both ways by the
+interpreter's native comparison. So the cost follows the edits, and the content needs no lines.
+Most matches lie shortly behind the last one; a table of the base's blocks finds the others.
 """
 
 from __future__ import annotations
 
 import re
-from itertools import accumulate
 
 from quorepo.storage.common_bytes import common_end, common_start
 
 _COPY_BYTES_MAX = 0xFFFF
 _INSERT_BYTES_MAX = 127
-# A copy instruction takes up to 7 bytes.
-_COPY_BYTES_MIN = 8
 _OFFSET_MAX = 0xFFFFFFFF
-# Smaller pieces between head and tail are written as they are.
-_TOKENIZED_BYTES_MIN = 64
+_PROBE_BYTES = 16  # the shortest match, as in git
+_NEAR_BYTES = 2048
+_NEAR_MISSES_MAX = 4  # enough to pass an object id in a tree
+_BLOCKS_MAX = 1 << 17  # in the table; a larger base has gaps between them
+_SURE_MATCH_BYTES = 128  # a shorter match may be chance, and tells nothing of the next one
+# Beyond the free probes, each one must be paid for with so many bytes of the target.
+_FREE_PROBES, _BYTES_PER_PROBE = 500, 24
 
 
-def make_delta(base: bytes, target: bytes, entries: re.Pattern[bytes] | None = None) -> bytes:
-    """The delta that makes `target` of `base`; any bytes are handled, deltas of small changes are
-    small.
-
-    `entries` matches one entry when both are trees; otherwise they are cut into lines.
-    """
+def make_delta(base: bytes, target: bytes) -> bytes:
+    """Returns the delta that makes `target` of `base`."""
     head = common_start(base, target)
     tail = common_end(base, target, min(len(base), len(target)) - head)
     writer = _DeltaWriter(len(base), len(target))
     writer.copy(0, head)
-    old, new = base[head : len(base) - tail], target[head : len(target) - tail]
-    if min(len(old), len(new)) < _TOKENIZED_BYTES_MIN:
-        writer.insert(new)
-    else:
-        _match_tokens(writer, head, old, new, entries)
+    _write_matches(writer, base, target[head : len(target) - tail], head)
     writer.copy(len(base) - tail, tail)
     return writer.finish()
 
 
+def _write_matches(writer: _DeltaWriter, base: bytes, target: bytes, expected: int) -> None:
+    """Writes `target` with copies of `base`, where the first match is `expected`."""
+    blocks = None
+    written = position = misses = probes = 0
+    while position + _PROBE_BYTES <= len(target):
+        probes += 1
+        probe = target[position : position + _PROBE_BYTES]
+        offset = base.find(probe, expected, expected + _NEAR_BYTES)
+        size = _match_bytes(base, offset, target, position)
+        is_near = size > 0
+        if misses >= _NEAR_MISSES_MAX and size < _SURE_MATCH_BYTES:
+            blocks = blocks or _Blocks(base)
+            far, start = blocks.find(target, position)
+            if (far_size := _match_bytes(base, far, target, start)) > size:
+                is_near = is_near and far - start == offset - position
+                offset, position, size = far, start, far_size
+        if size:
+            back = min(position - written, offset)
+            back = common_end(base[offset - back : offset], target[written:position], back)
+            writer.insert(target[written : position - back])
+            writer.copy(offset - back, back + size)
+            written = position = position + size
+            is_sure = back + size >= _SURE_MATCH_BYTES
+            misses = 0 if is_sure else misses + 1
+            if is_sure or (is_near and offset - back - expected < _SURE_MATCH_BYTES):
+                expected = offset + size
+        else:
+            misses += 1
+            # New content is crossed in growing steps; the next match takes back what they skip.
+            position += 7 + (position - written) // 8
+        position = max(position, (probes - _FREE_PROBES) * _BYTES_PER_PROBE)
+    writer.insert(target[written:])
+
+
+def _match_bytes(base: bytes, offset: int, target: bytes, position: int) -> int:
+    """Returns how many bytes are equal from these places on; 0 for a negative `offset`."""
+    if offset < 0:
+        return 0
+    size, step = 0, 64
+    while True:
+        one = base[offset + size : offset + size + step]
+        other = target[position + size : position + size + step]
+        if one != other or len(one) < step:
+            return size + common_start(one, other)
+        size += step
+        step *= 4
+
+
+class _Blocks:
+    """A table of evenly spaced blocks of a base."""
+
+    def __init__(self, base: bytes) -> None:
+        self._stride = stride = _PROBE_BYTES * (1 + len(base) // (_PROBE_BYTES * _BLOCKS_MAX))
+        blocks = re.findall(rb"(?s)(.{%d}).{0,%d}" % (_PROBE_BYTES, stride - _PROBE_BYTES), base)
+        offsets = range(0, len(blocks) * stride, stride)
+        # The first of equal blocks wins: from there, a match runs through all that follow.
+        self._offsets = dict(zip(reversed(blocks), reversed(offsets), strict=True))
+        self._searched = 0  # the target has no block before this position
+
+    def find(self, target: bytes, position: int) -> tuple[int, int]:
+        """Returns the offset of a block that `target` has within one stride of `position`, and its
+        place there. The offset is -1 if there is none. Positions must not decrease."""
+        for start in range(max(position, self._searched), position + self._stride):
+            if (offset := self._offsets.get(target[start : start + _PROBE_BYTES])) is not None:
+                self._searched = start
+                return offset, start
+        self._searched = position + self._stride
+        return -1, position
+
+
 class _DeltaWriter:
     def __init__(self, base_bytes: int, target_bytes: int) -> None:
-        self._base_bytes = base_bytes
         self._delta = bytearray(_size(base_bytes) + _size(target_bytes))
-        self._pending: list[bytes] = []
 
     def insert(self, data: bytes) -> None:
-        self._pending.append(data)
+        for start in range(0, len(data), _INSERT_BYTES_MAX):
+            piece = data[start : start + _INSERT_BYTES_MAX]
+            self._delta.append(len(piece))
+            self._delta += piece
 
     def copy(self, offset: int, size: int) -> None:
-        """Copy `size` bytes at `offset` of the base."""
-        if not size:
-            return
-        self._flush()
+        """Copies `size` bytes at `offset` of the base."""
         while size:
             step = min(size, _COPY_BYTES_MAX)
             self._delta += _copy_instruction(offset, step)
@@ -64,70 +125,7 @@ class _DeltaWriter:
             size -= step
 
     def finish(self) -> bytes:
-        self._flush()
         return bytes(self._delta)
-
-    def _flush(self) -> None:
-        if not self._pending:
-            return
-        data = b"".join(self._pending)
-        self._pending.clear()
-        for start in range(0, len(data), _INSERT_BYTES_MAX):
-            piece = data[start : start + _INSERT_BYTES_MAX]
-            self._delta.append(len(piece))
-            self._delta += piece
-
-
-def _match_tokens(
-    writer: _DeltaWriter, start: int, old: bytes, new: bytes, entries: re.Pattern[bytes] | None
-) -> None:
-    """Write `new` with copies of `old`, which begins at `start` in the base."""
-    old_tokens, new_tokens = _tokens(old, entries), _tokens(new, entries)
-    old_count, new_count = len(old_tokens), len(new_tokens)
-    offsets = list(accumulate(map(len, old_tokens), initial=0))
-    # The first of equal tokens: from there on, the run goes through all that follow.
-    places = {token: old_count - 1 - n for n, token in enumerate(reversed(old_tokens))}
-    position = following = 0
-    while position < new_count:
-        token = new_tokens[position]
-        if following < old_count and old_tokens[following] == token:
-            first = following
-        else:
-            first = places.get(token, -1)
-            if first < 0:
-                writer.insert(token)
-                position += 1
-                following += 1
-                continue
-        following = first
-        while (
-            position < new_count
-            and following < old_count
-            and old_tokens[following] == new_tokens[position]
-        ):
-            following += 1
-            position += 1
-        size = offsets[following] - offsets[first]
-        if size < _COPY_BYTES_MIN:
-            writer.insert(old[offsets[first] : offsets[following]])
-        else:
-            writer.copy(start + offsets[first], size)
-
-
-def _tokens(data: bytes, entries: re.Pattern[bytes] | None) -> list[bytes]:
-    if entries is None:
-        return data.splitlines(keepends=True)
-    tokens = []
-    end = 0
-    for match in entries.finditer(data):
-        # What lies between is the rest of an entry that was cut by the common head.
-        if match.start() > end:
-            tokens.append(data[end : match.start()])
-        tokens.append(match.group())
-        end = match.end()
-    if end < len(data):
-        tokens.append(data[end:])
-    return tokens
 
 
 def _size(value: int) -> bytes:

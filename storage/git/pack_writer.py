@@ -16,7 +16,6 @@ from itertools import islice
 from typing import BinaryIO
 
 from quorepo.storage.errors import DamagedPack
-from quorepo.storage.git.commit_reader import tree_entry_pattern
 from quorepo.storage.git.deltas import make_delta
 from quorepo.storage.git.pack_entries import encode_distance, encode_header, split_ofs_delta
 from quorepo.storage.git.pack_heads import PackHead, begins_with, head_of
@@ -30,7 +29,6 @@ from quorepo.storage.packs.pack_set import PackSet, find_all
 from quorepo.storage.packs.packfile import (
     OFS_DELTA,
     REF_DELTA,
-    TREE,
     TYPE_NAMES,
     PackFile,
     RawEntry,
@@ -53,6 +51,7 @@ _DELTA_ENTRY_BYTES_MIN = 512
 _FIRST_FLIGHT_BYTES = 14_000
 _DELTA_OBJECT_BYTES_MAX = 8 << 20
 _DELTA_BUDGET_BYTES = 128 << 20
+_DELTA_BYTE_COST = 16  # a byte that differs takes far longer than a byte that is read
 # git's pack.depth: chains longer than that are slow to read at the client.
 _DELTA_DEPTH_MAX = 50
 
@@ -100,7 +99,6 @@ class _PackWriter:
         self._reused = 0
         self._whole = selection.whole
         self._whole_copy: Splice | None = None
-        self._tree_entries = tree_entry_pattern(objects.object_format.hash_bytes)
         self._delta_budget = _DELTA_BUDGET_BYTES
         # The depths of new deltas and of the deltas on top of them, by position; a thin base counts
         # as 0.
@@ -403,8 +401,8 @@ class _PackWriter:
         base_type, base_content = self._objects.get(base_oid)
         if base_type != type_num:
             return False
-        entries = self._tree_entries if type_num == TREE else None
-        delta = make_delta(base_content, content, entries)
+        delta = make_delta(base_content, content)
+        self._delta_budget -= _DELTA_BYTE_COST * len(delta)
         compressed = zlib.compress(delta, _DELTA_COMPRESSION_LEVEL)
         limit = len(content) // 2 if whole_bytes is None else whole_bytes
         if len(compressed) + len(base_oid) >= limit:

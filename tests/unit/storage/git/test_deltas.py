@@ -1,24 +1,28 @@
-"""New deltas: any two contents round-trip through dulwich's reader, small changes stay small."""
+"""New deltas: any two contents round-trip through dulwich and git, and small changes stay small."""
 
 from __future__ import annotations
 
+import functools
 import random
+import zlib
 
+import pytest
 from dulwich.pack import apply_delta
 from hypothesis import given
 from hypothesis import strategies as st
+from support.repositories.contents import SHAPES
+from support.repositories.packing import PackWriter, git_bytes, object_id
 
-from quorepo.storage.git.commit_reader import tree_entry_pattern
 from quorepo.storage.git.deltas import make_delta
+from quorepo.storage.packs.packfile import BLOB
 
-ENTRIES = tree_entry_pattern(20)
 LINES = st.lists(st.sampled_from([b"one\n", b"two\n", b"three\r\n", b"", b"\n", b"four " * 40]))
 TEXTS = st.one_of(st.binary(max_size=300), LINES.map(b"".join))
 
 
-@given(base=TEXTS, target=TEXTS, as_trees=st.booleans())
-def test_any_two_contents_round_trip(base: bytes, target: bytes, as_trees: bool) -> None:
-    delta = make_delta(base, target, ENTRIES if as_trees else None)
+@given(base=TEXTS, target=TEXTS)
+def test_any_two_contents_round_trip(base: bytes, target: bytes) -> None:
+    delta = make_delta(base, target)
     assert b"".join(apply_delta(base, delta)) == target
 
 
@@ -45,6 +49,50 @@ def test_one_entry_of_a_large_tree_costs_one_entry() -> None:
     base = b"".join(entries)
     entries[3] = entries[3][:-20] + b"x" * 20
     entries[700] = entries[700][:-20] + b"y" * 20
-    delta = make_delta(base, b"".join(entries), ENTRIES)
+    delta = make_delta(base, b"".join(entries))
     assert b"".join(apply_delta(base, delta)) == b"".join(entries)
     assert len(delta) < 120
+
+
+def edited(chance, content, fresh, edits):
+    """Inserts, deletes, replaces, repeats and moves pieces."""
+    result = bytearray(content)
+    for _ in range(edits):
+        start, size = chance.randrange(len(result) + 1), chance.choice([0, 1, 20, 127, 128, 3000])
+        piece = result[start : start + size]
+        result[start : start + size] = chance.choice([b"", fresh(1), fresh(40), 2 * piece])
+        if chance.random() < 0.3:
+            place = chance.randrange(len(result) + 1)
+            result[place:place] = piece
+    return bytes(result)
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_git_reads_every_delta(tmp_path, shape):
+    chance, writer, wanted = random.Random(shape), PackWriter(), set()
+    fresh = functools.partial(SHAPES[shape], chance)
+    for size in [*range(1, 40), *[3000] * 40, 0xFFFF, 0x10000, 0x10001, 300_000]:
+        base = fresh(size)
+        target = edited(chance, base, fresh, chance.choice([1, 3, 30])) or b"x"
+        writer.ofs_delta(writer.whole(BLOB, base), make_delta(base, target))
+        wanted |= {object_id(BLOB, one).hex().encode() for one in (base, target)}
+    git_bytes("init", "--bare", cwd=tmp_path)
+    git_bytes("unpack-objects", "--strict", cwd=tmp_path, stdin=writer.finish())
+    listing = "cat-file", "--batch-all-objects", "--batch-check=%(objectname)"
+    assert set(git_bytes(*listing, cwd=tmp_path).split()) == wanted
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_a_delta_costs_what_was_edited_with_or_without_lines(shape):
+    chance = random.Random(shape)
+    fresh = functools.partial(SHAPES[shape], chance)
+    base = fresh(300_000)
+    assert len(zlib.compress(make_delta(base, edited(chance, base, fresh, 50)))) < 50 * 100
+
+
+def test_moved_parts_of_a_large_file_are_found_beyond_three_bytes_of_offset():
+    base = random.Random(1).randbytes(17 << 20)
+    target = base[-300_001:] + b"new" + base[:-300_001]
+    delta = make_delta(base, target)
+    assert len(delta) < 2500
+    assert b"".join(apply_delta(base, delta)) == target

@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 from support.repositories.packing import tree
 
 from quorepo.storage.errors import CorruptPack
-from quorepo.storage.git.commit_reader import tree_entry_pattern
 from quorepo.storage.git.deltas import make_delta
 from quorepo.storage.git.tree_deltas import Origin, TreeEnds, replaced_entries, replaced_ranges
 from quorepo.storage.objectformat import ObjectFormat
@@ -55,7 +54,6 @@ class Checked:
 )
 def test_versions_are_judged_as_if_each_came_whole(versions, by_entries) -> None:
     by_delta, whole = Checked(), Checked()
-    pattern = tree_entry_pattern(20) if by_entries else None
     chosen = {b"Makefile": ("100644", OIDS[0]), b"lib": ("40000", OIDS[1])}
     before = in_order(chosen)
     by_delta.verdict(before, Origin(0, None, b""))
@@ -72,7 +70,7 @@ def test_versions_are_judged_as_if_each_came_whole(versions, by_entries) -> None
             place, removed, inserted = change
             start = int(place * len(before))
             content = before[:start] + inserted + before[start + removed :]
-        origin = Origin(number, number - 1, make_delta(before, content, pattern))
+        origin = Origin(number, number - 1, make_delta(before, content))
         assert by_delta.verdict(content, origin) == whole.verdict(content, None)
         assert by_delta.referred == whole.referred
         assert by_delta.fsck.gitmodules == whole.fsck.gitmodules
@@ -130,7 +128,7 @@ def test_large_folders_with_new_and_moved_entries_are_judged_as_if_they_came_who
             if chance.random() < 0.1:
                 cut = chance.randrange(len(content))
                 content = content[:cut] + content[cut + chance.randrange(1, 40) :]
-            delta = make_delta(before, content, tree_entry_pattern(20))
+            delta = make_delta(before, content)
             verdict = whole.verdict(content, None)
             assert by_delta.verdict(content, Origin(number, number - 1, delta)) == verdict
             if verdict is not None:
