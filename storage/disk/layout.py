@@ -37,8 +37,8 @@ from quorepo.storage.objectformat import ObjectFormat
 
 DERIVED_PREFIX = "quorepo-"  # of files in objects/info
 # Derived files. A number in the name is that of the format: other formats are never read.
-DERIVED_KINDS = ("roots", "commits", "entries", "changes4")
-ROOTS_KIND, COMMITS_KIND, ENTRIES_KIND, CHANGES_KIND = DERIVED_KINDS
+DERIVED_KINDS = ("roots", "commits", "entries", "changes4", "searched")
+ROOTS_KIND, COMMITS_KIND, ENTRIES_KIND, CHANGES_KIND, SEARCHED_KIND = DERIVED_KINDS
 FORMER_KINDS = ("changes", "changes3")  # of older releases; they are only deleted
 DIGEST_BYTES = 32  # packs are named by SHA-256, whatever the object format
 # The folders of a new repository. Each takes a block, and git does without refs/heads.

@@ -60,7 +60,7 @@ class _CheckedOutside(PackSet):
         self._own = pack
 
     def get(self, oid: bytes) -> tuple[int, bytes]:
-        pack, offset = self._located(oid)
+        pack, offset = self.located(oid)
         kind, content = self.get_at(pack, offset)
         if pack is not self._own and self.object_format.object_id(TYPE_NAMES[kind], content) != oid:
             raise pack.damaged(offset, f"this is not object {oid.hex()}")

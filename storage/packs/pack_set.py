@@ -160,7 +160,7 @@ class PackSet:
 
     def get(self, oid: bytes) -> tuple[int, bytes]:
         """(type number 1-4, content). Raises NotFound; DamagedPack when the pack is damaged."""
-        pack, offset = self._located(oid)
+        pack, offset = self.located(oid)
         return self.get_at(pack, offset)
 
     def get_at(self, pack: PackFile, offset: int) -> tuple[int, bytes]:
@@ -195,7 +195,7 @@ class PackSet:
 
     def object_type(self, oid: bytes) -> int:
         """The type number 1-4; nothing is inflated. Raises NotFound."""
-        pack, offset = self._located(oid)
+        pack, offset = self.located(oid)
         return self.type_at(pack, offset)
 
     def type_at(self, pack: PackFile, offset: int) -> int:
@@ -210,7 +210,7 @@ class PackSet:
         """The size of the content in bytes; at most the head of a delta is inflated. Raises
         NotFound.
         """
-        return self.size_at(*self._located(oid))
+        return self.size_at(*self.located(oid))
 
     def size_at(self, pack: PackFile, offset: int) -> int:
         """Like `object_size`, for an entry that `locate` found."""
@@ -227,7 +227,8 @@ class PackSet:
         except (zlib.error, IndexError) as error:
             raise pack.damaged(offset, str(error)) from error
 
-    def _located(self, oid: bytes) -> tuple[PackFile, int]:
+    def located(self, oid: bytes) -> tuple[PackFile, int]:
+        """Like `locate`, but raises NotFound."""
         located = self.locate(oid)
         if located is None:
             raise NotFound(f"object {oid.hex()} does not exist")

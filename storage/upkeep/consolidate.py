@@ -1,19 +1,8 @@
-"""Merges packs into one: copies entries verbatim, drops duplicates, compresses nothing again.
+"""Merges packs into one durable pack in quarantine, with its index and derived files.
 
-Owns the choice among several copies of an object, the order of entries and the durable file in
-quarantine. Runs in a worker. Must not know which packs are worth merging, nor what a transaction
-makes of the result; every replica checks that against the old packs (replacement.py).
-
-Why no delta can end up in a circle. Packs are taken one after the other, the one with most objects
-first, and an object is taken from the first pack that has it. A stored pack stands alone, so the
-base of an entry is in the same pack: it is written from there, or was from an earlier one, and
-entries of an earlier pack never build on a later one. Two packs that hold A as a delta of B, and B
-as a delta of A, therefore give one of the two forms. Every base is written before what builds on
-it, so all deltas become OFS_DELTA: one form, smaller than REF_DELTA, and readable front to back.
-
-Chains: a delta whose base is taken from an earlier pack continues the chain that the base has
-there. Where that is `CHAIN_DEPTH_MAX` deltas long already, the object is written whole; so a file
-that is changed by every push gets a full copy now and then, and no chain grows for ever.
+Runs in a worker. `storage/upkeep/delta_search.py` makes new deltas, and `storage/upkeep/merger.py`
+writes the entries. Must not know which packs are worth merging, nor what a transaction makes of the
+result; every replica checks that against the old packs (replacement.py).
 """
 
 from __future__ import annotations
@@ -21,9 +10,6 @@ from __future__ import annotations
 import errno
 import hashlib
 import os
-import struct
-import zlib
-from array import array
 from collections.abc import Callable, Container
 from pathlib import Path
 from typing import IO, Final
@@ -34,20 +20,24 @@ from quorepo.storage.failpoints import failpoint
 from quorepo.storage.git.commit_graph import GRAPH_OBJECTS_MIN, encode_closed_graph, scan_commits
 from quorepo.storage.git.derived import stage_derived
 from quorepo.storage.git.entry_types import entry_types, stage_entry_table
-from quorepo.storage.git.pack_entries import encode_distance, encode_header
 from quorepo.storage.git.whole_pack import find_roots, merged_roots
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_roots import ROOTS_OBJECTS_MIN, PackRoots, encode_roots
 from quorepo.storage.packs.pack_set import PackSet
-from quorepo.storage.packs.packfile import OFS_DELTA, TYPE_NAMES, EntryHeader, PackFile
+from quorepo.storage.packs.packfile import (
+    BLOB,
+    COMMIT,
+    TAG,
+    TREE,
+    PackFile,
+)
 from quorepo.storage.packs.packindex import write_index
+from quorepo.storage.upkeep.delta_search import DeltaSearch, SearchOptions
+from quorepo.storage.upkeep.merger import MergedPacks, Merger
+from quorepo.storage.upkeep.search_marks import mark_searched, stage_searched
 from quorepo.storage.verify.ingest import IngestResult, index_in_progress
 
-CHAIN_DEPTH_MAX: Final = 50  # git's pack.depth
-
 _BUFFER_BYTES: Final = 1 << 20
-_PROGRESS_EVERY_OBJECTS: Final = 20_000
-_PACK_HEADER: Final = struct.Struct(">4sLL")
 
 
 def merge_packs(
@@ -56,22 +46,31 @@ def merge_packs(
     layout: GroupLayout,
     progress: Callable[[str], None],
     keep: Container[bytes] | None = None,
+    options: SearchOptions | None = None,
 ) -> IngestResult | None:
     """Merges all packs of `packs`, written to `upload` and moved into the group's quarantine.
 
-    With `keep`, only those objects are taken. Returns None when no object is left; then, and on
-    failure, nothing is left on disk. Raises StorageFull, and DamagedPack when a stored pack cannot
-    be read.
+    With `keep`, only those objects are taken. With `options`, missing deltas are made. Returns None
+    when no object is left, or the pack saves less than the options ask; then, and on failure, no
+    pack is left on disk. Raises StorageFull, and DamagedPack when a stored pack cannot be read.
     """
+    assert keep is None or options is None
     index_path = index_in_progress(upload)
-    merger = _Merger(packs.object_format, keep, progress)
+    packs = MergedPacks(packs)
+    old_bytes = sum(pack.pack_bytes for pack in packs.packs)
     try:
         with upload.open("x+b", buffering=_BUFFER_BYTES) as file:
-            merger.write(file, packs)
+            merger = Merger(file, packs, keep, progress)
+            is_searched = _write_entries(merger, packs, options)
             if not merger.numbers:
+                return None
+            if options and options.gain_min and file.tell() > (1 - options.gain_min) * old_bytes:
+                mark_searched(max(packs.packs, key=lambda pack: pack.pack_bytes), old_bytes)
                 return None
             result = _store(merger, file, upload, index_path, layout)
         del merger  # the derived files need its memory
+        if is_searched:
+            stage_searched(layout, result.digest, result.pack_bytes)
         if result.object_count >= ROOTS_OBJECTS_MIN:
             _stage_derived(layout, result.digest, packs, is_pruned=keep is not None)
         return result
@@ -82,6 +81,17 @@ def merge_packs(
     finally:
         index_path.unlink(missing_ok=True)
         upload.unlink(missing_ok=True)
+
+
+def _write_entries(merger: Merger, packs: MergedPacks, options: SearchOptions | None) -> bool:
+    """Returns whether a search for deltas came to its end."""
+    search = None if options is None else DeltaSearch(merger, packs, options)
+    for kind in (COMMIT, TAG, TREE, BLOB):  # git's order: a partial clone is the start of the pack
+        if search is not None:
+            search.write(kind)
+        merger.copy_all(kind)
+    merger.finish()
+    return search is not None and not search.is_out_of_time
 
 
 def _stage_derived(layout: GroupLayout, digest: bytes, parts: PackSet, *, is_pruned: bool) -> None:
@@ -99,98 +109,8 @@ def _stage_derived(layout: GroupLayout, digest: bytes, parts: PackSet, *, is_pru
         stage_derived(layout, digest, COMMITS_KIND, encode_closed_graph(digest, width, commits))
 
 
-class _Merger:
-    """Copies the entries of several packs into one new pack, each object once."""
-
-    def __init__(
-        self,
-        object_format: ObjectFormat,
-        keep: Container[bytes] | None,
-        progress: Callable[[str], None],
-    ) -> None:
-        self.object_format = object_format
-        self.numbers: dict[bytes, int] = {}  # raw id -> number of its entry
-        self.offsets = array("Q")
-        self.crc32s = array("I")
-        self._depths = array("L")
-        self._keep = keep
-        self._progress = progress
-        self._position = 0
-        self._earlier = 0  # entries from the packs before the present one
-
-    def write(self, file: IO[bytes], packs: PackSet) -> None:
-        """Writes all but the trailer; the count in the header is right."""
-        self._file = file
-        self._packs = packs
-        self._position = file.write(_PACK_HEADER.pack(b"PACK", 2, 0))
-        for pack in sorted(packs.packs, key=lambda pack: -pack.object_count):
-            self._earlier = len(self.offsets)
-            for offset, end, oid in pack.iter_entries():
-                if oid not in self.numbers and (self._keep is None or oid in self._keep):
-                    self._take(pack, oid, offset, end)
-        file.seek(0)
-        file.write(_PACK_HEADER.pack(b"PACK", 2, len(self.offsets)))
-        file.seek(0, os.SEEK_END)
-
-    def _take(self, pack: PackFile, oid: bytes, offset: int, end: int) -> None:
-        """Writes one object, and before it those of its bases that are not written yet."""
-        chain = [(oid, offset, end)]
-        waiting = {oid}
-        while chain:
-            oid, offset, end = chain[-1]
-            base = self._write(pack, oid, offset, end)
-            if base is None:
-                chain.pop()
-                continue
-            base_offset = pack.find(base)
-            if base_offset is None or base in waiting:
-                raise pack.damaged(offset, "delta without a base of its own")
-            waiting.add(base)
-            chain.append((base, base_offset, pack.end_of(base_offset)))
-
-    def _write(self, pack: PackFile, oid: bytes, offset: int, end: int) -> bytes | None:
-        """Writes one entry; or returns the id of its base, which has to be written before."""
-        header = pack.header(offset)
-        if header.type_num in TYPE_NAMES:
-            self._put(oid, pack.slice(offset, end), 0)
-            return None
-        base = header.base_oid
-        if header.base_offset is not None:
-            base = _oid_at(pack, header.base_offset)
-        assert base is not None
-        number = self.numbers.get(base)
-        if number is None:
-            if self._keep is None or base in self._keep:
-                return base
-            self._put_whole(pack, oid, offset)
-        elif number < self._earlier and self._depths[number] >= CHAIN_DEPTH_MAX:
-            self._put_whole(pack, oid, offset)
-        else:
-            distance = self._position - self.offsets[number]
-            if header.base_offset is not None and offset - header.base_offset == distance:
-                entry = pack.slice(offset, end)
-            else:
-                entry = _delta_header(header, distance) + pack.slice(header.body, end)
-            self._put(oid, entry, self._depths[number] + 1)
-        return None
-
-    def _put_whole(self, pack: PackFile, oid: bytes, offset: int) -> None:
-        type_num, content = self._packs.get_at(pack, offset)
-        self._put(oid, encode_header(type_num, len(content)) + zlib.compress(content), 0)
-
-    def _put(self, oid: bytes, entry: bytes, depth: int) -> None:
-        self.numbers[oid] = len(self.offsets)
-        self.offsets.append(self._position)
-        self.crc32s.append(zlib.crc32(entry))
-        self._depths.append(depth)
-        self._file.write(entry)
-        self._position += len(entry)
-        if len(self.offsets) % _PROGRESS_EVERY_OBJECTS == 0:
-            self._progress(f"Copying objects: {len(self.offsets)}")
-
-
 def _store(
-    merger: _Merger, file: IO[bytes], upload: Path, index_path: Path, layout: GroupLayout
+    merger: Merger, file: IO[bytes], upload: Path, index_path: Path, layout: GroupLayout
 ) -> IngestResult:
     """Seals the pack, indexes it and makes both durable under their final names."""
     object_format = merger.object_format
@@ -236,15 +156,3 @@ def _seal(file: IO[bytes], object_format: ObjectFormat) -> tuple[bytes, bytes]:
     file.seek(0, os.SEEK_END)
     file.write(trailer)
     return digest.digest(), trailer
-
-
-def _oid_at(pack: PackFile, offset: int) -> bytes:
-    try:
-        return pack.oid_at(offset)
-    except KeyError as error:
-        raise pack.damaged(offset, "no object starts here") from error
-
-
-def _delta_header(header: EntryHeader, distance: int) -> bytes:
-    """The same delta as an OFS_DELTA with its base `distance` bytes before it."""
-    return encode_header(OFS_DELTA, header.size) + encode_distance(distance)

@@ -5,6 +5,7 @@ Each job gets all packs of one revision. `old` are the digests of the packs that
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Container, Sequence
 from pathlib import Path
 
@@ -13,13 +14,18 @@ from msgspec.structs import replace
 
 from quorepo.storage.errors import CorruptPack, InvalidArgument
 from quorepo.storage.lfs_pointer import Pointer
+from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription
 from quorepo.storage.upkeep.consolidate import merge_packs
+from quorepo.storage.upkeep.delta_search import SearchOptions
 from quorepo.storage.upkeep.replacement import NewPack, check_replacement, new_pack_file
 from quorepo.storage.upkeep.retention import dead_bytes, needed_again, pointers_to, retained_objects
+from quorepo.storage.upkeep.search_marks import searched_bytes
 from quorepo.storage.upkeep.upkeep_plan import PackSize, deadest
 from quorepo.storage.verify.ingest import IngestResult, index_in_progress
 from quorepo.storage.workers.jobs import Job, JobContext
+
+log = logging.getLogger(__name__)
 
 
 class Consolidate(Job[IngestResult | None]):
@@ -28,10 +34,23 @@ class Consolidate(Job[IngestResult | None]):
     name = "consolidate"
     old: frozenset[bytes]
     upload: Path
+    options: SearchOptions = SearchOptions()
 
     def run(self, context: JobContext) -> IngestResult | None:
         merged = _subset(_open_with(context.repository, self.old), lambda d: d in self.old)
-        return merge_packs(merged, self.upload, context.repository.layout, context.progress)
+        layout, (first, *others) = context.repository.layout, merged.packs
+        if not others and searched_bytes(first.path, first.digest):
+            return None
+        try:
+            return merge_packs(merged, self.upload, layout, context.progress, options=self.options)
+        except MemoryError:
+            if self.options.gain_min:
+                raise
+        # The packs must become fewer all the same, and a copy needs far less memory.
+        log.warning(
+            "no memory for deltas", extra=fields(repository=context.repository.repository_id)
+        )
+        return merge_packs(merged, self.upload, layout, context.progress)
 
     def abandoned_files(self) -> list[Path]:
         return [self.upload, index_in_progress(self.upload)]
@@ -70,6 +89,7 @@ class Prune(Job[Pruned]):
     bytes_max: int = 0  # of the packs to rewrite; 0: no limit
     old_files: Sequence[Pointer] = ()
     unnamed: Sequence[bytes] = ()  # those of them that go even if no blob names them now
+    shared: frozenset[bytes] = frozenset()  # old packs that go only if nothing in them lives
 
     def run(self, context: JobContext) -> Pruned:
         packs = _open_with(context.repository, self.old)
@@ -85,14 +105,25 @@ class Prune(Job[Pruned]):
             named = {file for pack, blob, file in pointers if pack not in going or blob in retained}
             return sorted(may_go - named)
 
-        retained = retained_without(self.old)
+        old = self.old
+        while True:
+            retained = retained_without(old)
+            counts = {p: dead_bytes(p, retained) for p in packs.packs if p.digest in old}
+            shared = (
+                pack for pack, count in counts.items() if count and pack.digest in self.shared
+            )
+            staying = {pack.digest for pack in shared if not retained.isdisjoint(pack.iter_oids())}
+            if not staying:
+                break
+            old -= staying  # their dead objects may lead to others
+            retained.clear()
         dead = [
             (PackSize(pack.digest, pack.object_count, pack.pack_bytes), count)
-            for pack in packs.packs
-            if pack.digest in self.old and (count := dead_bytes(pack, retained))
+            for pack, count in counts.items()
+            if count
         ]
         total = sum(count for _, count in dead)
-        total += sum(sizes[file] for file in files_without(self.old, retained))
+        total += sum(sizes[file] for file in files_without(old, retained))
         if not dead or total < self.dead_bytes_min:
             return Pruned(total, files=files_without((), ()))
         bytes_max = self.bytes_max or sum(size.pack_bytes for size, _ in dead)

@@ -53,7 +53,7 @@ from quorepo.storage.packs.pack_roots import decode_roots
 from quorepo.storage.packs.pack_set import PackCache, PackSet
 from quorepo.storage.packs.packfile import BLOB, OFS_DELTA, TREE
 from quorepo.storage.upkeep import consolidate
-from quorepo.storage.upkeep.consolidate import CHAIN_DEPTH_MAX
+from quorepo.storage.upkeep.merger import CHAIN_DEPTH_MAX
 from quorepo.storage.upkeep.replacement import NewPack, check_replacement
 from quorepo.storage.upkeep.upkeep_jobs import (
     Consolidate,

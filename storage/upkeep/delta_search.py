@@ -1,0 +1,163 @@
+"""Chooses which objects of a merge get new deltas, and against which bases.
+
+As in git, the newest version of a file is whole and older ones are deltas, so the newest files are
+read fastest. Objects that the search leaves out keep their stored form. Must not know how an entry
+is encoded.
+"""
+
+from __future__ import annotations
+
+import time
+import zlib
+from bisect import bisect_left, insort
+from collections import Counter
+from collections.abc import Iterator
+from heapq import nsmallest
+from typing import Final
+
+from msgspec import Struct
+
+from quorepo.storage.git.entry_types import entry_types
+from quorepo.storage.packs.packfile import BLOB, COMMIT, PackFile
+from quorepo.storage.upkeep.merger import (
+    CHAIN_DEPTH_MAX,
+    DELTA_OBJECT_BYTES_MAX,
+    STORED_DEPTH_MAX,
+    MergedPacks,
+    Merger,
+    base_of,
+)
+from quorepo.storage.upkeep.search_marks import searched_bytes
+from quorepo.storage.upkeep.version_walk import Version, VersionWalk
+
+_OBJECT_BYTES_MIN: Final = 64  # a delta of a smaller object saves nothing
+_BULK_COMMITS_MIN: Final = 50
+_JOINT_DEPTH_MAX: Final = 16  # for the base of an object that may carry a stored chain
+_SKETCHED_BYTES_MIN, _SKETCHED_BYTES_MAX = 256, 32 * 1024
+_SKETCH_KEYS, _SKETCH_KEYS_KEPT = 8, 1_000_000
+_PIECE_ENDS: Final = bytes.maketrans(b";,", b"\n\n")  # minified files have no lines
+
+
+class SearchOptions(Struct, frozen=True):
+    """The parameters of a search for deltas."""
+
+    head: bytes | None = None  # the default branch's commit, whose files are read most
+    cpu_s_max: float = 300.0  # afterwards, objects keep their stored form
+    gain_min: float = 0.0  # the part of the old packs' bytes that the new pack must save
+
+
+class DeltaSearch:
+    """Writes the trees and blobs of a merge, lineage by lineage."""
+
+    def __init__(self, merger: Merger, packs: MergedPacks, options: SearchOptions) -> None:
+        self.is_out_of_time = False
+        self._merger = merger
+        self._packs = packs
+        self._searched = {pack for pack in packs.packs if searched_bytes(pack.path, pack.digest)}
+        self._bulk = self._searched | set(filter(self._is_bulk, packs.packs))
+        self._by_sketch: dict[int, bytes] = {}
+        self._walk = VersionWalk(packs)
+        largest = packs.largest_first[0]
+        done = largest if largest in self._searched else None
+        self._share_s = options.cpu_s_max / 3  # each for the walk, the trees and the blobs
+        self._deadline_s = time.thread_time() + self._share_s
+        self._walk.run(options.head, done, self._must_stop)
+
+    def write(self, kind: int) -> None:
+        """Writes objects of one type. Those of the first commit come first, and lie together."""
+        lineages = self._walk.lineages.pop(kind, [])
+        if lineages:
+            self._deadline_s = max(self._deadline_s, time.thread_time()) + self._share_s
+        for lineage in lineages[: self._walk.tip_count.get(kind, 0)]:
+            if self._must_stop():
+                return
+            self._write(kind, lineage[0], [])
+        for lineage in lineages:
+            by_size: list[tuple[int, bytes]] = []  # its written versions
+            for version in self._with_roots(lineage):
+                if self._must_stop():
+                    return
+                self._write(kind, version, by_size)
+                if version.oid in self._merger.numbers:
+                    insort(by_size, (self._packs.object_size(version.oid), version.oid))
+            if kind == BLOB and len(lineage) > 1:  # the file may have had another path before
+                self._remember(lineage[-1].oid, self._sketch(lineage[-1].oid))
+
+    def _with_roots(self, lineage: list[Version]) -> Iterator[Version]:
+        """Adds the whole objects that stored deltas rest on, if the walk did not reach them. One
+        example is the base that a thin pack was completed with."""
+        for version in lineage:
+            yield version
+            oid = version.oid
+            pack, offset = self._packs.delta_of(oid) or self._packs.located(oid)
+            for _ in range(STORED_DEPTH_MAX):
+                base = base_of(pack, offset, pack.header(offset))
+                if base is None or base in self._walk.lineage_of:
+                    break
+                pack, offset = self._packs.located(base)
+                if pack.whole_type(offset):
+                    yield Version(base, oid)
+
+    def _write(self, kind: int, version: Version, by_size: list[tuple[int, bytes]]) -> None:
+        merger, oid = self._merger, version.oid
+        if oid in merger.numbers:
+            return
+        pack, offset = self._packs.located(oid)
+        header, size = pack.header(offset), self._packs.size_at(pack, offset)
+        if not _OBJECT_BYTES_MIN <= size <= DELTA_OBJECT_BYTES_MAX:
+            return
+        base = base_of(pack, offset, header)
+        if base is not None and (header.size < size / 2 or pack in self._searched):
+            if base in merger.numbers:
+                merger.copy(oid, pack, offset, pack.end_of(offset))
+                return
+            if pack in self._bulk:  # it is copied later, when its base has had its turn
+                return
+        sketch = self._sketch(oid) if kind == BLOB and not by_size else []
+        bases = self._similar(sketch) if sketch else self._nearest(version, size, by_size)
+        if pack in self._searched:  # these pairs were tried before
+            bases = [one for one in bases if pack.find(one) is None]
+        depth_max = _JOINT_DEPTH_MAX if pack in self._bulk else CHAIN_DEPTH_MAX
+        if bases and merger.write_delta(oid, bases, depth_max):
+            return
+        merger.write_whole(oid)
+        self._remember(oid, sketch)
+
+    def _nearest(
+        self, version: Version, size: int, by_size: list[tuple[int, bytes]]
+    ) -> list[bytes]:
+        """Returns the written versions that are nearest in history and in size."""
+        place = bisect_left(by_size, (size,))
+        found = [
+            version.neighbour,
+            *(oid for _, oid in by_size[max(0, place - 1) : place + 1][::-1]),
+        ]
+        return [oid for oid in dict.fromkeys(found) if oid and oid in self._merger.numbers]
+
+    def _sketch(self, oid: bytes) -> list[int]:
+        """Returns a few hashes of a file's pieces, which a similar file shares (MinHash)."""
+        if not _SKETCHED_BYTES_MIN <= self._packs.object_size(oid) <= DELTA_OBJECT_BYTES_MAX:
+            return []
+        content = self._packs.get(oid)[1]
+        pieces = content[:_SKETCHED_BYTES_MAX].translate(_PIECE_ENDS).split(b"\n")
+        hashes = {zlib.crc32(piece) for piece in pieces if len(piece) > 8}
+        return [*nsmallest(_SKETCH_KEYS, hashes), *map(zlib.crc32, (content[:64], content[-64:]))]
+
+    def _similar(self, sketch: list[int]) -> list[bytes]:
+        found = Counter(self._by_sketch[key] for key in sketch if key in self._by_sketch)
+        return [oid for oid, _ in found.most_common(2)]
+
+    def _remember(self, oid: bytes, sketch: list[int]) -> None:
+        if oid in self._merger.numbers and len(self._by_sketch) < _SKETCH_KEYS_KEPT:
+            self._by_sketch |= dict.fromkeys(sketch, oid)
+
+    def _is_bulk(self, pack: PackFile) -> bool:
+        """Tells whether a long history was packed in one go, which gives better deltas than ours.
+        Such a pack begins with all its commits."""
+        types = entry_types(self._packs, pack)
+        return _BULK_COMMITS_MIN <= types.count(COMMIT) == types.rfind(COMMIT) + 1
+
+    def _must_stop(self) -> bool:
+        is_late = time.thread_time() > self._deadline_s
+        self.is_out_of_time |= is_late
+        return is_late

@@ -1,0 +1,160 @@
+"""A merge makes the missing deltas: packs get about as small as git's, and git reads them."""
+
+import random
+from unittest import mock
+
+import pytest
+from support.repositories.contents import SHAPES
+from support.repositories.merging import ids, merge, nothing, pushed_in_steps, switch
+from support.repositories.packing import PackStore, PackWriter, commit, git_bytes, object_id, tree
+
+from quorepo.storage.git.deltas import make_delta
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
+from quorepo.storage.upkeep import delta_search, merger
+from quorepo.storage.upkeep.delta_search import SearchOptions
+from quorepo.storage.upkeep.replacement import NewPack, check_replacement
+from quorepo.storage.upkeep.search_marks import searched_bytes
+from quorepo.storage.upkeep.upkeep_jobs import Consolidate
+from quorepo.storage.workers.jobs import JobContext
+
+SIZE = 40_000
+
+
+class History:
+    """One file in a store that gets a pack for each commit."""
+
+    def __init__(self, folder, shape="binary"):
+        self.store, self.head, self._chance = PackStore(folder), None, random.Random(1)
+        self.fresh = lambda size: SHAPES[shape](self._chance, size)
+        self.content = self.fresh(SIZE)
+
+    def edit(self, count=1, name=b"file", thin=False):
+        for _ in range(count):
+            before, writer = self.content, PackWriter()
+            for place in self._chance.sample(range(SIZE), 3):
+                self.content = self.content[:place] + self.fresh(12) + self.content[place + 5 :]
+            if thin and self.head:
+                writer.ref_delta(object_id(BLOB, before), make_delta(before, self.content))
+            else:
+                writer.whole(BLOB, self.content)
+            root = tree(("100644", name, object_id(BLOB, self.content)))
+            made = commit(object_id(TREE, root), [self.head] if self.head else [])
+            writer.whole(TREE, root)
+            writer.whole(COMMIT, made)
+            self.store.add(writer.finish())
+            self.head = object_id(COMMIT, made)
+
+    def git_bytes(self):
+        options = "--revs", "--stdout", "--no-reuse-delta", "--delta-base-offset"
+        head = self.head.hex().encode() + b"\n"
+        return len(git_bytes("pack-objects", *options, cwd=self.store.path, stdin=head))
+
+
+def consolidate(store, old=None, **options):
+    """Builds, checks and switches, as the nodes do."""
+    old = list(old or store.digests)
+    job = Consolidate(frozenset(old), store.layout.new_upload(), SearchOptions(**options))
+    made = job.run(JobContext(store.description()))
+    if made and made.digest not in old:
+        place = store.layout, store.repository_id, store.object_format
+        new = [NewPack(made.digest, made.index_digest)]
+        check_replacement(*place, old, new, StorageLimits(), nothing)
+        switch(store, made, old)
+    return made
+
+
+def depths(store):
+    (pack,) = store.packs.packs
+    found = {}
+    for offset, _, oid in pack.iter_entries():
+        base = pack.header(offset).base_offset
+        found[oid] = found[pack.oid_at(base)] + 1 if base else 0
+    return found
+
+
+@pytest.mark.parametrize("thin", [False, True])
+@pytest.mark.parametrize("shape", ["lines", "minified", "binary"])
+def test_a_file_that_changes_and_moves_costs_what_it_costs_with_git(tmp_path, shape, thin):
+    history = History(tmp_path, shape)
+    for number, name in enumerate([b"app.1f3a.js", b"app.77c0.js", b"other"]):
+        history.edit(8, name, thin)
+        consolidate(history.store, history.store.digests[number:], head=history.head)
+    made = consolidate(history.store, head=history.head)
+    assert made.pack_bytes < 1.25 * history.git_bytes()
+    assert depths(history.store)[object_id(BLOB, history.content)] == 0
+    history.store.fsck(history.head)
+
+
+def test_a_long_history_needs_one_whole_copy_and_bounded_chains(tmp_path):
+    history = History(tmp_path)
+    for _ in range(3):
+        history.edit(60)
+        consolidate(history.store, head=history.head)
+    found, packs = depths(history.store), history.store.packs
+    assert merger.CHAIN_DEPTH_MAX <= max(found.values()) <= merger.STORED_DEPTH_MAX
+    whole = [oid for oid in found if not found[oid] and packs.object_type(oid) == BLOB]
+    assert whole == [object_id(BLOB, history.content)]
+
+
+def test_the_default_branch_is_whole_also_after_it_took_a_branch(tmp_path):
+    history = History(tmp_path)
+    for _ in range(3):
+        history.edit(2)
+        head, content = history.head, history.content
+        history.edit(2)
+        assert consolidate(history.store, head=head).pack_bytes < 1.2 * SIZE
+        assert depths(history.store)[object_id(BLOB, content)] == 0
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_any_parts_of_any_history_keep_their_objects(tmp_path, seed):
+    store, _ = pushed_in_steps(tmp_path, seed, 15, list(ObjectFormat)[seed % 2])
+    expected, chance = ids(store.packs), random.Random(seed)
+    while len(store.digests) > 1:
+        old = chance.sample(store.digests, min(4, len(store.digests)))
+        consolidate(store, old, head=chance.choice(sorted(expected)))
+        assert ids(store.packs) == expected
+    store.fsck()
+
+
+def test_a_single_pack_shrinks_once(tmp_path):
+    history = History(tmp_path)
+    history.edit(10)
+    switch(history.store, merge(history.store), list(history.store.digests))
+    assert history.store.packs.packs[0].pack_bytes > 10 * SIZE
+    assert consolidate(history.store, gain_min=0.1).pack_bytes < 1.2 * SIZE
+    assert consolidate(history.store, gain_min=0.1) is None
+
+
+def test_a_small_gain_leaves_the_pack_and_hopeless_objects_are_tried_once(tmp_path):
+    history = History(tmp_path)
+    store = history.store
+    for _ in range(10):
+        history.content = history.fresh(SIZE)
+        history.edit()
+    switch(store, merge(store), list(store.digests))
+    with mock.patch.object(merger, "make_delta", wraps=make_delta) as tries:
+        assert consolidate(store, gain_min=0.1) is None
+        assert (tries.call_count >= 9, store.quarantined()) == (True, set())
+        tries.reset_mock()
+        history.edit()
+        consolidate(store, head=history.head)
+    assert tries.call_count == 1
+
+
+@pytest.mark.parametrize("lack", ["time", "memory", "size"])
+def test_the_deltas_of_clients_stay_where_no_new_ones_are_made(tmp_path, monkeypatch, lack):
+    history = History(tmp_path)
+    history.edit(10, thin=True)
+    if lack == "memory":
+        monkeypatch.setattr(merger, "make_delta", mock.Mock(side_effect=MemoryError))
+    if lack == "size":
+        monkeypatch.setattr(delta_search, "DELTA_OBJECT_BYTES_MAX", 1000)
+    history.store.digests.reverse()  # the whole copies come first
+    made = consolidate(history.store, cpu_s_max=-1 if lack == "time" else 300)
+    assert made.pack_bytes < 1.2 * SIZE
+    assert depths(history.store)[object_id(BLOB, history.content)] == 9
+    (pack,) = history.store.packs.packs
+    assert bool(searched_bytes(pack.path, pack.digest)) == (lack == "size")
