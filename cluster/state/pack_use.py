@@ -20,12 +20,28 @@ def pack_use_of(connection: sqlite3.Connection, repository_ids: Sequence[str]) -
     return _pack_use(connection, among, json.dumps(repository_ids), len(repository_ids))
 
 
+def shared_packs(connection: sqlite3.Connection, repository_id: str) -> set[bytes]:
+    """Returns the repository's packs that another living repository has too.
+
+    A pack of 100 deleted repositories counts as well, which bounds the search.
+    """
+    rows = connection.execute(
+        "SELECT digest FROM packs AS own WHERE repository_id = :id AND ("
+        " SELECT count(*) = 100 OR max(deleted_ms IS NULL) FROM ("
+        "  SELECT deleted_ms FROM packs JOIN repositories USING (repository_id)"
+        "  WHERE digest = own.digest AND repository_id != :id LIMIT 100))",
+        {"id": repository_id},
+    )
+    return {digest for (digest,) in rows}
+
+
 def _pack_use(
     connection: sqlite3.Connection, condition: str, value: str, limit: int
 ) -> list[PackUse]:
     rows = connection.execute(
-        "SELECT repository_id, count(*), sum(pack_bytes),"  # noqa: S608
-        " sum(max(0, pack_bytes - thin_bytes - 32)), counter, min(arrived_ms) FROM packs"
+        "SELECT repository_id, sum(added_counter > 0), sum((added_counter > 0) * pack_bytes),"  # noqa: S608
+        " sum((added_counter > 0) * max(0, pack_bytes - thin_bytes - 32)), counter,"
+        " min(arrived_ms), sum(added_counter = 0) FROM packs"
         " JOIN repositories USING (repository_id)"
         f" WHERE {condition} AND deleted_ms IS NULL"
         " GROUP BY repository_id ORDER BY repository_id LIMIT ?",

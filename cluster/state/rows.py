@@ -26,19 +26,20 @@ class PackRow(NamedTuple):
     object_count: int
     thin_bytes: int  # where the part that travelled from the client ends
     thin_object_count: int
-    added_counter: int  # revision counter of the transaction that added it
+    added_counter: int  # revision counter of the transaction that added it; 0: the fork
     arrived_ms: int = 0  # log time at which its youngest object was pushed
 
 
 class PackUse(NamedTuple):
-    """The number and the total size of a repository's packs."""
+    """The number and size of a repository's packs, without those that a fork inherited."""
 
     repository_id: str
     pack_count: int
     pack_bytes: int
     repeated_bytes: int  # of objects that are in another pack too: bases of completed thin packs
     counter: int  # of the repository's revision
-    oldest_ms: int  # log time at which the oldest pack arrived
+    oldest_ms: int  # log time at which the oldest pack arrived, inherited or not
+    inherited_count: int
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -397,7 +397,7 @@ class EdgeMetrics:
     def _declare_upkeep(self) -> None:
         self.upkeep_runs = self._counter(
             "quorepo_upkeep_runs",
-            "Consolidations and prunes by result: done, nothing (to do), failed.",
+            "Consolidations, repacks and prunes by result: done, nothing (to do), failed.",
             "kind",
             "result",
         )

@@ -150,6 +150,7 @@ from quorepo.rpc.edge.upkeep.expiry import Expiry
 from quorepo.rpc.edge.upkeep.history_cuts import HistoryCuts
 from quorepo.rpc.edge.upkeep.pack_switch import PackSwitch
 from quorepo.rpc.edge.upkeep.pruning import Pruning
+from quorepo.rpc.edge.upkeep.repacks import Repacks
 from quorepo.rpc.edge.web.cluster_page import ClusterPage
 from quorepo.rpc.edge.web.downloads import Downloads
 from quorepo.rpc.edge.web.file_pages import FilePages
@@ -470,9 +471,10 @@ class Edge:
             self.core, self.disk, self.pack_switch, self.reads, self.entry_limit, self.clock,
             self.metrics, config.storage,
         )
+        repacks = Repacks(self.pack_switch, self.states, self.disk, config.storage)
         self.upkeep = Upkeep(
-            self.core, self.pack_switch, self.pruning, self.reads, self.origins, self.clock,
-            self.stopping, self.metrics, config.node, config.storage,
+            self.core, self.pack_switch, self.pruning, repacks, self.reads, self.origins,
+            self.clock, self.stopping, self.metrics, config.node, config.storage,
         )
         self.derivation = Derivation(self.reads, self.metrics, config.limits)
         self.expiry = Expiry(

@@ -23,6 +23,9 @@ _FACTOR: Final = 2
 _AGES: Final = 4
 # Each pack takes 34 bytes of the command, two descriptors in a worker, and two renames in apply.
 RUN_PACKS_MAX: Final = 1000
+REPACK_BYTES_MIN: Final = 512 * 1024
+# Times storage.packs_max. Without a bound, each fork of a fork would add to the packs.
+INHERITED_FACTOR: Final = 2
 
 
 class PackSize(NamedTuple):
@@ -32,6 +35,8 @@ class PackSize(NamedTuple):
     object_count: int
     pack_bytes: int
     arrived_ms: int = 0  # log time at which its youngest object was pushed
+    is_inherited: bool = False  # a fork got it from its source
+    is_shared: bool = False  # another repository has it too
 
 
 Choose = Callable[[Sequence[PackSize]], Sequence[PackSize]]
@@ -93,7 +98,7 @@ def within(packs: Sequence[PackSize], bound: Bound, choose: Choose) -> list[Pack
 
     Otherwise `choose` sees only the packs of up to half the bound, and the run takes the smallest
     of its choice. A larger pack might never find a partner of its size, and every run would copy
-    it again with a few small packs.
+    it again with a few small packs. `keeping_shared` applies too.
     """
     wanted = choose(packs)
     if not bound.holds(wanted):
@@ -106,12 +111,42 @@ def within(packs: Sequence[PackSize], bound: Bound, choose: Choose) -> list[Pack
         if total_bytes > bound.pack_bytes or objects > bound.object_count:
             break
         chosen.append(pack)
+    chosen = keeping_shared(chosen)
     return chosen if len(chosen) > 1 else []
+
+
+def own_packs(packs: Sequence[PackSize], packs_max: int) -> list[PackSize]:
+    """Leaves out the packs that a fork inherited; of very many, the largest."""
+    inherited = sorted((pack for pack in packs if pack.is_inherited), key=_by_bytes)
+    kept = set(inherited[-INHERITED_FACTOR * packs_max :])
+    return [pack for pack in packs if pack not in kept]
+
+
+def keeping_shared(packs: Sequence[PackSize]) -> list[PackSize]:
+    """Leaves out each shared pack that has over half of a run's bytes or objects.
+
+    Forks keep the packs that their source replaces. So the source copies an object only into a pack
+    of twice the size, which bounds the copies by a logarithm, however many forks there are.
+    """
+    chosen = list(packs)
+    while True:
+        half = Bound(
+            sum(pack.pack_bytes for pack in chosen) // _FACTOR,
+            sum(pack.object_count for pack in chosen) // _FACTOR,
+        )
+        small = [pack for pack in chosen if not pack.is_shared or half.holds([pack])]
+        if len(small) == len(chosen):
+            return chosen
+        chosen = small
+
+
+def _by_bytes(pack: PackSize) -> tuple[int, bytes]:
+    return pack.pack_bytes, pack.digest
 
 
 def smallest(packs: Sequence[PackSize]) -> list[PackSize]:
     """The smallest packs, as many as one run takes."""
-    return sorted(packs, key=lambda pack: (pack.pack_bytes, pack.digest))[:RUN_PACKS_MAX]
+    return sorted(packs, key=_by_bytes)[:RUN_PACKS_MAX]
 
 
 def of_one_age(packs: Sequence[PackSize], log_time_ms: int, grace_ms: int) -> list[list[PackSize]]:

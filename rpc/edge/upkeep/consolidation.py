@@ -7,10 +7,10 @@ Owns what is merged when, the order of the steps and the retries:
     copy      to every replica that can be reached; each checks it before it acknowledges it
     switch    ReplacePacks; refused when the packs changed meanwhile, and then all over
 
-Three jobs start the automatic runs (rpc/edge/DESIGN.md, "How many packs a repository has"): short
+Four jobs start the automatic runs (rpc/edge/DESIGN.md, "How many packs a repository has"): short
 merges of repositories that have just got too many packs, the long merges that those leave over,
-and the regular search. The search also starts prunes, which pruning.py carries out. An evicted
-repository is left alone, unless it has too many packs.
+repacks, and the regular search. The search also starts prunes, which pruning.py carries out. An
+evicted repository is left alone, unless it has too many packs.
 
 The node that was asked builds; the automatic runs are those of the node that leads the storage
 group, so that normally one node does them. Nothing depends on that: two nodes that consolidate one
@@ -43,11 +43,13 @@ from quorepo.rpc.edge.request.origin import Clock, Origin, Origins
 from quorepo.rpc.edge.upkeep.due_repositories import PACKS_MIN, DueRepositories
 from quorepo.rpc.edge.upkeep.pack_switch import Outcome, PackSwitch, Progress, silent
 from quorepo.rpc.edge.upkeep.pruning import Pruning
+from quorepo.rpc.edge.upkeep.repacks import Repacks
 from quorepo.rpc.edge.writes.repository_paths import object_format_message
 from quorepo.rpc.edge.writes.verification import pack_addition
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import describe
+from quorepo.storage.upkeep.delta_search import SearchOptions
 from quorepo.storage.upkeep.upkeep_jobs import Consolidate
 from quorepo.storage.upkeep.upkeep_plan import (
     SHORT,
@@ -55,7 +57,9 @@ from quorepo.storage.upkeep.upkeep_plan import (
     Choose,
     PackSize,
     geometric,
+    keeping_shared,
     of_one_age,
+    own_packs,
     smallest,
     sparing,
     within,
@@ -69,9 +73,11 @@ _LOOKS = 60  # at the changes, between two searches
 _LOOK_INTERVAL_S_MIN = 0.05
 _SHORT_MERGES_MAX = 8  # at a time; they mostly wait for the replicas
 _FAILURE_PAUSE_S_MAX = 3600.0
+_SHORT_SEARCH_S_MAX = 3.0  # for deltas; the short merges of other repositories wait meanwhile
+_GAIN_MIN = 0.1  # a new pack costs each replica a check, and the tier and the backup an upload
 
-_Kind = Literal["short", "long", "prune"]
-_FAILURE_PAUSES_S: dict[_Kind, float] = {"short": 1.0, "long": 30.0, "prune": 30.0}
+_Kind = Literal["short", "long", "repack", "prune"]
+_FAILURE_PAUSES_S: dict[_Kind, float] = {"short": 1.0, "long": 30.0, "repack": 30.0, "prune": 30.0}
 
 
 class Upkeep:
@@ -82,6 +88,7 @@ class Upkeep:
         core: Core,
         pack_switch: PackSwitch,
         pruning: Pruning,
+        repacks: Repacks,
         reads: Reads,
         origins: Origins,
         clock: Clock,
@@ -93,6 +100,7 @@ class Upkeep:
         self._core = core
         self._pack_switch = pack_switch
         self._pruning = pruning
+        self._repacks = repacks
         self._reads = reads
         self._origins = origins
         self._clock = clock
@@ -125,16 +133,17 @@ class Upkeep:
     ) -> Outcome:
         """Merges all packs of a repository into one; `incremental`: only the small ones of them.
 
+        A single pack is replaced if deltas make it a tenth smaller.
+
         Raises:
             NotFound, Unavailable, OutcomeUnknown, StorageFull, DamagedPack
             Rejected: a replica refuses the new pack; a bug, or a damaged disk. Nothing changed.
         """
-        choose: Choose = geometric if incremental else list
         is_partial = False
 
         def step(packs: Sequence[PackSize]) -> Sequence[PackSize]:
             nonlocal is_partial
-            wanted = choose(packs)
+            wanted = keeping_shared(geometric(self._own(packs))) if incremental else packs
             chosen = smallest(wanted)
             is_partial = len(chosen) < len(wanted)
             return chosen
@@ -180,11 +189,15 @@ class Upkeep:
         if not self._storage_config.consolidate:
             return [search]
         start, close = self._start_short_merges, self._cancel_short_merges
+        pause_s = self._repacks.pause_s
         return [
             search,
             BackgroundJob("short merges", start, look_s, stops_first=True, close=close),
             BackgroundJob(
                 "long merges", self._merge_long, look_s, stops_first=True, hangs_after_s=math.inf
+            ),
+            BackgroundJob(
+                "repacks", self._repack_next, pause_s, stops_first=True, hangs_after_s=math.inf
             ),
         ]
 
@@ -222,7 +235,8 @@ class Upkeep:
             plan = await self._plan(self._sparing, _SHORT_MERGES_MAX)
 
             def choose(packs: Sequence[PackSize]) -> Sequence[PackSize]:
-                free = [pack for pack in packs if pack.digest not in self._pack_switch.taken]
+                taken = self._pack_switch.taken
+                free = [pack for pack in self._own(packs) if pack.digest not in taken]
                 if len(free) <= packs_max:
                     return []
                 chosen = plan(free, self._bound)
@@ -232,7 +246,7 @@ class Upkeep:
                 # A repository of many large packs must not get a merge for every push.
                 return chosen if len(chosen) >= min(PACKS_MIN, packs_max) else []
 
-            await self._repeat(path, origin, choose, silent, is_short=True)
+            await self._repeat(path, origin, choose, silent, "short")
 
         await self._look_after(repository_id, "short", merge)
 
@@ -243,7 +257,7 @@ class Upkeep:
             plan = await self._plan(self._sparing)
 
             def choose(packs: Sequence[PackSize]) -> Sequence[PackSize]:
-                chosen = plan(packs, self._bound)
+                chosen = plan(self._own(packs), self._bound)
                 return [] if SHORT.holds(chosen) else chosen
 
             await self._repeat(path, origin, choose, silent)
@@ -254,13 +268,38 @@ class Upkeep:
             if await self._leads():
                 await self._look_after(repository_id, "long", merge)
 
+    async def _repack_next(self) -> None:
+        """Runs the first repack that is due."""
+        waiting = self._due.to_repack
+        if waiting and not await self._leads():
+            waiting.clear()
+        for repository_id in list(waiting):
+            has_turn = waiting.pop(repository_id)
+            if await self._repacks.due(repository_id, has_turn=has_turn):
+                repack = functools.partial(self._repack, repository_id, has_turn)
+                with self._repacks.timed():
+                    await self._look_after(repository_id, "repack", repack)
+                return
+
+    async def _repack(self, repository_id: str, has_turn: bool, path: str, origin: Origin) -> None:
+        async with self._pack_switch.turn(path):  # a short merge may be replacing some packs
+            due = set(await self._repacks.due(repository_id, has_turn=has_turn))
+
+        def choose(packs: Sequence[PackSize]) -> Sequence[PackSize]:
+            return list(due) if due.issubset(packs) else []
+
+        await self._repeat(path, origin, choose, silent, "repack")
+
+    def _own(self, packs: Sequence[PackSize]) -> list[PackSize]:
+        return own_packs(packs, self._storage_config.packs_max)
+
     async def _search(self) -> None:
         """Prunes what is due in the next part of the round, and merges all that is still due."""
         settings, due = self._storage_config, self._due
         await due.count_again(due.to_merge)
         if not (settings.consolidate or settings.prune) or not await self._leads():
             return
-        async for use in due.search(self._pruning.forget):
+        async for use in due.search(self._pruning.forget, self._clock.now_ms() / 1000):
             if self._stopping.is_set():
                 return
             if not self._pruning.is_due(use, self._leads_since_s or 0.0):
@@ -286,7 +325,8 @@ class Upkeep:
         plan = await self._plan(self._sparing if is_crowded else list)
 
         def choose(packs: Sequence[PackSize]) -> Sequence[PackSize]:
-            return plan(packs, self._bound) if len(packs) >= packs_min else []
+            own = self._own(packs)
+            return plan(own, self._bound) if len(own) >= packs_min else []
 
         await self._repeat(path, origin, choose, silent)
 
@@ -351,15 +391,15 @@ class Upkeep:
         origin: Origin,
         choose: Choose,
         progress: Progress,
-        *,
-        is_short: bool = False,
+        kind: _Kind = "long",
     ) -> Outcome:
         """Runs attempts until one is not overtaken by another change of the packs."""
-        with self._pack_switch.counted("consolidate", path) as run:
+        with self._pack_switch.counted(
+            "repack" if kind == "repack" else "consolidate", path
+        ) as run:
             for number in range(_ATTEMPTS_MAX):
                 try:
-                    attempt = self._short_attempt if is_short else self._long_attempt
-                    run.outcome = await attempt(path, origin, choose, progress)
+                    run.outcome = await self._attempt(path, origin, choose, progress, kind)
                     return run.outcome
                 except PacksChanged as error:
                     log.info("packs changed during consolidation", extra=fields(error=str(error)))
@@ -369,22 +409,25 @@ class Upkeep:
                 "the packs change faster than they are merged", next_step="try again later"
             )
 
-    async def _short_attempt(
-        self, path: str, origin: Origin, choose: Choose, progress: Progress
+    async def _attempt(
+        self, path: str, origin: Origin, choose: Choose, progress: Progress, kind: _Kind
     ) -> Outcome:
-        async with self._pack_switch.turn(path):
-            view = await self._reads.open(path)
-            return await self._merge(view, _chosen(view, choose), origin, progress, is_short=True)
-
-    async def _long_attempt(
-        self, path: str, origin: Origin, choose: Choose, progress: Progress
-    ) -> Outcome:
+        if kind == "short":
+            async with self._pack_switch.turn(path):
+                view, chosen = await self._chosen(path, choose)
+                return await self._merge(view, chosen, origin, progress, kind)
         async with self._pack_switch.long_run():
             async with self._pack_switch.turn(path):
-                view = await self._reads.open(path)
-                chosen = _chosen(view, choose)
+                view, chosen = await self._chosen(path, choose)
                 self._pack_switch.taken.update(pack.digest for pack in chosen)
-            return await self._merge(view, chosen, origin, progress, is_short=False)
+            return await self._merge(view, chosen, origin, progress, kind)
+
+    async def _chosen(self, path: str, choose: Choose) -> tuple[RepositoryView, list[PackRow]]:
+        """Returns the newest revision, and its packs to merge in the order in which they came."""
+        view = await self._reads.open(path)
+        packs = await self._pack_switch.sizes(view.repository_id, view.pack_rows)
+        digests = {pack.digest for pack in choose(packs)}
+        return view, [row for row in view.pack_rows if row.digest in digests]
 
     async def _merge(
         self,
@@ -392,18 +435,22 @@ class Upkeep:
         chosen: Sequence[PackRow],
         origin: Origin,
         progress: Progress,
-        *,
-        is_short: bool,
+        kind: _Kind,
     ) -> Outcome:
-        if len(chosen) < 2:
+        if not chosen:
             return _unchanged(view)
+        options = SearchOptions(
+            head=view.resolve(b"HEAD"),
+            cpu_s_max=_SHORT_SEARCH_S_MAX if kind == "short" else self._pack_switch.search_s_max,
+            gain_min=_GAIN_MIN if kind == "repack" or len(chosen) == 1 else 0.0,
+        )
         digests = [pack.digest for pack in chosen]
         result = await self._pack_switch.build(
-            Consolidate(frozenset(digests), view.layout.new_upload()),
+            Consolidate(frozenset(digests), view.layout.new_upload(), options),
             describe(view.layout, view.repository_id, digests, view.object_format),
             sum(pack.pack_bytes for pack in chosen),
             progress,
-            is_short=is_short,
+            is_short=kind == "short",
         )
         if result is None:
             return _unchanged(view)
@@ -423,16 +470,6 @@ class Upkeep:
         return self._pack_switch.switched(
             command, applied, view.pack_rows, digests, result, repeated
         )
-
-
-def _chosen(view: RepositoryView, choose: Choose) -> list[PackRow]:
-    """The packs to merge, in the order in which they came."""
-    digests = {pack.digest for pack in choose([_size(row) for row in view.pack_rows])}
-    return [row for row in view.pack_rows if row.digest in digests]
-
-
-def _size(row: PackRow) -> PackSize:
-    return PackSize(row.digest, row.object_count, row.pack_bytes, row.arrived_ms)
 
 
 def _unchanged(view: RepositoryView) -> Outcome:

@@ -19,6 +19,7 @@ from quorepo.cluster.state.pack_use import pack_use_after, pack_use_of
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackUse
 from quorepo.rpc.config.sections import StorageSection
+from quorepo.storage.upkeep.upkeep_plan import INHERITED_FACTOR, REPACK_BYTES_MIN, turn_of
 
 # Fewer packs are not worth a run for their repeated objects, nor a run between two searches.
 PACKS_MIN: Final = 8
@@ -33,19 +34,26 @@ class DueRepositories:
         self._storage = storage
         self._storage_config = storage_config
         self.to_merge: dict[str, PackUse] = {}  # by repository id
+        # The repositories that a repack may shrink, the first found first. True: it has its turn.
+        self.to_repack: dict[str, bool] = {}
+        self._turns_s = math.inf, math.inf  # the Unix times between which this round's turns began
         self._followed_index: int | None = None  # log index
         self._after = ""  # the repository id that the round has come to
         self._seen: set[str] = set()  # in this round
         self._searched_max: float = math.inf  # the first round is one search
 
     def is_crowded(self, use: PackUse) -> bool:
-        return use.pack_count > self._storage_config.packs_max
+        return self._surplus(use) > 0
+
+    def _surplus(self, use: PackUse) -> int:
+        packs_max = self._storage_config.packs_max
+        inherited = max(0, use.inherited_count - INHERITED_FACTOR * packs_max)
+        return max(0, use.pack_count + inherited - packs_max)
 
     @property
     def surplus_packs(self) -> int:
         """The packs beyond storage.packs_max, in all repositories that are known to have any."""
-        packs_max = self._storage_config.packs_max
-        return sum(max(0, use.pack_count - packs_max) for use in self.to_merge.values())
+        return sum(map(self._surplus, self.to_merge.values()))
 
     async def changed(self) -> set[str]:
         """The ids of the repositories that changed since the last call; updates `to_merge`."""
@@ -72,21 +80,29 @@ class DueRepositories:
                 self.to_merge.pop(repository_id, None)
             for use in uses:
                 self._note(use)
+                if use.pack_count >= PACKS_MIN and self._may_repack(use):
+                    self.to_repack.setdefault(use.repository_id, False)
 
-    async def search(self, forget: Callable[[Container[str]], None]) -> AsyncIterator[PackUse]:
+    async def search(
+        self, forget: Callable[[Container[str]], None], now_s: float
+    ) -> AsyncIterator[PackUse]:
         """The next repositories of the round that have a pack old enough for a prune; updates
-        `to_merge`. When the round ends, `forget` gets the ids that still exist.
+        `to_merge` and `to_repack`. When the round ends, `forget` gets the ids that still exist.
 
         A search takes so many repositories that a round lasts half of storage.prune_interval_s at
         most.
         """
         searched = 0
+        if not self._after:
+            self._turns_s = min(self._turns_s[1], now_s), now_s
         log_time_ms = await asyncio.to_thread(self._storage.log_time_ms)
         old_ms = log_time_ms - 1000 * self._storage_config.prune_grace_s
         while searched < self._searched_max:
             page = await self._read(lambda state: pack_use_after(state, self._after, _PAGE))
             for use in page:
                 self._note(use)
+                if self._may_repack(use) and self._has_turn(use):
+                    self.to_repack[use.repository_id] = True
             for use in page:
                 self._seen.add(use.repository_id)
                 self._after = use.repository_id
@@ -103,6 +119,16 @@ class DueRepositories:
 
     async def _read(self, lookup: Callable[[Connection], list[PackUse]]) -> list[PackUse]:
         return await asyncio.to_thread(self._storage.read, lookup)
+
+    def _may_repack(self, use: PackUse) -> bool:
+        return self._storage_config.consolidate and use.pack_bytes >= REPACK_BYTES_MIN
+
+    def _has_turn(self, use: PackUse) -> bool:
+        """Tells whether this round has the repository's turn. Turns are spread over the interval,
+        so that neither an upgrade nor a new leader starts with all repositories."""
+        interval_s = self._storage_config.prune_interval_s
+        first, last = (turn_of(use.repository_id, time_s, interval_s) for time_s in self._turns_s)
+        return first < last and use.oldest_ms / 1000 < self._turns_s[1] - interval_s
 
     def _note(self, use: PackUse) -> None:
         settings = self._storage_config

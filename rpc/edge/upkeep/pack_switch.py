@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Itera
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
+from quorepo.cluster.state.pack_use import shared_packs
 from quorepo.cluster.state.rows import PackRow
 from quorepo.cluster.state.tier_lookups import tier_of
 from quorepo.cluster.tier.tier_config import TierSection
@@ -33,6 +34,7 @@ from quorepo.storage.disk.inventory import is_stored
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import PackSetDescription
+from quorepo.storage.upkeep.upkeep_plan import PackSize
 from quorepo.storage.verify.ingest import IngestResult
 from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.kept_worker import KeptWorker
@@ -105,6 +107,7 @@ class PackSwitch:
         self._metrics = metrics
         self._limits = limits
         self._tier = tier
+        self.search_s_max = limits.worker_timeout_s / 12  # of a long merge's search for deltas
         self.lock = asyncio.Lock()  # one long run at a time on a node
         self.taken: set[bytes] = set()  # the packs of that run
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -160,6 +163,18 @@ class PackSwitch:
             return all(is_stored(folder, repository_id, row.digest) for row in rows)
 
         return await asyncio.to_thread(look)
+
+    async def sizes(self, repository_id: str, rows: Sequence[PackRow]) -> list[PackSize]:
+        """Describes a repository's packs for the choice among them."""
+        reader = self._reads.states.reader(GROUP_STORAGE)
+        shared = await asyncio.to_thread(reader.read, lambda db: shared_packs(db, repository_id))
+        return [
+            PackSize(
+                row.digest, row.object_count, row.pack_bytes, row.arrived_ms,
+                is_inherited=not row.added_counter, is_shared=row.digest in shared,
+            )
+            for row in rows
+        ]  # fmt: skip
 
     async def backlog_room(self) -> int:
         """The bytes that an automatic run may rewrite. A new pack joins the tier's backlog, and

@@ -74,6 +74,7 @@ class _Wish:
     dead_part: float = 0.0  # of the repository's bytes; less is not worth a prune
     bytes_max: int = 0  # of the packs to rewrite; 0: no limit
     goes_unnamed: Callable[[bytes], bool] = lambda oid: False  # an LFS file without a pointer
+    is_automatic: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -92,7 +93,8 @@ class _Built:
 def _walk_key(job: Prune, digests: Sequence[bytes]) -> bytes:
     """Equal for two repositories in which the job finds the same dead bytes."""
     files = [file.oid for file in job.old_files]
-    lists = job.retain.tips, job.retain.recent, sorted(digests), sorted(job.old), files, job.unnamed
+    packs = sorted(digests), sorted(job.old), sorted(job.shared)
+    lists = job.retain.tips, job.retain.recent, *packs, files, job.unnamed
     return b"".join(hashlib.sha256(b"".join(ids)).digest() for ids in lists)
 
 
@@ -167,7 +169,10 @@ class Pruning:
         started_s = self._now_s()
         entry_limit = max(1, await self._pack_switch.backlog_room())
         wish = _Wish(
-            None, settings.dead_fraction_max, min(settings.consolidation_bytes_max, entry_limit)
+            None,
+            settings.dead_fraction_max,
+            min(settings.consolidation_bytes_max, entry_limit),
+            is_automatic=True,
         )
         await self._prune(path, origin, wish, silent)
         self._looked_s[use.repository_id] = started_s  # one that failed is tried again before
@@ -264,6 +269,7 @@ class Pruning:
             bytes_max=bytes_max,
             old_files=old_files,
             unnamed=unnamed,
+            shared=await self._shared(repository_id, old) if wish.is_automatic else frozenset(),
         )
         key = await asyncio.to_thread(_walk_key, job, digests)
         answer = Pruned(self._walked.pop(key, job.dead_bytes_min))
@@ -279,6 +285,11 @@ class Pruning:
         rows = [row for row in old if row.digest in answer.removed]
         now, later = answer.files[: self._files_max], answer.files[self._files_max :]
         return _Built(roots, before_ms, rows, answer.pack, answer.dropped, now, later)
+
+    async def _shared(self, repository_id: str, rows: Sequence[PackRow]) -> frozenset[bytes]:
+        """Returns the packs of which a prune would give each fork its own copy."""
+        sizes = await self._pack_switch.sizes(repository_id, rows)
+        return frozenset(pack.digest for pack in sizes if pack.is_inherited and pack.is_shared)
 
     def _tell(self, repository_id: str, answer: Pruned, all_bytes: int) -> None:
         self._metrics.upkeep_dead_bytes.inc(answer.dead_bytes)

@@ -187,3 +187,17 @@ def test_turns_of_repositories_are_spread() -> None:
     ]  # fmt: skip
     assert sum(due) == 2400
     assert max(due) < 200
+
+
+def test_a_fork_after_every_push_pins_few_copies_of_the_source() -> None:
+    packs, pinned = [PackSize(b"template", 100, 20_000_000, is_shared=True)], 0
+    for number in range(10_000):
+        packs.append(PackSize(b"p%d" % number, 3, 1000, is_shared=True))
+        if len(packs) > 50:
+            merged = within(packs, Bound(1 << 40), lambda packs: sparing(packs, 50))
+            size = sum(pack.pack_bytes for pack in merged)
+            pinned += size
+            packs = [pack for pack in packs if pack not in merged]
+            packs.append(PackSize(b"m%d" % number, sum(counts(merged)), size, is_shared=True))
+            assert len(packs) <= 30
+    assert pinned < 4 * 10_000 * 1000

@@ -1,0 +1,94 @@
+"""Decides which packs a repack merges, and when the next one may start.
+
+Each pack holds a whole copy of the files that it changes. A repack merges packs of one age,
+however few they are, so that those copies become deltas. Must not know how packs are merged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import time
+from collections.abc import Iterator, Sequence
+
+from quorepo.rpc.config.sections import StorageSection
+from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
+from quorepo.rpc.edge.upkeep.pack_switch import PackSwitch
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.upkeep.search_marks import searched_bytes
+from quorepo.storage.upkeep.upkeep_plan import (
+    REPACK_BYTES_MIN,
+    Bound,
+    PackSize,
+    keeping_shared,
+    of_one_age,
+    own_packs,
+    smallest,
+    within,
+)
+
+_GROWTH = 2  # so all repacks together read at most twice what was pushed
+_PAUSE_FACTOR, _PAUSE_S_MAX = 9, 3600.0  # repacks take a tenth of the time
+_LOOKS = 10  # in storage.consolidation_interval_s
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class Repacks:
+    """Chooses the packs of automatic repacks, and paces them."""
+
+    _pack_switch: PackSwitch
+    _states: States
+    _disk: DiskReserve
+    _settings: StorageSection
+    _pause_ends_s: float = 0.0  # by `time.monotonic`
+
+    def pause_s(self) -> float:
+        """Returns the time until the next look for a repack."""
+        look_s = self._settings.consolidation_interval_s / _LOOKS
+        return max(look_s, self._pause_ends_s - time.monotonic())
+
+    @contextlib.contextmanager
+    def timed(self) -> Iterator[None]:
+        """Sets the pause by the length of the run inside."""
+        began_s = time.monotonic()
+        try:
+            yield
+        finally:
+            now_s = time.monotonic()
+            self._pause_ends_s = now_s + min(_PAUSE_FACTOR * (now_s - began_s), _PAUSE_S_MAX)
+
+    async def due(self, repository_id: str, *, has_turn: bool) -> list[PackSize]:
+        """Returns the packs of an age whose bytes have doubled since its last search for deltas.
+
+        Without `has_turn`, the largest pack counts as searched. So the packs of an earlier release
+        or a first push wait for their repository's turn. Loads nothing.
+        """
+        reader, settings = self._states.reader(GROUP_STORAGE), self._settings
+        rows = await asyncio.to_thread(reader.packs, repository_id)
+        packs = own_packs(await self._pack_switch.sizes(repository_id, rows), settings.packs_max)
+        # The old packs stay on the disk for a while, and pushes must keep their room.
+        room = (self._disk.free_bytes() - 2 * self._disk.reserve_bytes) // 4
+        backlog_room = await self._pack_switch.backlog_room()
+        bound = Bound(min(settings.consolidation_bytes_max, room, backlog_room))
+
+        def choose() -> list[PackSize]:
+            for age in of_one_age(packs, reader.log_time_ms(), int(settings.prune_grace_s * 1000)):
+                chosen = within(age, bound, list) or keeping_shared(smallest(age))
+                if bound.holds(chosen) and self._has_grown(repository_id, chosen, has_turn):
+                    return chosen
+            return []
+
+        chosen = await asyncio.to_thread(choose)
+        return chosen if chosen and await self._pack_switch.is_here(repository_id) else []
+
+    def _has_grown(self, repository_id: str, packs: Sequence[PackSize], has_turn: bool) -> bool:
+        total = sum(pack.pack_bytes for pack in packs)
+        if total < REPACK_BYTES_MIN:
+            return False
+        layout = self._states.layout(GROUP_STORAGE)
+        paths = ((layout.pack_paths(repository_id, one.digest)[0], one.digest) for one in packs)
+        before = max(searched_bytes(path, digest) for path, digest in paths)
+        if not has_turn:
+            before = max(before, *(pack.pack_bytes for pack in packs))
+        return total >= _GROWTH * before

@@ -1,0 +1,181 @@
+"""Automatic maintenance keeps growing repositories small, and forks shared.
+
+The tests run each job's step themselves.
+"""
+
+import random
+import time
+from unittest import mock
+
+import pytest
+from support.git import clone
+from support.grpc_api import serving_api
+from support.load.operators import ADA
+
+from quorepo.rpc.edge.upkeep import consolidation
+from quorepo.storage.upkeep.delta_search import SearchOptions
+from quorepo.types import FileAction
+
+SIZE, PACKS_MAX, DAY_S = 200_000, 10, 86_400
+NOISE = random.Random(1).randbytes(SIZE)
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    storage = {"packs_max": PACKS_MAX, "prune": False, "prune_grace_s": 0.0}
+    with serving_api(tmp_path_factory.mktemp("node") / "data", storage=storage) as api:
+        yield api
+
+
+class Repositories:
+    def __init__(self, server, client):
+        self.server, self.client, self.upkeep = server, client, server.edge.upkeep
+        self.maintain()
+
+    def write(self, path, name, *contents, branch="main"):
+        if not self.client.repositories.exists(path):
+            self.client.repositories.create(path, default_branch="main")
+        for content in contents:
+            actions = [FileAction("write", name, content)]
+            self.client.operations.commit_files(path, branch, actions, message=path, author=ADA)
+
+    def edit(self, path, count):
+        self.write(path, "file", *(NOISE + random.randbytes(9) for _ in range(count)))
+
+    def maintain(self):
+        self.write("clock", "now", random.randbytes(9))  # all other packs are old by log time
+        self.server.do(self.upkeep._due.changed())
+        self.server.do(self.upkeep._search())
+        while self.upkeep._due.to_repack:
+            self.server.do(self.upkeep._repack_next())
+
+    def maintain_days_later(self):
+        self.maintain()
+        later = mock.Mock(now_ms=lambda: int(1000 * (time.time() + 2 * DAY_S)))
+        with mock.patch.object(self.upkeep, "_clock", later):
+            self.server.do(self.upkeep._search())
+        self.maintain()
+
+    def view(self, path):
+        return self.server.do(self.server.edge.reads.open(path))
+
+    def packs(self, *paths):
+        return {row.digest: row.pack_bytes for path in paths for row in self.view(path).pack_rows}
+
+    def size(self, *paths):
+        return sum(self.packs(*paths).values())
+
+
+@pytest.fixture
+def repos(api, client):
+    return Repositories(api.under_test, client)
+
+
+@pytest.fixture
+def bloated(repos, path):
+    """One pack without deltas, as an earlier release made it."""
+    repos.edit(path, 4)
+    with mock.patch.object(
+        consolidation, "SearchOptions", return_value=SearchOptions(cpu_s_max=-1)
+    ):
+        repos.client.repositories.optimize(path)
+    assert repos.size(path) > 4 * SIZE
+    return path
+
+
+def test_commits_of_the_api_become_deltas_before_the_packs_are_many(repos, path, tmp_path):
+    repos.edit(path, 8)
+    repos.maintain()
+    assert repos.size(path) < 1.1 * SIZE
+    clone(repos.server.url(path), tmp_path / "clone")
+
+
+def test_optimize_shrinks_a_single_pack_once(repos, bloated):
+    assert repos.client.repositories.optimize(bloated).bytes_added < 1.1 * SIZE
+    assert repos.size(bloated) < 1.1 * SIZE
+    assert repos.client.repositories.optimize(bloated).packs_removed == 0
+
+
+def test_an_old_pack_waits_for_its_turn_for_room_and_for_a_load(repos, bloated):
+    edge, before = repos.server.edge, repos.packs(bloated)
+    repos.maintain()
+    with mock.patch.object(
+        edge.disk, "free_bytes", return_value=2 * edge.disk.reserve_bytes + 8 * SIZE
+    ):
+        repos.maintain_days_later()
+    with mock.patch.object(edge.pack_switch, "is_here", mock.AsyncMock(return_value=False)):
+        repos.maintain_days_later()
+    assert repos.packs(bloated) == before
+    (arrived_ms,) = (row.arrived_ms for row in repos.view(bloated).pack_rows)
+    repos.maintain_days_later()
+    (row,) = repos.view(bloated).pack_rows
+    assert (row.pack_bytes < 1.1 * SIZE, row.arrived_ms) == (True, arrived_ms)
+
+
+def test_a_repack_makes_no_old_pack_young(repos, bloated):
+    repos.edit(bloated, 1)
+    young = repos.view(bloated).pack_rows[-1]
+    due = repos.upkeep._repacks.due(repos.view(bloated).repository_id, has_turn=True)
+    assert [pack.arrived_ms < young.arrived_ms for pack in repos.server.do(due)] == [True]
+
+
+def test_packs_that_cannot_shrink_are_tried_once(repos, path):
+    repos.write(path, "picture", *(random.randbytes(SIZE) for _ in range(8)))
+    switch, before = repos.server.edge.pack_switch, repos.packs(path)
+    with mock.patch.object(switch, "build", wraps=switch.build) as build:
+        repos.maintain_days_later()
+    assert [call.args[0].old for call in build.call_args_list].count(set(before)) == 1
+    assert repos.packs(path) == before
+
+
+def test_a_fork_costs_what_was_written_to_it(repos, path):
+    repos.edit(path, 7)
+    forks = [f"{path}-fork{number}" for number in range(2)]
+    for fork in forks:
+        repos.client.repositories.fork(path, fork)
+        repos.write(fork, "notes", *(b"%d" % number for number in range(PACKS_MAX + 1)))
+    repos.maintain_days_later()
+    repos.client.repositories.optimize(forks[0], incremental=True)
+    assert repos.size(*forks) < 7.1 * SIZE
+    assert [len(repos.packs(fork)) for fork in forks] == [7 + 1] * 2
+
+
+def test_a_growing_source_adds_no_copy_for_its_forks(repos, path):
+    repos.edit(path, 1)
+    forks = [f"{path}-fork{number}" for number in range(5)]
+    for fork in forks:
+        repos.client.repositories.fork(path, fork)
+        repos.write(path, "notes", *(random.randbytes(9) for _ in range(PACKS_MAX)))
+        repos.maintain()
+        assert len(repos.packs(path)) <= PACKS_MAX
+    assert repos.size(path, *forks) < 1.5 * SIZE
+
+
+def test_forks_of_forks_have_a_bounded_number_of_packs(repos, path):
+    repos.edit(path, 1)
+    (large,) = repos.packs(path)
+    for _ in range(5):
+        repos.client.repositories.fork(path, path := f"{path}-fork")
+        repos.write(path, "notes", *(random.randbytes(9) for _ in range(PACKS_MAX - 1)))
+        repos.maintain()
+    assert len(repos.packs(path)) <= 3 * PACKS_MAX
+    assert large in repos.packs(path)
+
+
+def test_an_automatic_prune_copies_no_pack_that_a_fork_shares(repos, path):
+    edge, fork = repos.server.edge, f"{path}-fork"
+    repos.edit(path, 1)
+    repos.write(path, "other", random.randbytes(SIZE), branch="topic")
+    repos.client.repositories.optimize(path)
+    repos.client.repositories.fork(path, fork)
+    repos.client.operations.delete_branch(fork, "topic")
+
+    def size_after_a_prune():
+        repos.maintain()
+        use = mock.Mock(repository_id=repos.view(fork).repository_id)
+        repos.server.do(edge.pruning.look_after(use, fork, edge.origins.new("node:n1")))
+        return repos.size(fork)
+
+    assert size_after_a_prune() == repos.size(path, fork) > 2 * SIZE
+    repos.client.repositories.delete(path)
+    assert size_after_a_prune() < 1.1 * SIZE
