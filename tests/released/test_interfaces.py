@@ -32,6 +32,7 @@ def test_the_documents_of_all_commands_are_compared(released: Program, release: 
         "cluster promote",  # needs a second site: system/cluster/backup/test_second_site.py
         "cluster take-over",  # the same
         "node export",  # needs a stopped node: system/rpc/cli/test_node_export.py
+        "mcp",  # a server: edge/cli/test_cli_mcp.py
         "config schema",  # test_configuration.py has a value for each key of it
     }
     printing = {
