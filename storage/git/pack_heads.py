@@ -27,7 +27,7 @@ class PackHead(NamedTuple):
     ends: tuple[int, ...]
     # (number, base) of deltas whose base stands behind them, or elsewhere.
     references: tuple[tuple[int, bytes], ...]
-    whole: tuple[int, ...]  # numbers of the entries that are no deltas
+    whole: frozenset[int]  # numbers of the entries that are no deltas
 
 
 _heads: WeakKeyDictionary[PackFile, PackHead] = WeakKeyDictionary()
@@ -61,4 +61,4 @@ def _read(pack: PackFile) -> PackHead:
             assert header.base_oid is not None
             references.append((number, header.base_oid))
         seen.add(oid)
-    return PackHead(oids, offsets, ends, tuple(references), tuple(whole))
+    return PackHead(oids, offsets, ends, tuple(references), frozenset(whole))

@@ -52,6 +52,9 @@ _FIRST_FLIGHT_BYTES = 14_000
 _DELTA_OBJECT_BYTES_MAX = 8 << 20
 _DELTA_BUDGET_BYTES = 128 << 20
 _DELTA_BYTE_COST = 16  # a byte that differs takes far longer than a byte that is read
+_POOR_DELTA_BYTES_MIN = 8192  # git fast-import makes such deltas, of unrelated files
+_SHRUNK_PACK_BYTES_MAX = 16 << 20
+_BASE_STEPS = 20  # to earlier versions, on average for each object
 # git's pack.depth: chains longer than that are slow to read at the client.
 _DELTA_DEPTH_MAX = 50
 
@@ -100,6 +103,7 @@ class _PackWriter:
         self._whole = selection.whole
         self._whole_copy: Splice | None = None
         self._delta_budget = _DELTA_BUDGET_BYTES
+        self._base_steps = _BASE_STEPS * len(selection)
         # The depths of new deltas and of the deltas on top of them, by position; a thin base counts
         # as 0.
         self._depths: dict[int, int] = {}
@@ -183,11 +187,20 @@ class _PackWriter:
             # Written objects have a position, absent ones get one here: both are not 0.
             if any(chosen.get(oid, 1) for oid in pack.iter_oids()):
                 continue
+            if self._may_shrink(pack):
+                continue
             moved = self._out.position - HEADER_BYTES
             self._copy_pack(WholePack(pack), by_reference)
             if self._written < total:
                 for offset in pack.iter_offsets():
                     chosen[pack.oid_at(offset)] = offset + moved
+
+    def _may_shrink(self, pack: PackFile) -> bool:
+        """Tells whether a pack has new versions of what lies outside it, and is worth the work."""
+        if pack.pack_bytes > _SHRUNK_PACK_BYTES_MAX or not self._is_worth_a_delta(pack.pack_bytes):
+            return False
+        earlier = filter(None, map(self._earlier.get, pack.iter_oids()))
+        return any(pack.find(oid) is None for oid in earlier)
 
     def _copy_heads(self) -> None:
         """Copy what small packs begin with, as far as all of it is sent."""
@@ -219,12 +232,11 @@ class _PackWriter:
             # A new delta has a depth that would have to be minded from there on.
             is_had = position < 0 and self._is_known(base)
             if position in self._depths or not (position > 0 or is_had):
-                return number
-        for number in head.whole:
-            if number >= count:
-                break
+                count = number
+        for number in range(count):
             size = head.ends[number] - head.offsets[number]
-            if head.oids[number] in self._earlier and self._is_worth_a_delta(size):
+            is_costly = size >= _POOR_DELTA_BYTES_MIN or number in head.whole
+            if is_costly and head.oids[number] in self._earlier and self._is_worth_a_delta(size):
                 return number
         return count
 
@@ -270,6 +282,12 @@ class _PackWriter:
                         found.append((pack, own))
         if left:
             raise DamagedPack(f"object {min(left).hex()} is in no pack of its repository")
+        if self._earlier and len(places[1]) > 1:
+            # Older versions were chosen first, and are the bases of new deltas. After a merge or a
+            # fork, the packs are in another order.
+            numbers = {oid: number for number, own in enumerate(places[1]) for _, oid in own[1]}
+            order = dict.fromkeys(numbers[oid] for oid in reversed(self._chosen) if oid in numbers)
+            return places[0] + [places[1][number] for number in reversed(order)]
         return places[0] + places[1]
 
     def _locate(self, oid: bytes) -> tuple[PackFile, int]:
@@ -296,7 +314,7 @@ class _PackWriter:
         elif type_num == OFS_DELTA and self._ofs_delta:
             header_bytes, distance, body = split_ofs_delta(data)
             base_position = moved.get(offset - distance)
-            if base_position is None:
+            if base_position is None or len(data) >= _POOR_DELTA_BYTES_MIN:
                 return False
             depth = self._depths.get(base_position)
             if depth is not None:
@@ -327,9 +345,12 @@ class _PackWriter:
             if entry.base_offset is not None:
                 base = pack.oid_at(entry.base_offset)
             position = -1 if base is None else self._position_of(base)
-            if base is None:
-                if not self._write_new_delta(oid, pack, offset, len(entry.compressed)):
-                    self._write_copied(oid, entry, entry.type_num, b"")
+            size = len(entry.compressed)
+            is_poor = size >= _POOR_DELTA_BYTES_MIN and base != self._earlier.get(oid)
+            if (base is None or is_poor) and self._write_new_delta(oid, pack, offset, size):
+                pass
+            elif base is None:
+                self._write_copied(oid, entry, entry.type_num, b"")
             elif position > 0:
                 self._write_delta(oid, entry, base, position)
             elif position == 0 and base not in on_chain:
@@ -365,7 +386,7 @@ class _PackWriter:
         self, oid: bytes, pack: PackFile, offset: int, whole_bytes: int | None
     ) -> bool:
         """Write an object as a delta of what stood at its path before; False when that is not to be
-        had or not smaller. `whole_bytes`: compressed size of the entry if it is stored whole.
+        had or not smaller. `whole_bytes`: compressed size of the stored entry, if it would do.
 
         The base is written already or at the client, so no cycle can come of it.
         """
@@ -418,9 +439,10 @@ class _PackWriter:
     def _new_base(self, oid: bytes) -> tuple[bytes, int] | None:
         """(what stood there before and can be a base now, its position or -1 at the client)."""
         earlier = self._earlier.get(oid)
-        for _ in range(_DELTA_DEPTH_MAX):
-            if earlier is None:
-                return None
+        seen = {oid}
+        while earlier and earlier not in seen and self._base_steps > 0:
+            seen.add(earlier)
+            self._base_steps -= 1
             position = self._position_of(earlier)
             if position > 0 and self._depths.get(position, 0) < _DELTA_DEPTH_MAX:
                 return earlier, position

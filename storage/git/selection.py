@@ -133,6 +133,8 @@ class _Enumeration:
         if bound.tree_depth == 0 or not (bound.keeps_type(TREE) or bound.keeps_type(BLOB)):
             return
         keeps_blobs = bound == ObjectFilter()
+        # Each pack has a whole copy of the files that it changes, and a comparison finds its base.
+        compares = compares or (len(reader.objects.packs) > 1 and not grafts and bool(commits.new))
         if is_plain(bound) and (commits.boundary or compares):
             if keeps_blobs:
                 self._mark_known(haves.trees)

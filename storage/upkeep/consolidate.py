@@ -33,7 +33,7 @@ from quorepo.storage.packs.packfile import (
 )
 from quorepo.storage.packs.packindex import write_index
 from quorepo.storage.upkeep.delta_search import DeltaSearch, SearchOptions
-from quorepo.storage.upkeep.merger import MergedPacks, Merger
+from quorepo.storage.upkeep.merger import Merger, SourcePacks
 from quorepo.storage.upkeep.search_marks import mark_searched, stage_searched
 from quorepo.storage.verify.ingest import IngestResult, index_in_progress
 
@@ -56,7 +56,7 @@ def merge_packs(
     """
     assert keep is None or options is None
     index_path = index_in_progress(upload)
-    packs = MergedPacks(packs)
+    packs = SourcePacks(packs)
     old_bytes = sum(pack.pack_bytes for pack in packs.packs)
     try:
         with upload.open("x+b", buffering=_BUFFER_BYTES) as file:
@@ -83,7 +83,7 @@ def merge_packs(
         upload.unlink(missing_ok=True)
 
 
-def _write_entries(merger: Merger, packs: MergedPacks, options: SearchOptions | None) -> bool:
+def _write_entries(merger: Merger, packs: SourcePacks, options: SearchOptions | None) -> bool:
     """Returns whether a search for deltas came to its end."""
     search = None if options is None else DeltaSearch(merger, packs, options)
     for kind in (COMMIT, TAG, TREE, BLOB):  # git's order: a partial clone is the start of the pack

@@ -23,14 +23,15 @@ from quorepo.storage.upkeep.merger import (
     CHAIN_DEPTH_MAX,
     DELTA_OBJECT_BYTES_MAX,
     STORED_DEPTH_MAX,
-    MergedPacks,
     Merger,
+    SourcePacks,
     base_of,
 )
 from quorepo.storage.upkeep.search_marks import searched_bytes
 from quorepo.storage.upkeep.version_walk import Version, VersionWalk
 
 _OBJECT_BYTES_MIN: Final = 64  # a delta of a smaller object saves nothing
+_GOOD_DELTA_BYTES: Final = 512  # and an eighth of the object: no better base is sought
 _BULK_COMMITS_MIN: Final = 50
 _JOINT_DEPTH_MAX: Final = 16  # for the base of an object that may carry a stored chain
 _SKETCHED_BYTES_MIN, _SKETCHED_BYTES_MAX = 256, 32 * 1024
@@ -49,7 +50,7 @@ class SearchOptions(Struct, frozen=True):
 class DeltaSearch:
     """Writes the trees and blobs of a merge, lineage by lineage."""
 
-    def __init__(self, merger: Merger, packs: MergedPacks, options: SearchOptions) -> None:
+    def __init__(self, merger: Merger, packs: SourcePacks, options: SearchOptions) -> None:
         self.is_out_of_time = False
         self._merger = merger
         self._packs = packs
@@ -107,21 +108,25 @@ class DeltaSearch:
         if not _OBJECT_BYTES_MIN <= size <= DELTA_OBJECT_BYTES_MAX:
             return
         base = base_of(pack, offset, header)
-        if base is not None and (header.size < size / 2 or pack in self._searched):
-            if base in merger.numbers:
+        is_delta = base is not None and (header.size < size / 2 or pack in self._searched)
+        # Any other delta is a client's, against an older version, and is turned round.
+        may_stay = is_delta and (base in merger.numbers or pack in self._bulk)
+        if may_stay and (header.size < _GOOD_DELTA_BYTES + size / 8 or pack in self._searched):
+            if base in merger.numbers:  # else it is copied when its base has had its turn
                 merger.copy(oid, pack, offset, pack.end_of(offset))
-                return
-            if pack in self._bulk:  # it is copied later, when its base has had its turn
-                return
+            return
         sketch = self._sketch(oid) if kind == BLOB and not by_size else []
         bases = self._similar(sketch) if sketch else self._nearest(version, size, by_size)
         if pack in self._searched:  # these pairs were tried before
             bases = [one for one in bases if pack.find(one) is None]
         depth_max = _JOINT_DEPTH_MAX if pack in self._bulk else CHAIN_DEPTH_MAX
-        if bases and merger.write_delta(oid, bases, depth_max):
+        if bases and merger.write_delta(oid, bases, depth_max, header.size if may_stay else size):
             return
-        merger.write_whole(oid)
-        self._remember(oid, sketch)
+        if may_stay or (is_delta and by_size):
+            merger.copy(oid, pack, offset, pack.end_of(offset))
+        else:
+            merger.write_whole(oid)
+            self._remember(oid, sketch)
 
     def _nearest(
         self, version: Version, size: int, by_size: list[tuple[int, bytes]]

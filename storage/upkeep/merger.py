@@ -32,7 +32,7 @@ STORED_DEPTH_MAX: Final = 2 * CHAIN_DEPTH_MAX
 DELTA_OBJECT_BYTES_MAX: Final = 32 << 20  # larger objects get no new deltas
 
 _SMALL_DELTA_BYTES: Final = 96  # no other base could save much
-_DELTA_PART_MAX: Final = 0.75  # of the whole object
+_DELTA_PART_MAX: Final = 0.75  # of the entry that it replaces
 _LISTED_OBJECTS_MAX: Final = 250_000
 _PROGRESS_EVERY_OBJECTS: Final = 20_000
 _PACK_HEADER: Final = struct.Struct(">4sLL")
@@ -40,7 +40,7 @@ _PACK_HEADER: Final = struct.Struct(">4sLL")
 Location = tuple[PackFile, int]  # a pack, and the offset of an entry
 
 
-class MergedPacks(PackSet):
+class SourcePacks(PackSet):
     """The packs of one merge. One table lists the smaller packs, which may be a thousand."""
 
     def __init__(self, packs: PackSet) -> None:
@@ -93,7 +93,7 @@ class Merger:
     def __init__(
         self,
         file: IO[bytes],
-        packs: MergedPacks,
+        packs: SourcePacks,
         keep: Container[bytes] | None,
         progress: Callable[[str], None],
     ) -> None:
@@ -160,7 +160,7 @@ class Merger:
         is_thin = header.base_offset is None  # so it continues the chain of another pack
         if self.depth_of(base) < (CHAIN_DEPTH_MAX if is_thin else STORED_DEPTH_MAX):
             self._put_delta(oid, base, header.size, stream)
-        elif not self.write_delta(oid, [base]):
+        elif not self.write_delta(oid, [base], CHAIN_DEPTH_MAX, self._packs.object_size(oid)):
             self.write_whole(oid)
 
     def write_whole(self, oid: bytes) -> None:
@@ -171,11 +171,12 @@ class Merger:
         self._put(oid, entry)
 
     def write_delta(
-        self, oid: bytes, bases: Iterable[bytes], depth_max: int = CHAIN_DEPTH_MAX
+        self, oid: bytes, bases: Iterable[bytes], depth_max: int, bytes_now: int
     ) -> bool:
         """Writes a new delta against the best of some written objects, if that saves enough.
 
-        A base at `depth_max` gives way to a shortcut. Returns whether it wrote.
+        A base at `depth_max` gives way to a shortcut. `bytes_now` is the inflated size of what
+        would be written otherwise. Returns whether it wrote.
         """
         packs = self._packs
         if packs.object_size(oid) > DELTA_OBJECT_BYTES_MAX:
@@ -195,7 +196,7 @@ class Merger:
                 best = delta, base, is_shortcut
             if len(delta) < _SMALL_DELTA_BYTES + len(content) // 16:
                 break
-        if best is None or len(best[0]) > _DELTA_PART_MAX * len(content):
+        if best is None or len(best[0]) > _DELTA_PART_MAX * bytes_now:
             return False
         delta, base, is_shortcut = best
         stream = deflate(delta)

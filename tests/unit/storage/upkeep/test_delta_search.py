@@ -8,7 +8,10 @@ from support.repositories.contents import SHAPES
 from support.repositories.merging import ids, merge, nothing, pushed_in_steps, switch
 from support.repositories.packing import PackStore, PackWriter, commit, git_bytes, object_id, tree
 
+from quorepo.storage.git.commit_reader import CommitReader
 from quorepo.storage.git.deltas import make_delta
+from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.pack_builder import build_pack
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
@@ -30,12 +33,12 @@ class History:
         self.fresh = lambda size: SHAPES[shape](self._chance, size)
         self.content = self.fresh(SIZE)
 
-    def edit(self, count=1, name=b"file", thin=False):
+    def edit(self, count=1, name=b"file", thin=False, base=None):
         for _ in range(count):
-            before, writer = self.content, PackWriter()
+            before, writer = base or self.content, PackWriter()
             for place in self._chance.sample(range(SIZE), 3):
                 self.content = self.content[:place] + self.fresh(12) + self.content[place + 5 :]
-            if thin and self.head:
+            if base or (thin and self.head):
                 writer.ref_delta(object_id(BLOB, before), make_delta(before, self.content))
             else:
                 writer.whole(BLOB, self.content)
@@ -63,6 +66,13 @@ def consolidate(store, old=None, **options):
         check_replacement(*place, old, new, StorageLimits(), nothing)
         switch(store, made, old)
     return made
+
+
+def clone_bytes(history, folder):
+    request = FetchRequest(version=2, wants=(history.head,), done=True, ofs_delta=True)
+    build_pack(CommitReader(history.store.packs), request, Negotiation(), [], folder / "clone.pack")
+    git_bytes("index-pack", "--strict", str(folder / "clone.pack"), cwd=history.store.path)
+    return (folder / "clone.pack").stat().st_size
 
 
 def depths(store):
@@ -158,3 +168,28 @@ def test_the_deltas_of_clients_stay_where_no_new_ones_are_made(tmp_path, monkeyp
     assert depths(history.store)[object_id(BLOB, history.content)] == 9
     (pack,) = history.store.packs.packs
     assert bool(searched_bytes(pack.path, pack.digest)) == (lack == "size")
+
+
+@pytest.mark.parametrize("thin", [False, True])
+def test_a_clone_of_packs_that_stay_apart_has_one_whole_copy(tmp_path, thin):
+    """Such as packs of several ages, or those that a fork inherited."""
+    history = History(tmp_path, "binary")
+    store = history.store
+    for number, count in enumerate([3, 55, 3, 3]):
+        history.edit(count, thin=thin)
+        consolidate(store, store.digests[number:], head=history.head)
+    history.edit(5, thin=thin)
+    store.digests.sort()  # as in a fork
+    assert clone_bytes(history, tmp_path) < 1.25 * history.git_bytes()
+
+
+def test_deltas_against_unrelated_files_are_replaced_in_clones_and_merges(tmp_path):
+    """git fast-import takes the last blob as the base, and a push reuses that delta."""
+    history = History(tmp_path, "lines")
+    other, writer = history.fresh(SIZE), PackWriter()
+    writer.whole(BLOB, other)
+    history.edit()
+    history.store.add(writer.finish())
+    history.edit(10, base=other)
+    assert clone_bytes(history, tmp_path) < 1.25 * history.git_bytes()
+    assert consolidate(history.store).pack_bytes < 2 * history.git_bytes()  # with `other`
