@@ -51,6 +51,7 @@ from quorepo.cluster.members.registration import form_before, registration
 from quorepo.cluster.node_report import NodeReport
 from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.packs.gate import StagedPackGate
+from quorepo.cluster.packs.merged_packs import MergedPacks
 from quorepo.cluster.packs.replacements import ReplacementChecks
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients
 from quorepo.cluster.peer.expiry import watch_certificate
@@ -331,6 +332,12 @@ class _Core:
         if settings.tier_stores is not None:
             self._service.tier = TierState(evictor, self._metrics, settings.tier_url)
             packs.make_room = loader.make_room
+        elif settings.retention.sweep:
+            assert self._host is not None
+            archived = self._service.feed.archived_index if self._service.feed else None
+            merged = MergedPacks(GROUP_STORAGE, self._host, upkeep.sweeper, disk.space, archived)
+            self._service.merged, packs.make_room = merged, merged.make_room
+            self._background.spawn(merged.run(), "free merged packs")
         stack.push_async_callback(loader.close)
         self._background.spawn(evictor.run(), "evict")
         return loader

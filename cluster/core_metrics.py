@@ -194,7 +194,7 @@ class ClusterMetrics:
 
     def _declare_disk(self, new: _Declarations) -> None:
         self.swept_files = new.counter(
-            "swept_files_total", "Files removed after their retention, by what they were.", "kind")
+            "swept_files_total", "Files that the sweep removed, by what they were.", "kind")
         self.tier_loads = new.counter(
             "tier_loads_total", "Loads of a repository or of LFS files, by outcome.", "outcome")
         for outcome in ("loaded", "failed"):

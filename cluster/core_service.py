@@ -27,6 +27,7 @@ from quorepo.cluster.members.admission import Admission
 from quorepo.cluster.members.member_calls import MemberCalls
 from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.packs.gate import pack_header
+from quorepo.cluster.packs.merged_packs import MergedPacks
 from quorepo.cluster.packs.replacements import ReplacementChecks, replacement_of
 from quorepo.cluster.proposals import Answer, ProposalDriver
 from quorepo.cluster.raft.host import RaftHost
@@ -140,6 +141,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         self.loader: Loader | None = None
         self.evictor: Evictor | None = None
         self.tier: TierState | None = None  # only with a tier.url
+        self.merged: MergedPacks | None = None  # only without one, and with storage.sweep
         self.feed: ArchiveFeed | None = None  # only with a backup.url
 
     def serve(
@@ -339,6 +341,13 @@ class CoreService(core_pb2_grpc.CoreServicer):
     async def Load(self, request: core_pb2.LoadRequest, context: Context) -> core_pb2.LoadResponse:
         if self.loader is None:
             return core_pb2.LoadResponse(problem=self._not_serving(request.group))
+        if request.HasField("readers"):
+            if self.merged is not None:
+                self.merged.readers = request.readers
+            return core_pb2.LoadResponse()
+        if request.room_bytes and self.merged is not None:
+            await self.merged.make_room(request.room_bytes)
+            return core_pb2.LoadResponse()
         answer = await self.loader.answer(request)
         if answer.problem and self.tier is not None:
             self.tier.note_failed_load(answer)

@@ -50,6 +50,7 @@ from quorepo.cluster.state.pack_table import (
     is_needed,
     kept_removed_packs,
     last_removal_index,
+    merged_packs,
     pack_holders,
 )
 from quorepo.cluster.state.purge_lookups import last_purge_index, purged_up_to
@@ -167,6 +168,47 @@ class Sweeper:
                 "files removed after their retention", extra=fields(group=group, files=removed)
             )
         return removed
+
+    async def sweep_merged(
+        self, group: int, index_max: int, read_counters: Mapping[str, int]
+    ) -> tuple[int, bool]:
+        """Removes the packs that merges up to entry `index_max` replaced, whatever their retention,
+        and cuts the log for them. `read_counters` has the oldest revision in use, by repository.
+
+        Returns how many files went, and whether there were merged packs at all.
+        """
+        layout = self._layouts[group]
+
+        def find(index_max: int) -> tuple[list[_Found], int, bool]:
+            retired = retired_packs(layout)  # before the state is read, which then knows why
+            look = functools.partial(merged_packs, among=retired)
+            merged = self._stores[group].read("reading merges of", look) if retired else {}
+            found, cut_at = [], 0
+            for digest, merges in merged.items():
+                last = max(index for _, _, index in merges)
+                is_read = any(read_counters.get(key, at) < at for key, at, _ in merges)
+                if last <= index_max and not is_read:
+                    files = with_inodes(*reversed(layout.retired_pack_paths(digest)))
+                    found.append(_Found("merged pack", frozenset({digest}), files))
+                    cut_at = max(cut_at, last)
+            return found, cut_at, bool(merged)
+
+        async with self._locks[group]:
+            found, cut_at, are_any = await asyncio.to_thread(find, index_max)
+        if not found:
+            return 0, are_any
+        await self._cut_log(group, cut_at)
+        async with self._locks[group]:
+            # A snapshot in transit holds the cut back, and may name what later merges replaced.
+            extent = (await asyncio.wrap_future(self._host.extents()))[group]
+            found, _, _ = await asyncio.to_thread(find, min(index_max, extent.first_index))
+            removed = await self._sweep_found(group, found) if found else 0
+        if removed:
+            log.info(
+                "merged packs removed early, the disk is short of room",
+                extra=fields(group=group, files=removed),
+            )
+        return removed, True
 
     async def cut_behind(self, group: int, digests: set[bytes]) -> None:
         """Cuts the log behind the last entry that names one of the packs, as far as it may."""

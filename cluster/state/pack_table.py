@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from quorepo.internal.v1 import log_pb2
@@ -168,3 +168,23 @@ def kept_removed_packs(
         (horizon_ms, first_index),
     )
     return {row[0] for row in rows}
+
+
+def merged_packs(
+    connection: sqlite3.Connection, among: Iterable[bytes]
+) -> dict[bytes, list[tuple[str, int, int]]]:
+    """Returns the packs `among` these that only merges took and that no repository has. Each comes
+    with the repository, revision counter and log index of its merges.
+
+    A removal that was cut from the history may have been a prune.
+    """
+    rows = connection.execute(
+        "SELECT digest, json_group_array(json_array(p.repository_id, counter, removed_index))"
+        " FROM removed_packs AS p LEFT JOIN transactions AS t"
+        " ON t.repository_id = p.repository_id AND counter = removed_counter"
+        " WHERE hex(digest) IN (SELECT value FROM json_each(?))"
+        " AND digest NOT IN (SELECT digest FROM packs)"
+        " GROUP BY digest HAVING min(kind IS 'replace')",
+        (json.dumps([digest.hex().upper() for digest in among]),),
+    )
+    return {digest: json.loads(merges) for digest, merges in rows}

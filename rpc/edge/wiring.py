@@ -126,6 +126,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.loads import Loads
+from quorepo.rpc.edge.reads.pack_readers import readers_job
 from quorepo.rpc.edge.reads.past import Past
 from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
 from quorepo.rpc.edge.reads.reads import Reads
@@ -684,7 +685,7 @@ class Edge:
             self.stale_reads.job(), self.access_changes.job(), self.issuer_keys.job(),
             *self.upkeep.jobs(), self.derivation.job(), *self.history_cuts.jobs(),
             self.dispatch.job(), self.mirror_runner.job(), self.expiry.job(), self.quotas.job(),
-            self.owners.job(),
+            self.owners.job(), readers_job(self.core, self.states, self.guard.visits),
         ]
 
     def vital_jobs(self) -> list[BackgroundJob]:

@@ -56,6 +56,9 @@ class FakeTier:
         return (self._store / f"pack-{digest.hex()}.pack").exists()
 
     async def load(self, request: core_pb2.LoadRequest, timeout_s: float) -> core_pb2.LoadResponse:
+        if request.HasField("readers"):
+            self.readers = request.readers
+            return core_pb2.LoadResponse()
         self.requests.append(request)
         if request.room_bytes:
             return core_pb2.LoadResponse()

@@ -132,6 +132,12 @@ class ArchiveFeed:
         # The next leader compares the last archived entry with its own.
         return max(1, archived - 1)
 
+    def archived_index(self, group: int) -> int:
+        """Returns the last entry whose removed packs the archiver will not read from this disk."""
+        progress = self._known.groups[group].progress
+        gap_index = self._host.status(group).first_index - 1  # no segment can get these entries
+        return 0 if progress.writes_base else max(progress.index, gap_index)
+
     def wish(self, wish: archiver_pb2.BackupWish) -> None:
         """Passes a caller's wish on to the archiver."""
         if wish.id not in self._wishes:

@@ -76,6 +76,7 @@ class LedGroup:
         self._gap = view.progress.gap, view.progress.gap_ms
         self._broken_ms = view.progress.broken_ms
         self._breaks = 0
+        self._writes_base = False
         self._lost: dict[tuple[str, bytes], set[int]] = {}  # with the files that were of no use
         self._lost_stored: set[bytes] = set()  # those of them that the tier should have
         self._granted: list[bytes] = []
@@ -88,6 +89,7 @@ class LedGroup:
             timeline=self._record.number,
             begun_ms=self._record.begun_ms,
             index=self._upload.index,
+            writes_base=self._writes_base,  # after the index, so that a later base is not older
             base_name=self._base[0],
             base_ms=self._base[1],
             broken_ms=self._broken_ms,
@@ -113,7 +115,11 @@ class LedGroup:
                 self._upload.write_receipt()
             why = self._lack(again=bool(waiting)) or self._reason_for_base(waiting)
             if why:
-                self._write_base(why)
+                self._writes_base = True
+                try:
+                    self._write_base(why)
+                finally:
+                    self._writes_base = False
             if breaks != self._breaks:
                 return  # a new gap: the next step checks again
             self._checked_at = time.monotonic()

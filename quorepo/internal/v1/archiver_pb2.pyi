@@ -62,6 +62,7 @@ class ArchiveProgress(_message.Message):
     GAP_FIELD_NUMBER: _builtins.int
     GAP_MS_FIELD_NUMBER: _builtins.int
     GRANTED_FIELD_NUMBER: _builtins.int
+    WRITES_BASE_FIELD_NUMBER: _builtins.int
     timeline: _builtins.int
     begun_ms: _builtins.int
     """of the timeline's record; it tells two archives at one URL apart"""
@@ -75,6 +76,8 @@ class ArchiveProgress(_message.Message):
     """the last loss, for people"""
     gap_ms: _builtins.int
     """when it was noticed"""
+    writes_base: _builtins.bool
+    """that base may need packs that entries up to `index` have replaced"""
     @_builtins.property
     def granted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """ids of wishes"""
@@ -91,10 +94,11 @@ class ArchiveProgress(_message.Message):
         gap: _builtins.str = ...,
         gap_ms: _builtins.int = ...,
         granted: _abc.Iterable[_builtins.bytes] | None = ...,
+        writes_base: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_ms", b"base_ms", "base_name", b"base_name", "begun_ms", b"begun_ms", "broken_ms", b"broken_ms", "gap", b"gap", "gap_ms", b"gap_ms", "granted", b"granted", "index", b"index", "timeline", b"timeline"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_ms", b"base_ms", "base_name", b"base_name", "begun_ms", b"begun_ms", "broken_ms", b"broken_ms", "gap", b"gap", "gap_ms", b"gap_ms", "granted", b"granted", "index", b"index", "timeline", b"timeline", "writes_base", b"writes_base"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -83,10 +83,11 @@ class LoadRequest(_message.Message):
     DIGESTS_FIELD_NUMBER: _builtins.int
     LFS_OIDS_FIELD_NUMBER: _builtins.int
     ROOM_BYTES_FIELD_NUMBER: _builtins.int
+    READERS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     repository_id: _builtins.str
     room_bytes: _builtins.int
-    """If set, nothing is loaded. The answer is empty, and comes when evictions have made this much room, or cannot."""
+    """If set, nothing is loaded. The answer is empty, and comes when the core has made this much room, or cannot."""
     @_builtins.property
     def digests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The packs of the caller's view, which may be older than the state. The core also loads the packs that the state has now."""
@@ -94,6 +95,10 @@ class LoadRequest(_message.Message):
     @_builtins.property
     def lfs_oids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """if set, only these files are loaded and leased"""
+
+    @_builtins.property
+    def readers(self) -> Global___PackReaders:
+        """if set, the core only takes note"""
 
     def __init__(
         self,
@@ -103,14 +108,63 @@ class LoadRequest(_message.Message):
         digests: _abc.Iterable[_builtins.bytes] | None = ...,
         lfs_oids: _abc.Iterable[_builtins.bytes] | None = ...,
         room_bytes: _builtins.int = ...,
+        readers: Global___PackReaders | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["readers", b"readers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digests", b"digests", "group", b"group", "lfs_oids", b"lfs_oids", "repository_id", b"repository_id", "room_bytes", b"room_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digests", b"digests", "group", b"group", "lfs_oids", b"lfs_oids", "readers", b"readers", "repository_id", b"repository_id", "room_bytes", b"room_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LoadRequest: _TypeAlias = LoadRequest  # noqa: Y015
+
+@_typing.final
+class PackReaders(_message.Message):
+    """Which revisions of the storage group an edge without a tier still reads."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class CountersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    APPLIED_INDEX_FIELD_NUMBER: _builtins.int
+    COUNTERS_FIELD_NUMBER: _builtins.int
+    applied_index: _builtins.int
+    """no request reads a state before this entry, except for those in `counters`"""
+    @_builtins.property
+    def counters(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """by repository id, the oldest revision that a running request has opened"""
+
+    def __init__(
+        self,
+        *,
+        applied_index: _builtins.int = ...,
+        counters: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "counters", b"counters"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PackReaders: _TypeAlias = PackReaders  # noqa: Y015
 
 @_typing.final
 class LoadResponse(_message.Message):

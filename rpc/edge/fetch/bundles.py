@@ -163,7 +163,7 @@ class Bundles:
             with self._auditor.visit(self._logins.again(holder), "bundle", "http", client, None):
                 await self._guard.authorize("read", path)
                 if view is not None:
-                    note_repository(path, view.repository_id)
+                    note_repository(path, view.repository_id, view.row.counter)
                 async with self._file(view, digest) as file:
                     yield file
         except (Unauthenticated, RepositoryNotFound) as error:  # a 401 would make git ask its user

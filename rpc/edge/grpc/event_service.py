@@ -25,7 +25,7 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.applied_feed import AppliedFeed
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import READ_INDEX_TIMEOUT_S
-from quorepo.rpc.edge.request.visits import user_served
+from quorepo.rpc.edge.request.visits import current_visit, user_served
 from quorepo.storage.errors import LimitExceeded, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.names import normalize_path
@@ -99,6 +99,8 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         if request.repository:
             path = normalize_path(request.repository)
             only = (await reads.open(path, consistency="local")).repository_id
+            if (visit := current_visit()) is not None:
+                visit.counters.clear()  # a watch reads no pack, and would keep merged ones for ever
         stream = EventStream(
             self._event_paths,
             self._reads,

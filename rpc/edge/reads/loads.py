@@ -188,9 +188,8 @@ class Loads:
             task.add_done_callback(lambda ended: self._lfs_readers.pop(ended, None))
 
     async def make_room(self, size_bytes: int) -> None:
-        """Returns when evictions have made that much room, or cannot. Raises Unavailable."""
-        if self.is_on:
-            await self._core.load(core_pb2.LoadRequest(room_bytes=size_bytes or 1), _ROOM_TIMEOUT_S)
+        """Returns when the core has made that much room, or cannot. Raises Unavailable."""
+        await self._core.load(core_pb2.LoadRequest(room_bytes=size_bytes or 1), _ROOM_TIMEOUT_S)
 
     def give_up(self, group: int, repository_id: str) -> None:
         """The next reader asks the core again."""

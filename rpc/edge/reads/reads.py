@@ -225,7 +225,7 @@ class Reads:
             finding.add_done_callback(lambda task: self._found(path, task))
         view = await asyncio.shield(finding)
         if view is not None:
-            note_repository(path, view.repository_id)
+            note_repository(path, view.repository_id, view.row.counter)
         return view
 
     def _found(self, path: str, finding: asyncio.Task[RepositoryView | None]) -> None:
@@ -240,7 +240,7 @@ class Reads:
         view = None if found is None else self._views.get(found.row.repository_id)
         if found is None or view is None:
             return None
-        note_repository(path, found.row.repository_id)
+        note_repository(path, found.row.repository_id, found.row.counter)
         if view.path == path and view.row == found.row:
             view.let_healed_packs_close()
             return view

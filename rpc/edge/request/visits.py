@@ -122,15 +122,18 @@ def note_failure(error: Exception) -> None:
         visit.failure = error
 
 
-def note_repository(path: str, repository_id: str) -> None:
+def note_repository(path: str, repository_id: str, counter: int | None = None) -> None:
     """The running task is about to use this repository. Raises what `Guard.require` raises.
 
     A rename may have put another repository at the path since the caller was authorized.
+    `counter` is the revision whose packs the task may read.
     """
     visit = _current.get()
     if visit is None:
         return
     visit.used[path] = repository_id
+    if counter is not None:
+        visit.counters.setdefault(repository_id, counter)
     visit.name_repository(path)
     if path in visit.allowed:
         for action, judged_id in visit.allowed[path].items():
@@ -175,7 +178,7 @@ class Visit:
         *("_close", "_guard", "_last_words", "_reset", "_task", "deadline"),
         *("allowed", "ended_by", "identity", "lacked", "messages", "request_digest", "used"),
         *("action", "client", "has_proposed", "number", "repository", "usage", "via"),
-        *("may_tell_cancel", "moment", "pasts"),
+        *("may_tell_cancel", "moment", "pasts", "counters"),
         *("_reset_phases", "failure", "phases"),
     )
 
@@ -205,6 +208,7 @@ class Visit:
         # For the audit, by path: the ids of the opened repositories, and the missing rights.
         self.used: dict[str, str] = {}
         self.lacked: dict[str, Action] = {}
+        self.counters: dict[str, int] = {}  # by repository id, the first revision that it opened
         self.moment: Moment | None = None  # as of which it reads
         self.pasts: frozenset[Resource] = frozenset()  # the repositories whose past it was allowed
 

@@ -97,8 +97,8 @@ class SweptReplica:
         if not self.is_pinned and index > self.replica_log.first_index:
             self.replica_log.drop_prefix(index, index)
 
-    def sweep(self, *, on: bool = True) -> int:
-        """How many files and folders were removed."""
+    def sweep(self, *, on: bool = True, merged: tuple[int, dict[str, int]] | None = None) -> int:
+        """How many files and folders were removed. `merged` has the arguments of `sweep_merged`."""
 
         async def run() -> int:
             sweeper = Sweeper(
@@ -113,6 +113,8 @@ class SweptReplica:
                 cut_log=self._cut_log,
                 clock=lambda: time.time() + self.later_s,
             )
+            if merged:
+                return (await sweeper.sweep_merged(GROUP, *merged))[0]
             return await sweeper.sweep(GROUP)
 
         return asyncio.run(run())

@@ -12,6 +12,7 @@ import pytest
 from support.state.state_log import (
     REPOSITORY,
     pack,
+    pruning,
     replacement,
     transaction,
     update,
@@ -399,3 +400,48 @@ def test_files_go_although_their_history_was_cut(replica: Replica) -> None:
     replica.cut()
     replica.sweep()
     assert not list(replica.folder.rglob("pack-*"))
+
+
+def merge_and_prune(replica: Replica) -> None:
+    """Revision 2 merges pack 1 into 2, and revision 3 prunes that into 3."""
+    push(replica, 1)
+    merge(replica, [1], 2)
+    replica.wait(1)
+    replica.stage(3)
+    replica.commit(pruning([2], [3], computed_from=2, before_ms=replica.log.now_ms))
+
+
+def test_a_short_disk_frees_merged_packs_but_no_pruned_pack(replica: Replica) -> None:
+    merge_and_prune(replica)
+    replica.cut()
+    assert replica.sweep(merged=(99, {})) == 2
+    assert [replica.kept_aside(pack(number).digest) for number in (1, 2)] == [False, True]
+    assert not replica.held.has(GROUP, pack(1).digest)
+
+
+def test_a_pack_whose_removal_was_cut_from_the_history_counts_as_pruned(replica: Replica) -> None:
+    merge_and_prune(replica)
+    replica.wait(10**6)
+    replica.commit(log_pb2.CutHistory(before_ms=replica.log.now_ms, files_kept_ms=10**10))
+    assert replica.sweep(merged=(99, {})) == 0
+
+
+def test_a_merged_pack_stays_while_anybody_is_behind_the_merge(replica: Replica) -> None:
+    push(replica, 1)
+    replica.cut()
+    merge(replica, [1], 2)
+    index = replica.store.applied_index
+    assert replica.sweep(merged=(index - 1, {})) == 0
+    assert replica.sweep(merged=(index, {REPOSITORY: 1})) == 0
+    assert replica.replica_log.first_index < index
+    replica.is_pinned = True
+    assert replica.sweep(merged=(index, {})) == 0
+    replica.is_pinned = False
+    assert replica.sweep(merged=(index, {REPOSITORY: 2, "other": 1})) == 2
+
+
+def test_a_short_disk_keeps_a_merged_pack_that_a_fork_has(replica: Replica) -> None:
+    push(replica, 1)
+    replica.commit(log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY))
+    merge(replica, [1], 2)
+    assert replica.sweep(merged=(99, {})) == 0

@@ -317,3 +317,11 @@ def test_the_archive_of_another_cluster_stays_refused_while_the_node_leads(node,
     view.groups[1].leading_term = 0
     archiver._upload(1)
     archiver._keep_restorable(1)
+
+
+def test_the_progress_tells_while_a_base_reads_packs(node):
+    led, told = node.lead(), {}
+    with at_every_failpoint(lambda name: told.update({name: led.progress().writes_base})):
+        back_up(led)
+    assert told["archive.base.after_packs"]
+    assert not led.progress().writes_base

@@ -1,0 +1,85 @@
+"""Decides when a node without a tier frees the packs that merges replaced, before their retention
+ends. The sweep removes them; cluster/disk/DESIGN.md says who may still need one."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable
+
+from quorepo.cluster.packs.sweep import Sweeper
+from quorepo.cluster.raft.host import RaftHost
+from quorepo.internal.v1 import core_pb2
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.packs.pack_set import REMOVED_PACKS_S
+
+_LOOK_INTERVAL_S = 0.5
+_TIME_SHARE_MAX = 0.02  # for rounds that no write waits for
+_MARGIN_BYTES_MAX = 1024**3
+_NEEDED_WAIT_S = 6.0  # for the edge and the backup to report that they are past a merge
+_WAIT_S_MAX = 18.0
+
+
+class MergedPacks:
+    """Frees merged packs while the disk is short of room. Runs in the core's event loop."""
+
+    def __init__(
+        self,
+        group: int,
+        host: RaftHost,
+        sweeper: Sweeper,
+        space: DiskReserve,
+        archived_index: Callable[[int], int] | None,
+    ) -> None:
+        self._group, self._host, self._sweeper, self._space = group, host, sweeper, space
+        self._archived_index = archived_index
+        self.readers = core_pb2.PackReaders()  # the edge's last report
+        self._waiters = 0
+        self._round_at = self._closed_at = -math.inf
+        self._are_left = False
+
+    async def run(self) -> None:
+        """Runs for ever."""
+        space, due_at = self._space, 0.0
+        while True:
+            await asyncio.sleep(_LOOK_INTERVAL_S)
+            began, margin = time.monotonic(), min(space.total_bytes() // 5, _MARGIN_BYTES_MAX)
+            if self._waiters or (began >= due_at and self._lacks(margin)):
+                removed, self._are_left = await self._sweeper.sweep_merged(
+                    self._group, self._index_max(), self.readers.counters
+                )
+                self._round_at, ended = began, time.monotonic()
+                due_at = began + (ended - began) / _TIME_SHARE_MAX
+                if removed:  # a file keeps its room until every process has closed it
+                    self._closed_at = ended + REMOVED_PACKS_S + 2
+
+    async def make_room(self, size_bytes: int) -> None:
+        """Waits until so many bytes fit above the reserve, or no more room is likely to come."""
+        began = time.monotonic()
+        self._waiters += 1
+        try:
+            while self._lacks(size_bytes) and (now := time.monotonic()) < began + _WAIT_S_MAX:
+                may_go = self._are_left and now < began + _NEEDED_WAIT_S
+                if self._round_at >= began and not may_go and now >= self._closed_at:
+                    return
+                await asyncio.sleep(_LOOK_INTERVAL_S / 5)
+        finally:
+            self._waiters -= 1
+
+    def _lacks(self, size_bytes: int) -> bool:
+        space = self._space
+        return space.low() or space.free_bytes() - size_bytes < space.reserve_bytes
+
+    def _index_max(self) -> int:
+        """Returns the last entry that the edge, the backup and the followers have all passed."""
+        status, passed = self._host.status(self._group), [self.readers.applied_index]
+        if self._archived_index is not None:
+            passed.append(self._archived_index(self._group))
+        if status.role == "leader":
+            passed += [
+                replica.match_index
+                for replica in status.replicas
+                if replica.connected and not replica.installs_snapshot
+            ]
+        return min(passed)

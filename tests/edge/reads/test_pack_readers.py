@@ -1,0 +1,32 @@
+"""What the edge tells its core about the revisions that requests read."""
+
+from support.waiting import eventually
+
+from quorepo.rpc.edge.reads.pack_readers import readers_job
+
+
+def test_a_push_holds_its_revision_until_it_ends_and_a_watch_holds_none(
+    api, client, work, path, monkeypatch
+):
+    node = api.under_test
+    job = readers_job(node.core, node.edge.states, node.edge.guard.visits)
+    work.commit("first")
+    work.git("push", node.url(path), "main")
+    watch = iter(client.events.watch(path, from_beginning=True, timeout_s=60))
+    repository_id, during, propose = next(watch).repository_id, [], node.core.propose
+
+    async def report():
+        await job.step()
+        return dict(node.core.tier.readers.counters)
+
+    async def reporting(*arguments, **options):
+        result = await propose(*arguments, **options)
+        during.append(await report())
+        return result
+
+    monkeypatch.setattr(node.core, "propose", reporting)
+    work.commit("second")
+    work.git("push", node.url(path), "main")
+    assert during == [{repository_id: 1}]
+    eventually(lambda: node.do(report()) == {})
+    assert node.core.tier.readers.applied_index
