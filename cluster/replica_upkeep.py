@@ -135,6 +135,11 @@ class ReplicaUpkeep:
             groups=sorted(self._layouts),
             metrics=self._metrics,
         )
+
+        async def wipe_log(group: int, index: int) -> None:
+            if not self._space.low():  # it begins a file, and copies entries into it
+                await compactor.wipe_before(group, index)
+
         sweeper = self.sweeper = Sweeper(
             host=host,
             layouts=self._layouts,
@@ -144,6 +149,7 @@ class ReplicaUpkeep:
             wanted=self.receiver.wanted,
             sent=self.source.pinned_files,
             cut_log=compactor.cut_before,
+            wipe_log=wipe_log,
             retention=self._retention,
             metrics=self._metrics,
         )

@@ -97,6 +97,14 @@ class Compactor:
                 kept = index
             await self._cut(group, extent, kept, index)
 
+    async def wipe_before(self, group: int, index: int) -> None:
+        """Takes the dropped entries before an index, and so their small packs, out of the journal's
+        files. Cuts the logs that keep those files; after a pin, a later call finishes the work."""
+        for _ in range(2):
+            wiped = self._host.run_on(group, lambda raft: raft.log.wipe(index))
+            for long_group, first_index in (await asyncio.wrap_future(wiped)).items():
+                await self.cut_before(long_group, first_index)
+
     async def _holds_back(self, group: int, extent: LogExtent) -> bool:
         """Whether this log keeps the oldest segment of a journal that is too long."""
         left_bytes = self._config.compaction_bytes_min // 2

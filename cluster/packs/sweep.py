@@ -114,10 +114,13 @@ class Sweeper:
         cut_log: Callable[[int, int], Awaitable[None]],
         clock: Callable[[], float] = time.time,
         sent: Callable[[int], frozenset[bytes]] = lambda group: frozenset(),
+        wipe_log: Callable[[int, int], Awaitable[None]] | None = None,
     ) -> None:
         """`wanted(group)`: packs that a snapshot on its way waits for. `cut_log(group, index)`
         drops the entries before an index, as far as no snapshot or backup needs them.
-        `sent(group)`: packs that other replicas still fetch for a snapshot of this node."""
+        `sent(group)`: packs that other replicas still fetch for a snapshot of this node.
+        `wipe_log(group, index)` takes the dropped entries before an index off the disk."""
+        self._wipe_log = wipe_log
         self._sent = sent
         self._cut_log = cut_log
         self._host = host
@@ -146,8 +149,8 @@ class Sweeper:
             return await loop.run_in_executor(None, self._sweep_uploads, layout, group)
         async with self._locks[group]:
             store = self._stores[group]
-            cut_at = await asyncio.to_thread(store.read, "reading purges of", last_purge_index)
-            replaced_ms = 0
+            erased_at = await asyncio.to_thread(store.read, "reading purges of", last_purge_index)
+            cut_at, replaced_ms = erased_at, 0
             if replaced_s_max is not None:
                 # Log time stands still while full disks refuse all writes.
                 now_ms = max(store.log_time_ms, 1000 * self._clock())
@@ -157,6 +160,8 @@ class Sweeper:
                     cut_at = max(cut_at, removed_at + 1)
         if cut_at:
             await self._cut_log(group, cut_at)
+        if erased_at and self._wipe_log:
+            await self._wipe_log(group, erased_at)
         async with self._locks[group]:
             extent = (await asyncio.wrap_future(self._host.extents()))[group]
             found = await asyncio.to_thread(self._find, group, extent.first_index, replaced_ms)

@@ -152,6 +152,10 @@ class GroupLog:
         too_long = journal_bytes > _JOURNAL_LOGS * bytes_max
         return self._journal.first_copied(self._group) if too_long else self.first_index
 
+    def wipe(self, index: int) -> dict[int, int]:
+        """Takes the dropped entries before `index` off the disk; see `Journal.wipe`."""
+        return self._journal.wipe(self._group, index)
+
     def free_segment(self) -> bool:
         """Removes the journal's oldest segment if no group needs it; False when it has to stay."""
         return self._journal.free_segment()

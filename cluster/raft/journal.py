@@ -388,16 +388,41 @@ class Journal:
             self._remove_segment(oldest)
         return oldest < self._needed
 
-    def _leave(self, oldest: int) -> int:
+    def wipe(self, group: int, index: int) -> dict[int, int]:
+        """Leaves the segments that may have a group's dropped entries before `index`, so that
+        `free_segment` removes them. Does nothing while the log still has such entries.
+
+        Returns the logs that are too long to be copied out, each with the index to cut it at.
+        """
+        self._check_usable()
+
+        def is_clean(number: int) -> bool:
+            began = self._segments[number].header.logs.get(group)
+            return began is not None and began.first_index >= index
+
+        oldest = max(self._needed, min(self._segments))
+        if self.first_index(group) < index or is_clean(oldest):
+            return {}
+        self.sync()
+        if not is_clean(max(self._segments)):
+            self._begin_segment()
+        self._needed = self._leave(oldest, gain_min=0)
+        return {
+            number: min(log.first_within(self._moved_bytes_max // 2), log.last_index)
+            for number, log in self._logs.items()
+            if log.last_index and not is_clean(log.oldest_segment)
+        }
+
+    def _leave(self, oldest: int, gain_min: int = 2) -> int:
         """The first segment that is needed, once short logs are copied out of those before it. Only
-        where that frees twice what it copies: else it would never end, for copies fill segments."""
+        where that frees `gain_min` times what it copies, because copies fill segments too."""
         logs = {group: log for group, log in self._logs.items() if log.last_index}
         short = {g: log for g, log in logs.items() if self._moved_from(log) == log.first_index}
         current = self._writer.segment.header.number
         needed = min([current, *(logs[g].oldest_segment for g in logs.keys() - short.keys())])
         moved = {group: log for group, log in short.items() if log.oldest_segment < needed}
         freed = [self._segments[n].header.previous_bytes for n in range(oldest + 1, needed + 1)]
-        if sum(freed) <= 2 * sum(log.record_bytes for log in moved.values()):
+        if sum(freed) <= gain_min * sum(log.record_bytes for log in moved.values()):
             return oldest
         for group, log in moved.items():
             self._move(group, log)

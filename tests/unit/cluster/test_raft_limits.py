@@ -418,3 +418,36 @@ def test_every_key_of_raft_has_a_test() -> None:
     assert here | ELSEWHERE.keys() == RaftConfig.model_fields.keys()
     for key, file in ELSEWHERE.items():
         assert key in (Path(__file__).parents[2] / file).read_text()
+
+
+@pytest.mark.parametrize("other_bytes", [10, 400_000], ids=["short", "too long to copy"])
+def test_a_wipe_takes_dropped_entries_off_the_disk_and_keeps_the_others(tmp_path, other_bytes):
+    def has_secret():
+        return any(b"secret" in path.read_bytes() for path in tmp_path.rglob("*.segment"))
+
+    async def wipe():
+        await replica.compactor.cut_before(GROUP, index)
+        await replica.compactor.wipe_before(GROUP, index)
+        await replica.compactor.look()
+
+    groups = (GROUP, GROUP + 1)
+    with one_replica(tmp_path, configured(), groups=groups) as replica:
+        replica.host.propose(GROUP, b"secret", 60.0).result()
+        replica.propose(GROUP, 10)
+        for _ in range(4):
+            replica.propose(GROUP + 1, other_bytes)
+        index = replica.applied[GROUP]
+        replica.pinned[GROUP] = index - 1
+        asyncio.run(wipe())
+        assert has_secret()
+        replica.pinned.clear()
+        asyncio.run(wipe())
+        assert not has_secret()
+        (segment,) = tmp_path.rglob("*.segment")
+        asyncio.run(wipe())
+        assert list(tmp_path.rglob("*.segment")) == [segment]
+        extents = {group: replica.extent(group) for group in groups}
+    with Journal.open(segment.parent) as journal:
+        for group, extent in extents.items():
+            kept = [entry[1] for entry in journal.read(group, extent.first_index, 99, 2**30)]
+            assert kept == list(range(extent.first_index, replica.applied[group] + 1))
