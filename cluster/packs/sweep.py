@@ -18,7 +18,8 @@ rows nor the folders of the other repositories, and a file that a listing misses
 Any LFS file may go, so the sweep asks about all of them, one folder at a time.
 
 A purged repository has no retention. The sweep first has the log cut up to the purge, because the
-log of a quiet cluster would name its packs for months.
+log of a quiet cluster would name its packs for months. The same holds for the packs that a
+repository had lost before an `EndRetention`.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ from quorepo.cluster.state.pack_table import (
     merged_packs,
     pack_holders,
 )
-from quorepo.cluster.state.purge_lookups import last_purge_index, purged_up_to
+from quorepo.cluster.state.purge_lookups import is_erased, last_erasure_index, purged_up_to
 from quorepo.cluster.state.recovery_schema import retention_horizon_ms
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.tier_lookups import stored_among
@@ -149,7 +150,7 @@ class Sweeper:
             return await loop.run_in_executor(None, self._sweep_uploads, layout, group)
         async with self._locks[group]:
             store = self._stores[group]
-            erased_at = await asyncio.to_thread(store.read, "reading purges of", last_purge_index)
+            erased_at = await asyncio.to_thread(store.read, "reading purges of", last_erasure_index)
             cut_at, replaced_ms = erased_at, 0
             if replaced_s_max is not None:
                 # Log time stands still while full disks refuse all writes.
@@ -340,7 +341,8 @@ class Sweeper:
 def _of_deleted(
     connection: sqlite3.Connection, layout: GroupLayout, horizon_ms: int, first_index: int
 ) -> Iterator[_Found]:
-    """The files of the repositories that were deleted for good, or purged."""
+    """The files of the repositories that were deleted for good, or purged, and the damaged copies
+    of erased packs."""
     purged = purged_up_to(connection, first_index)
     retired = names_in(layout.retired, ".git")
     while page := list(itertools.islice(retired, _PAGE_ITEMS)):
@@ -352,7 +354,9 @@ def _of_deleted(
                 digests = {one for one in digests if not _is_in_force(connection, layout, one)}
             yield _Found("retired repository", frozenset(digests), folder=folder)
     for copy in sorted(layout.damaged.glob("*-pack-*")):
-        if copy.name.partition("-")[0] in purged:
+        repository_id, _, rest = copy.name.partition("-pack-")
+        digest = _digest_of(rest[:64])
+        if repository_id in purged or (digest and is_erased(connection, repository_id, digest)):
             yield _Found("retired pack", frozenset(), with_inodes(copy))
 
 
@@ -364,7 +368,7 @@ def _of_lfs(
     staged_s: float,
 ) -> Iterator[_Found]:
     """The LFS files that no repository needs. A file that was written after Unix time `staged_s`
-    may wait for its entry, unless a purge has removed it since."""
+    may wait for its entry, unless a purge or an erasure has removed it since."""
     for folder in lfs_folders(layout):
         oids = list(lfs_oids_in(folder))
         for oid, purged_ms in disposable_lfs_files(

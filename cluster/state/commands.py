@@ -61,6 +61,7 @@ CommandKind = Literal[
     "enable_tier",
     "stored",
     "release",
+    "end_retention",
 ]
 _EVERY_GROUP_KINDS = ("begin_timeline", "cut_history")
 _TIER_KINDS = ("enable_tier", "stored", "release")
@@ -135,6 +136,8 @@ def command_scope(command: log_pb2.Command) -> str:
             return command.fork_repository.repository_id
         case "bury_repository":
             return command.bury_repository.repository_id
+        case "end_retention":
+            return command.end_retention.repository_id
         case "purge_repository":
             return command.purge_repository.repository_id
         case _:

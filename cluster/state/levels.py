@@ -31,6 +31,7 @@ SINCE: Mapping[str, int] = {
     "enable_tier": 10,
     "stored": 10,
     "release": 10,
+    "end_retention": 13,
 }
 
 _MARK = "+level."

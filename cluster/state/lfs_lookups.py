@@ -148,7 +148,7 @@ def disposable_lfs_files(
     """The files `among` these that no repository needs, and that none has lost after log time
     `horizon_ms` or by an entry behind `first_index`. A purge has no such retention.
 
-    Each comes with the log time of its last purge, or 0.
+    Each comes with the log time of its last purge or erasure, or 0.
     """
     if not has_format(connection, LFS_FORMAT):
         return dict.fromkeys(among, 0)
@@ -157,7 +157,7 @@ def disposable_lfs_files(
         oid: purged_ms or 0
         for some in _in_pieces(among)
         for oid, purged_ms in connection.execute(
-            f"SELECT column1, (SELECT max(time_ms) {removed})"  # noqa: S608
+            f"SELECT column1, (SELECT max(coalesce(time_ms, max(0, -removed_ms))) {removed})"  # noqa: S608
             f" FROM (VALUES {', '.join(['(?)'] * len(some))}) WHERE NOT EXISTS"
             f" (SELECT 1 {_HOLDERS} WHERE oid = column1 AND ({_LIVE} OR r.deleted_ms > ?))"
             f" AND NOT EXISTS (SELECT 1 {removed}"

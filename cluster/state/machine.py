@@ -343,6 +343,8 @@ def _dispatch(context: Context, kind: CommandKind, command: log_pb2.Command) -> 
             return machine_access.change_access(context, command.change_access)
         case "begin_timeline":
             return machine_timelines.begin_timeline(context, command.begin_timeline)
+        case "end_retention":
+            return machine_erasure.end_retention(context, command.end_retention)
         case "purge_repository":
             return machine_erasure.purge(context, command.purge_repository)
         case "enable_tier":

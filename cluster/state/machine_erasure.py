@@ -8,7 +8,13 @@ from quorepo.cluster.state import machine_expiries, machine_landing, machine_lfs
 from quorepo.cluster.state import machine_repositories as repositories
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context
-from quorepo.cluster.state.formats import PATH_FORMAT, RECOVERY_FORMAT, WORK_FORMAT, has_format
+from quorepo.cluster.state.formats import (
+    LFS_FORMAT,
+    PATH_FORMAT,
+    RECOVERY_FORMAT,
+    WORK_FORMAT,
+    has_format,
+)
 from quorepo.cluster.state.migrations import migrate
 from quorepo.cluster.state.recovery_schema import group_cut, retention_horizon_ms, whole_entries
 from quorepo.internal.v1 import log_pb2
@@ -49,6 +55,31 @@ def purge(context: Context, command: log_pb2.PurgeRepository) -> Applied:
         " WHERE repository_id = ?",
         key,
     )
+    return Applied(repositories.repository_result(repository))
+
+
+def end_retention(context: Context, command: log_pb2.EndRetention) -> Applied:
+    """Lets the sweep and the tier remove the files that a repository has lost so far.
+
+    Their `removed_ms` becomes the negated log time, which lies before every horizon.
+    """
+    connection, key = context.connection, command.repository_id
+    repository = repositories.load(connection, key)
+    if repository is None:
+        return repositories.not_found(key)
+    if not command.only_time:
+        migrate(connection, RECOVERY_FORMAT)
+        for files in ("packs", "lfs_files") if has_format(connection, LFS_FORMAT) else ("packs",):
+            connection.execute(
+                f"UPDATE removed_{files} SET removed_ms = ?"  # noqa: S608
+                " WHERE repository_id = ? AND removed_ms > 0",
+                (-context.time_ms, key),
+            )
+        entry = context.log_index, context.time_ms, context.actor, context.request_id
+        connection.execute(
+            "INSERT INTO access_history VALUES (?, ?, ?, ?, 'erase', '', ?, ?, '')",
+            (*entry, key, command.repository_path),
+        )
     return Applied(repositories.repository_result(repository))
 
 
@@ -144,10 +175,12 @@ def _note_cut(context: Context, index: int, time_ms: int, request_id: bytes) -> 
 
 
 def _cut_removed_packs(context: Context, before_ms: int, rows_max: int) -> int:
+    """Keeps erased rows as long as others: a row tells a node that was down to retire its pack."""
     return context.connection.execute(
         "DELETE FROM removed_packs WHERE (repository_id, digest, removed_counter) IN ("
-        " SELECT repository_id, digest, removed_counter FROM removed_packs WHERE removed_ms < ?"
-        " ORDER BY removed_ms, digest, repository_id, removed_counter LIMIT ?)",
+        " SELECT repository_id, digest, removed_counter FROM removed_packs"
+        " WHERE removed_ms < ?1 AND abs(removed_ms) < ?1"
+        " ORDER BY removed_ms, digest, repository_id, removed_counter LIMIT ?2)",
         (before_ms, rows_max),
     ).rowcount
 

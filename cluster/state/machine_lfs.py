@@ -97,8 +97,9 @@ def cut_removed_files(context: Context, before_ms: int, rows_max: int) -> int:
         return 0
     return context.connection.execute(
         "DELETE FROM removed_lfs_files WHERE (repository_id, oid) IN ("
-        " SELECT repository_id, oid FROM removed_lfs_files WHERE removed_ms < ?"
-        " ORDER BY removed_ms, repository_id, oid LIMIT ?)",
+        " SELECT repository_id, oid FROM removed_lfs_files"
+        " WHERE removed_ms < ?1 AND abs(removed_ms) < ?1"  # negative: see `end_retention`
+        " ORDER BY removed_ms, repository_id, oid LIMIT ?2)",
         (before_ms, rows_max),
     ).rowcount
 

@@ -63,7 +63,9 @@ def drop_locks(context: Context, repository_id: str) -> None:
     if has_format(context.connection, LFS_FORMAT):
         key = (repository_id,)
         context.connection.execute("DELETE FROM lfs_locks WHERE repository_id = ?", key)
-        context.connection.execute("DELETE FROM access_history WHERE scope = ?", key)
+        context.connection.execute(
+            "DELETE FROM access_history WHERE scope = ? AND action != 'erase'", key
+        )
 
 
 def _record(

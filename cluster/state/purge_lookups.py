@@ -5,6 +5,7 @@ from __future__ import annotations
 from sqlite3 import Connection
 
 from quorepo.cluster.state.formats import LFS_FORMAT, RECOVERY_FORMAT, has_format
+from quorepo.cluster.state.pack_table import has_pack
 from quorepo.cluster.state.recovery_schema import purged_repositories
 
 _WITH_LFS_FILES = """UNION SELECT repository_id FROM lfs_files WHERE oid IN (
@@ -69,3 +70,29 @@ def purged_up_to(connection: Connection, log_index: int) -> set[str]:
         return set()
     rows = connection.execute("SELECT repository_id FROM purged WHERE log_index <= ?", (log_index,))
     return {row[0] for row in rows}
+
+
+def last_erasure_index(connection: Connection) -> int:
+    """Returns the log index of the newest purge or `EndRetention`; 0 without one."""
+    return max(last_purge_index(connection), retention_ended_at(connection))
+
+
+def retention_ended_at(connection: Connection, after_index: int = 0) -> int:
+    """Returns the log index of the newest `EndRetention` behind `after_index`; 0 without one."""
+    if not has_format(connection, RECOVERY_FORMAT):
+        return 0
+    query = "SELECT max(log_index) FROM access_history WHERE log_index > ? AND action = 'erase'"
+    return connection.execute(query, (after_index,)).fetchone()[0] or 0
+
+
+def is_erased(connection: Connection, repository_id: str, digest: bytes) -> bool:
+    """Tells whether the repository has lost the pack, and its retention was ended."""
+    query = "SELECT max(removed_ms) < 0 FROM removed_packs WHERE repository_id = ? AND digest = ?"
+    has_ended = connection.execute(query, (repository_id, digest)).fetchone()[0]
+    return bool(has_ended) and not has_pack(connection, repository_id, digest)
+
+
+def former_tips(connection: Connection, repository_id: str) -> list[tuple[bytes, bytes]]:
+    """Returns (name, object id) of the earlier values of a repository's refs."""
+    query = "SELECT name, old_oid FROM ref_changes WHERE repository_id = ? AND old_oid IS NOT NULL"
+    return connection.execute(query, (repository_id,)).fetchall()

@@ -1034,6 +1034,8 @@ class PruneRepositoryRequest(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     GRACE_S_FIELD_NUMBER: _builtins.int
     UNNAMED_LFS_FILES_FIELD_NUMBER: _builtins.int
+    ERASE_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     path: _builtins.str
@@ -1041,6 +1043,13 @@ class PruneRepositoryRequest(_message.Message):
     """default: storage.prune_grace_s of the node that is asked"""
     unnamed_lfs_files: _builtins.bool
     """Also remove the LFS files that no commit here has named, if they are older than the grace time."""
+    erase: _builtins.bool
+    """Prune without a grace time, and end the retention of all packs and LFS files that the repository
+    has lost so far. Each node removes them, and its cached answers, at its next sweep. Forks and the
+    backup keep their copies. Needs the role admin on `/`.
+    """
+    dry_run: _builtins.bool
+    """only with `erase`: fill in `erasure`, and change nothing"""
     def __init__(
         self,
         *,
@@ -1048,10 +1057,12 @@ class PruneRepositoryRequest(_message.Message):
         path: _builtins.str = ...,
         grace_s: _builtins.float | None = ...,
         unnamed_lfs_files: _builtins.bool = ...,
+        erase: _builtins.bool = ...,
+        dry_run: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_s", b"_grace_s", "grace_s", b"grace_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_s", b"_grace_s", "grace_s", b"grace_s", "path", b"path", "request_id", b"request_id", "unnamed_lfs_files", b"unnamed_lfs_files"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_s", b"_grace_s", "dry_run", b"dry_run", "erase", b"erase", "grace_s", b"grace_s", "path", b"path", "request_id", b"request_id", "unnamed_lfs_files", b"unnamed_lfs_files"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_s: _TypeAlias = _typing.Literal["grace_s"]  # noqa: Y015
     _WhichOneofArgType__grace_s: _TypeAlias = _typing.Literal["_grace_s", b"_grace_s"]  # noqa: Y015
@@ -1065,25 +1076,78 @@ class PruneRepositoryResponse(_message.Message):
 
     REVISION_FIELD_NUMBER: _builtins.int
     CHANGE_FIELD_NUMBER: _builtins.int
+    ERASURE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def revision(self) -> _common_pb2.Revision:
         """the repository's current revision"""
 
     @_builtins.property
     def change(self) -> Global___PackChange: ...
+    @_builtins.property
+    def erasure(self) -> Global___Erasure:
+        """only with `erase`"""
+
     def __init__(
         self,
         *,
         revision: _common_pb2.Revision | None = ...,
         change: Global___PackChange | None = ...,
+        erasure: Global___Erasure | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "revision", b"revision"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "erasure", b"erasure", "revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "erasure", b"erasure", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PruneRepositoryResponse: _TypeAlias = PruneRepositoryResponse  # noqa: Y015
+
+@_typing.final
+class Erasure(_message.Message):
+    """What an erasure takes for good, as of its start, and where copies may remain."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UNREACHABLE_OBJECTS_FIELD_NUMBER: _builtins.int
+    REFS_FIELD_NUMBER: _builtins.int
+    REF_COUNT_FIELD_NUMBER: _builtins.int
+    FORKS_FIELD_NUMBER: _builtins.int
+    FORK_COUNT_FIELD_NUMBER: _builtins.int
+    HAS_BACKUP_FIELD_NUMBER: _builtins.int
+    HAS_TIER_FIELD_NUMBER: _builtins.int
+    unreachable_objects: _builtins.int
+    ref_count: _builtins.int
+    fork_count: _builtins.int
+    has_backup: _builtins.bool
+    """the node that answers has backup.url"""
+    has_tier: _builtins.bool
+    """the tier keeps its copies until `quorepo tier expire`"""
+    @_builtins.property
+    def refs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The refs with an earlier value that can then no longer be restored; at most 1000."""
+
+    @_builtins.property
+    def forks(self) -> _containers.RepeatedCompositeFieldContainer[Global___PurgeRepositoryResponse.Fork]:
+        """Its forks, their forks, and other repositories that have one of its packs; at most 1000."""
+
+    def __init__(
+        self,
+        *,
+        unreachable_objects: _builtins.int = ...,
+        refs: _abc.Iterable[_builtins.bytes] | None = ...,
+        ref_count: _builtins.int = ...,
+        forks: _abc.Iterable[Global___PurgeRepositoryResponse.Fork] | None = ...,
+        fork_count: _builtins.int = ...,
+        has_backup: _builtins.bool = ...,
+        has_tier: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fork_count", b"fork_count", "forks", b"forks", "has_backup", b"has_backup", "has_tier", b"has_tier", "ref_count", b"ref_count", "refs", b"refs", "unreachable_objects", b"unreachable_objects"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Erasure: _TypeAlias = Erasure  # noqa: Y015
 
 @_typing.final
 class PackChange(_message.Message):

@@ -6,9 +6,9 @@ import dataclasses
 from datetime import datetime
 
 from quorepo.rpc.client.added_fields import added, with_added_fields
-from quorepo.rpc.client.types import RefChange, Revision
+from quorepo.rpc.client.types import PackChange, RefChange, Revision
 
-__all__ = ["HistoryCut", "Purge", "RefLogEntry", "RefRestore", "SharingFork"]
+__all__ = ["Erasure", "HistoryCut", "Purge", "RefLogEntry", "RefRestore", "SharingFork"]
 
 
 @with_added_fields
@@ -57,6 +57,23 @@ class Purge:
     fork_count: int
     has_backup: bool
     revision: Revision
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Erasure:
+    """The result or plan of permanently removing a repository's unreachable objects.
+
+    Each of `refs` loses an earlier value. `refs` and `forks` are cut at 1000.
+    """
+
+    unreachable_objects: int
+    refs: tuple[str, ...]
+    ref_count: int
+    forks: tuple[SharingFork, ...]
+    fork_count: int
+    has_backup: bool
+    has_tier: bool
+    change: PackChange
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ Owns who waits for a running call and when it is cancelled. Must not know what i
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable, Hashable, Iterator
 from typing import Generic, TypeVar
 
 _T = TypeVar("_T")
@@ -37,6 +37,9 @@ class SharedCalls(Generic[_T]):
 
     def __len__(self) -> int:
         return len(self._running)
+
+    def __iter__(self) -> Iterator[Hashable]:
+        return iter(self._running)
 
     def __contains__(self, key: Hashable) -> bool:
         return key in self._running

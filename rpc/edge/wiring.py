@@ -83,6 +83,7 @@ from quorepo.rpc.edge.grpc.ref_log import RefLog
 from quorepo.rpc.edge.grpc.ref_restore import RefRestores
 from quorepo.rpc.edge.grpc.ref_service import RefService
 from quorepo.rpc.edge.grpc.ref_updates import RefUpdates
+from quorepo.rpc.edge.grpc.repository_erasure import RepositoryErasures
 from quorepo.rpc.edge.grpc.repository_purge import RepositoryPurges
 from quorepo.rpc.edge.grpc.repository_service import RepositoryService
 from quorepo.rpc.edge.grpc.rule_service import RuleService
@@ -597,6 +598,9 @@ class Edge:
 
     def _repository_services(self, config: NodeConfig) -> list[object]:
         purges = RepositoryPurges(self.core, self.guard, self.reads, self.origins, config.backup)
+        erasures = RepositoryErasures(
+            self.core, purges, self.reads, self.upkeep, self.workers, self.clock, config.limits
+        )
         separate_forks = SeparateForks(
             self.core, self.disk, self.expiries, self.lfs_files, self.new_repositories,
             self.push_slots, self.reads, self.workers, self.clock, config.git, config.limits,
@@ -604,9 +608,10 @@ class Edge:
         return [
             RepositoryService(
                 self.access_changes, self.core, self.expiries, self.fork_space, self.guard,
-                self.history, self.minter, purges, self.reads, self.repeats, self.repositories,
-                self.repository_rules, separate_forks, self.upkeep, self.views, self.visible_refs,
-                self.visible_repositories, self.tasks, self.origins, config.api, config.limits,
+                self.history, self.minter, purges, erasures, self.reads, self.repeats,
+                self.repositories, self.repository_rules, separate_forks, self.upkeep, self.views,
+                self.visible_refs, self.visible_repositories, self.tasks, self.origins, config.api,
+                config.limits,
             ),
             ImportService(
                 self.disk, self.guard, self.imports, self.new_repositories, self.peers, self.states,

@@ -144,6 +144,21 @@ class Prune(Job[Pruned]):
         return [self.upload, index_in_progress(self.upload)]
 
 
+class FindUnreachable(Job[tuple[int, frozenset[bytes]]]):
+    """The job that counts the stored objects which `tips` do not reach, and returns those of
+    `former` that are among them."""
+
+    name = "find_unreachable"
+    tips: Sequence[bytes]
+    former: Sequence[bytes]
+
+    def run(self, context: JobContext) -> tuple[int, frozenset[bytes]]:
+        packs = context.repository.open()
+        retained = retained_objects(packs, self.tips, (), _subset(packs, lambda digest: False))
+        dead = {oid for pack in packs.packs for oid in pack.iter_oids() if oid not in retained}
+        return len(dead), frozenset(dead.intersection(self.former))
+
+
 class CheckReplacement(Job[int]):
     """The job that verifies new packs against those that they replace; returns the object count.
 

@@ -142,3 +142,25 @@ def test_a_node_of_0_6_0_refuses_a_ban(pytestconfig, tmp_path):
             client.rules.set("/", "*", max_repositories=1, no_webhooks=True)
         assert (refused.value.reason, refused.value.conclusion) == ("NODE_TOO_OLD", "rejected")
         assert list(client.rules.list()) == []
+
+
+def test_a_node_of_0_7_0_refuses_an_erasure(pytestconfig, tmp_path, work):
+    program = provide(RELEASE["0.7.0"], pytestconfig.cache.mkdir("released"))
+    options = ["--set=storage.prune_grace_s=0", "--set=storage.prune=false"]
+    with (
+        MixedDemo(tmp_path / "demo", program, *options, nodes=1) as demo,
+        demo.client("n1") as client,
+    ):
+        work.commit("first")
+        work.commit("leak")
+        for change in ("main", "+main~:main", "main~:refs/tags/later"):
+            work.git("push", demo.url("n1", "app"), change)
+        before = state(client)
+        for dry_run in (True, False):
+            with pytest.raises(errors.ApiError) as refused:
+                client.repositories.erase("app", dry_run=dry_run)
+            assert (refused.value.reason, refused.value.conclusion) == ("NODE_TOO_OLD", "rejected")
+        done = demo.cli("repo", "prune", "app", "--erase", "--yes", check=False)
+        assert (done.returncode, "upgrade" in done.stderr) == (1, True), done.stderr
+        assert state(client) == before
+        assert client.repositories.prune("app").objects_dropped, "a dropped option would have shown"

@@ -300,6 +300,7 @@ class Command(_message.Message):
     ENABLE_TIER_FIELD_NUMBER: _builtins.int
     STORED_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
+    END_RETENTION_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """format of this message, now 1"""
     request_id: _builtins.bytes
@@ -406,6 +407,10 @@ class Command(_message.Message):
     def release(self) -> Global___Release:
         """level 10"""
 
+    @_builtins.property
+    def end_retention(self) -> Global___EndRetention:
+        """level 13"""
+
     def __init__(
         self,
         *,
@@ -449,12 +454,13 @@ class Command(_message.Message):
         enable_tier: Global___EnableTier | None = ...,
         stored: Global___Stored | None = ...,
         release: Global___Release | None = ...,
+        end_retention: Global___EndRetention | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "fork_repository", b"fork_repository", "kind", b"kind", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "end_retention", b"end_retention", "fork_repository", b"fork_repository", "kind", b"kind", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_digest", b"request_digest", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "end_retention", b"end_retention", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_digest", b"request_digest", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["create_repository", "delete_repository", "transaction", "replace_packs", "prune", "set_head", "update_repository", "undelete_repository", "fork_repository", "bury_repository", "reserve_path", "release_path", "register_node", "add_join_token", "use_join_token", "revoke_join_token", "rename_path", "begin_membership_change", "end_membership_change", "set_node_draining", "raise_level", "change_access", "begin_timeline", "purge_repository", "cut_history", "shared_entry", "add_lfs_files", "lock_lfs_path", "unlock_lfs_path", "set_end", "enable_tier", "stored", "release"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["create_repository", "delete_repository", "transaction", "replace_packs", "prune", "set_head", "update_repository", "undelete_repository", "fork_repository", "bury_repository", "reserve_path", "release_path", "register_node", "add_join_token", "use_join_token", "revoke_join_token", "rename_path", "begin_membership_change", "end_membership_change", "set_node_draining", "raise_level", "change_access", "begin_timeline", "purge_repository", "cut_history", "shared_entry", "add_lfs_files", "lock_lfs_path", "unlock_lfs_path", "set_end", "enable_tier", "stored", "release", "end_retention"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -1658,6 +1664,35 @@ class PurgeRepository(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PurgeRepository: _TypeAlias = PurgeRepository  # noqa: Y015
+
+@_typing.final
+class EndRetention(_message.Message):
+    """Ends the retention of the packs and LFS files that a repository has lost so far. It makes no revision."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORY_ID_FIELD_NUMBER: _builtins.int
+    REPOSITORY_PATH_FIELD_NUMBER: _builtins.int
+    ONLY_TIME_FIELD_NUMBER: _builtins.int
+    repository_id: _builtins.str
+    repository_path: _builtins.str
+    """for the audit"""
+    only_time: _builtins.bool
+    """the entry only moves log time on"""
+    def __init__(
+        self,
+        *,
+        repository_id: _builtins.str = ...,
+        repository_path: _builtins.str = ...,
+        only_time: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["only_time", b"only_time", "repository_id", b"repository_id", "repository_path", b"repository_path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EndRetention: _TypeAlias = EndRetention  # noqa: Y015
 
 @_typing.final
 class CutHistory(_message.Message):

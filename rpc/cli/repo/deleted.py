@@ -24,7 +24,7 @@ from quorepo.rpc.cli.common.tier_copies import tell_tier_copies
 
 if TYPE_CHECKING:
     from quorepo import Client
-    from quorepo.types import DeletedRepository, Purge
+    from quorepo.types import DeletedRepository, Erasure, Purge
 
 _REPOSITORY_ID = re.compile(r"[0-9a-f]{32}")
 
@@ -226,12 +226,17 @@ def purge(path: str, repository_id: str, dry_run: bool, yes: bool, settings: Set
     emit_done(document, settings.output, f"{name} {'would be' if dry_run else 'is'} purged")
 
 
-def _tell_copies(plan: Purge) -> None:
+def tell_forks(plan: Purge | Erasure) -> None:
+    """Names the repositories that keep copies."""
     for fork in plan.forks:
         deleted = f" (deleted, {fork.repository_id})" if fork.deleted else ""
         click.echo(f"{fork.path}{deleted} shares its objects and keeps them", err=True)
     if more := plan.fork_count - len(plan.forks):
         click.echo(f"{more} more repositories share its objects", err=True)
+
+
+def _tell_copies(plan: Purge) -> None:
+    tell_forks(plan)
     if plan.has_backup:
         click.echo(
             f"the backup keeps a copy until: quorepo backup purge {plan.repository_id}",

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from typing import TYPE_CHECKING
 
 import click
 
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.completers import complete_repository
+from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.options import (
     Settings,
     common_options,
@@ -16,9 +18,10 @@ from quorepo.rpc.cli.common.options import (
 )
 from quorepo.rpc.cli.common.output import emit_done, emit_one, note
 from quorepo.rpc.cli.common.unit_options import Retention
+from quorepo.rpc.cli.repo.deleted import tell_forks
 
 if TYPE_CHECKING:
-    from quorepo.types import PackChange
+    from quorepo.types import Erasure, PackChange
 
 # Every replica reads and checks the whole new pack; a shorter --timeout would only stop waiting.
 _TIMEOUT_S_MIN = 7200.0
@@ -83,12 +86,23 @@ def optimize(path: str, incremental: bool, request_id: str | None, settings: Set
     is_flag=True,
     help="Also remove the LFS files that no commit here has named, once the grace time is over.",
 )
+@click.option(
+    "--erase",
+    is_flag=True,
+    help="Remove all unreachable objects for good, as after a leak: no grace time, and each node "
+    "deletes the old packs at its next sweep. Needs the role admin on /.",
+)
+@click.option("--dry-run", is_flag=True, help="With --erase: only say what would be lost.")
+@click.option("--yes", is_flag=True, help="With --erase: do not ask.")
 @request_id_option
 @common_options
 def prune(
     path: str,
     grace_s: float | None,
     unnamed_lfs_files: bool,
+    erase: bool,
+    dry_run: bool,
+    yes: bool,
     request_id: str | None,
     settings: Settings,
 ) -> None:
@@ -101,7 +115,15 @@ def prune(
     Examples:
       quorepo repo prune team/app
       quorepo repo prune team/app --grace 1d
+      quorepo repo prune team/app --erase --dry-run
     """
+    if erase and grace_s:
+        raise click.UsageError("--erase allows no --grace")
+    if dry_run and not erase:
+        raise click.UsageError("--dry-run needs --erase")
+    if erase:
+        _erase(path, unnamed_lfs_files, dry_run, yes, request_id, settings)
+        return
     with api_client(settings) as client:
         change = client.repositories.prune(
             path,
@@ -116,6 +138,48 @@ def prune(
             "an object's age counts only up to the cluster's last write; if the cluster was idle "
             "since the object became unreachable, push to any repository and prune again"
         )
+
+
+def _erase(
+    path: str, unnamed: bool, dry_run: bool, yes: bool, request_id: str | None, settings: Settings
+) -> None:
+    with api_client(settings) as client:
+        erase = functools.partial(
+            client.repositories.erase,
+            path,
+            unnamed_lfs_files=unnamed,
+            timeout_s=max(settings.timeout_s, _TIMEOUT_S_MIN),
+        )
+        erasure, sentence = erase(dry_run=True), f"{path}: nothing was changed"
+        _tell_losses(erasure, unnamed)
+        if not dry_run:
+            confirm(f"Prune {path} for good?", yes=yes, again="repeat the command with --yes")
+            erasure = erase(request_id=request_id)
+            sentence = (
+                f"erased {erasure.change.objects_dropped} objects and "
+                f"{erasure.change.lfs_files_dropped} LFS files from {path}; "
+                "each node removes the old files at its next sweep"
+            )
+    document = {"path": path, "erased": not dry_run, **dataclasses.asdict(erasure)}
+    document |= document.pop("change") | {"revision": str(erasure.change.revision)}
+    emit_done(document, settings.output, sentence)
+
+
+def _tell_losses(plan: Erasure, unnamed: bool) -> None:
+    files = "all LFS files that no commit names" if unnamed else "their LFS files"
+    note(
+        f"lost for good: {plan.unreachable_objects} unreachable objects, {files}, "
+        "and what earlier prunes removed"
+    )
+    for name in plan.refs:
+        note(f"force pushes and deletions of {name} can no longer be undone")
+    if more := plan.ref_count - len(plan.refs):
+        note(f"the same holds for {more} more refs")
+    tell_forks(plan)
+    if plan.has_tier:
+        note("the tier keeps its files until: quorepo tier expire")
+    if plan.has_backup:
+        note("the backup keeps a copy; see docs/leaked-secret.md")
 
 
 def _print(change: PackChange, settings: Settings, path: str, done: str, nothing: str) -> None:

@@ -29,7 +29,7 @@ from quorepo.rpc.client.types import (
     RepositorySize,
     Revision,
 )
-from quorepo.rpc.client.undo_types import Purge, SharingFork
+from quorepo.rpc.client.undo_types import Erasure, Purge, SharingFork
 from quorepo.v1 import access_pb2, common_pb2
 from quorepo.v1 import repository_pb2 as pb
 
@@ -387,6 +387,39 @@ class Repositories:
         )
         answer: pb.PruneRepositoryResponse = await self._calls.unary(request, timeout_s=timeout_s)
         return codecs.pack_change(answer.revision, answer.change)
+
+    async def erase(
+        self,
+        path: str,
+        *,
+        dry_run: bool = False,
+        unnamed_lfs_files: bool = False,
+        timeout_s: float = _UPKEEP_TIMEOUT_S,
+        request_id: str | None = None,
+    ) -> Erasure:
+        """Prunes without a grace time, and has the nodes remove the old packs at their next sweep.
+
+        Forks and the backup keep their copies. Needs the role admin on `/`.
+        """
+        request = pb.PruneRepositoryRequest(
+            request_id=codecs.request_uuid(request_id),
+            path=path,
+            unnamed_lfs_files=unnamed_lfs_files,
+            erase=True,
+            dry_run=dry_run,
+        )
+        answer: pb.PruneRepositoryResponse = await self._calls.unary(request, timeout_s=timeout_s)
+        told = answer.erasure
+        return Erasure(
+            told.unreachable_objects,
+            tuple(name.decode("utf-8", "surrogateescape") for name in told.refs),
+            told.ref_count,
+            tuple(SharingFork(f.repository_id, f.path, f.deleted) for f in told.forks),
+            told.fork_count,
+            told.has_backup,
+            told.has_tier,
+            codecs.pack_change(answer.revision, answer.change),
+        )
 
     def list_deleted(
         self, *, page_size: int = 1000, consistency: Consistency | None = None

@@ -24,7 +24,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from quorepo.cluster.state.purge_lookups import last_purge_index
+from quorepo.cluster.state.purge_lookups import last_erasure_index
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.sections import StorageSection
 from quorepo.rpc.edge.access.guard import Guard
@@ -273,14 +273,14 @@ class Fetches:
         return view
 
     def job(self) -> BackgroundJob:
-        """Returns the job that empties the caches after a purge, because their keys do not tell
-        the repository. It runs as often as the core's sweep."""
+        """Returns the job that empties the caches after a purge or an erasure, because their keys
+        do not tell the repository. It runs as often as the core's sweep."""
         known, doomed = 0, set[bytes]()
 
         async def step() -> None:
             nonlocal known, doomed
             found = sum(
-                await self.reads.states.in_every_group(lambda state: [last_purge_index(state)])
+                await self.reads.states.in_every_group(lambda state: [last_erasure_index(state)])
             )
             if found != known:
                 self.small_replies.clear()

@@ -21,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from io import FileIO
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from quorepo.rpc.edge.request.reply import FilePart
 from quorepo.rpc.edge.shared_calls import SharedCalls, Tell
@@ -158,12 +158,13 @@ class FetchCache:
             self._remove(answer)
 
     def keys(self) -> set[bytes]:
-        """The keys of all kept answers."""
-        return set(self._answers)
+        """The keys of all answers that are kept or being built."""
+        return {*self._answers, *cast("Iterable[bytes]", self._builds)}
 
     def drop_idle(self, keys: set[bytes]) -> set[bytes]:
-        """Drops these answers. Returns the keys of those that stay because they are being sent."""
+        """Drops these answers. Returns the keys of those that are still being built or sent."""
         busy = {key for key in keys if (answer := self._answers.get(key)) and answer.users}
+        busy.update(filter(self.is_building, keys))
         for key in keys - busy:
             self.drop(key)
         return busy

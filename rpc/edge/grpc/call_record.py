@@ -127,9 +127,13 @@ def answered(change: Change, response: Any) -> None:
     elif isinstance(
         response, repository_pb2.OptimizeRepositoryResponse | repository_pb2.PruneRepositoryResponse
     ):
+        if isinstance(response, repository_pb2.PruneRepositoryResponse) and response.HasField(
+            "erasure"
+        ):
+            change.details["erased"] = True
         if files := response.change.lfs_files_dropped:
             change.details["lfs_files_dropped"] = files
-        elif not response.change.packs_removed:
+        elif not response.change.packs_removed and "erased" not in change.details:
             change.settle("unchanged")
         change.details["packs_removed"] = response.change.packs_removed
     elif isinstance(

@@ -56,7 +56,7 @@ class RepositoryPurges:
                 raise InvalidArgument("PurgeRepository needs either `repository_id` or `path`")
             await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
             group, row = await self._tombstone(request, origin)
-            response = await self._described(group, row)
+            response = await self.describe(group, row)
             if not request.dry_run:
                 command = origin.command()
                 command.purge_repository.repository_id = row.repository_id
@@ -102,7 +102,8 @@ class RepositoryPurges:
             )
         raise NotFound(f"there is no deleted repository {name!r}", next_step="quorepo repo deleted")
 
-    async def _described(self, group: int, row: RepositoryRow) -> PurgeRepositoryResponse:
+    async def describe(self, group: int, row: RepositoryRow) -> PurgeRepositoryResponse:
+        """Names a repository, and the others that keep copies of its objects."""
         forks = await self._reads.states.in_group(
             group, lambda state: sharing_repositories(state, row.repository_id)
         )

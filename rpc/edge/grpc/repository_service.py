@@ -47,6 +47,7 @@ from quorepo.rpc.edge.grpc.conversions import (
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.grpc.read_messages import check_count, fitting, read_timeout_s
+from quorepo.rpc.edge.grpc.repository_erasure import RepositoryErasures
 from quorepo.rpc.edge.grpc.repository_purge import RepositoryPurges
 from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.imports.separate_forks import SeparateForks
@@ -108,6 +109,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         history: HistoryReads,
         minter: Minter,
         purges: RepositoryPurges,
+        erasures: RepositoryErasures,
         reads: Reads,
         repeats: Repeats,
         repositories: Repositories,
@@ -130,6 +132,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self._history = history
         self._minter = minter
         self._purges = purges
+        self._erasures = erasures
         self._reads = reads
         self._repeats = repeats
         self._repositories = repositories
@@ -487,18 +490,26 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         grace_s = request.grace_s if request.HasField("grace_s") else None
         if grace_s is not None and not 0 <= grace_s <= _GRACE_S_MAX:
             raise InvalidArgument(f"grace_s must be 0 to {_GRACE_S_MAX:g}, got {grace_s:g}")
+        if request.erase and grace_s:
+            raise InvalidArgument("`erase` allows no grace time")
+        if request.dry_run and not request.erase:
+            raise InvalidArgument("`dry_run` needs `erase`")
+        origin, erasure = self._origins.new(identity.user, request_id.bytes), None
         with telling_request_id(request_id):
-            outcome = await self._tasks.finish(
-                self._upkeep.prune(
+            if request.erase:
+                await self._guard.authorize("admin")  # the answer names forks at any path
+                erasing = self._erasures.run(request, origin)
+                outcome, erasure = await self._tasks.finish(erasing, "erase")
+            else:
+                pruning = self._upkeep.prune(
                     normalize_path(request.path),
-                    self._origins.new(identity.user, request_id.bytes),
+                    origin,
                     grace_s=grace_s,
                     unnamed_lfs_files=request.unnamed_lfs_files,
-                ),
-                "prune",
-            )
+                )
+                outcome = await self._tasks.finish(pruning, "prune")
         return repository_pb2.PruneRepositoryResponse(
-            revision=_revision(outcome), change=_pack_change(outcome)
+            revision=_revision(outcome), change=_pack_change(outcome), erasure=erasure
         )
 
     async def CheckRepositoryExists(

@@ -15,7 +15,7 @@ from quorepo.cluster.state import usage_lookups as lookups
 from quorepo.cluster.state.access_lookups import paths_of
 from quorepo.cluster.state.lfs_lookups import lfs_totals
 from quorepo.cluster.state.machine import Position, load_position
-from quorepo.cluster.state.purge_lookups import last_purge_index
+from quorepo.cluster.state.purge_lookups import last_purge_index, retention_ended_at
 from quorepo.cluster.state.recovery_schema import purged_repositories
 from quorepo.rpc.edge.request.rights import Resource
 
@@ -87,7 +87,7 @@ class FolderTallies:
         """False if the states no longer tell what changed."""
         moved = lookups.moved_since(directory, index)
         changed = lookups.changed_since(storage, then, now)
-        if moved is None or changed is None:
+        if moved is None or changed is None or retention_ended_at(storage, then.applied_index):
             return False
         changed |= moved | self._unplaced
         living, self._unplaced = lookups.living_among(storage, changed), set()

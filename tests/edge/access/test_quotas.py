@@ -195,6 +195,15 @@ def test_the_running_count_follows_every_change_and_reads_the_folder_once(
     assert (usage.repositories, usage.lfs_bytes) == (2, 0)
 
 
+def test_an_erasure_frees_quota(api, client, team):
+    client.rules.set(f"{team}/", "*", max_total_bytes=10**9)
+    app = filled(client, f"{team}/app").path
+    Lfs(api.under_test.address, app).upload(b"secret")
+    _, before = counted(api, f"{team}/")
+    client.repositories.erase(app, unnamed_lfs_files=True)
+    assert counted(api, f"{team}/") == (1, before - len(b"secret"))
+
+
 def test_usage_tells_nothing_of_what_the_caller_may_not_read(api, client, endpoint, team, tmp_path):
     app, secret = filled(client, f"{team}/app").path, filled(client, f"{team}/secret").path
     client.repositories.fork(app, f"{team}/fork")

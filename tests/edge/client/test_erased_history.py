@@ -1,4 +1,4 @@
-"""What clients see of a purge, of a new timeline, and of a history that was cut."""
+"""What clients see of a purge, of an erasure, of a new timeline, and of a history that was cut."""
 
 import itertools
 import json
@@ -13,6 +13,7 @@ from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import serving_api
 from support.levels import raise_level
+from support.pages import Browser
 from support.waiting import eventually
 
 import quorepo
@@ -21,8 +22,9 @@ from quorepo.cluster.state import machine_erasure
 from quorepo.rpc.edge.events.event_cursors import WHOLE, Cursor, Mark
 from quorepo.rpc.edge.grpc.conversions import PageKey
 from quorepo.rpc.request_ids import new_request_uuid
+from quorepo.storage.errors import Unavailable
 from quorepo.types import RefUpdate, Revision
-from quorepo.v1.repository_pb2 import GetRepositoryRequest
+from quorepo.v1.repository_pb2 import GetRepositoryRequest, PruneRepositoryRequest
 
 APP, DAY_S = "team/app", 86_400
 
@@ -149,6 +151,95 @@ def test_cached_answers_go_after_a_purge(api, client, work, tmp_path):
     with api.under_test.running(edge.fetches.job()):
         eventually(lambda: not edge.fetch_cache.answers_held)
     assert not edge.small_replies.bytes_held
+
+
+@pytest.fixture
+def leaked(api, client, work):
+    """A force push has taken this commit from APP, but not from its fork."""
+    raise_level(api.under_test)
+    work.git("push", api.under_test.url(APP), "main", "main~:refs/heads/merged")
+    client.repositories.fork(APP, "forks/app")
+    work.git("push", api.under_test.url(APP), "+main~:main", ":merged")
+    return work.head()
+
+
+def test_an_erasure_tells_its_losses_first_and_changes_no_fork(client, run, leaked):
+    before, fork = client.repositories.get(APP), client.repositories.get("forks/app")
+    told = run(f"repo prune {APP} --erase", False)
+    for text in ("3 unreachable", "refs/heads/main can no", "forks/app shares", "confirmation"):
+        assert text in told
+    plan = run(f"repo prune {APP} --erase --dry-run -o json")
+    assert plan["refs"] == ["refs/heads/main"]
+    assert not any(plan[key] for key in ("erased", "has_backup", "has_tier"))
+    assert client.repositories.get(APP) == before
+    assert client.commits.get(APP, leaked)
+    assert run(f"repo prune {APP} --erase --yes -o json")["objects_dropped"] == 3
+    with pytest.raises(errors.NotFound):
+        client.commits.get(APP, leaked)
+    assert client.commits.get("forks/app", leaked)
+    assert client.repositories.get("forks/app") == fork
+    last = run("audit --path team/ --kind change -o json")["records"][-1]
+    assert (last["action"], last["user"], last["path"]) == ("erase", "admin", APP)
+
+
+def test_no_cache_serves_an_erased_commit(api, client, leaked, tmp_path):
+    url = api.under_test.url(APP)
+    browser = Browser(url.partition("@")[2].partition("/")[0]).sign_in(TOKEN)
+
+    def served(name):
+        fetches = [(url, leaked), (f"{url.removesuffix('.git')}.git/at/1.1", "main")]
+        trees = (WorkTree(tmp_path / f"{name}{number}") for number in itertools.count())
+        pages = (f"commit/{leaked}", f"blob/{leaked}/file", f"raw/{leaked}/file")
+        return [
+            *(not next(trees).git("fetch", *what, check=False).returncode for what in fetches),
+            *(browser.get(f"/{APP}.git/{page}").status == 200 for page in pages),
+        ]
+
+    assert served("before") == [True] * 5
+    client.repositories.erase(APP)
+    assert served("after") == [False] * 5
+
+
+def test_an_erasure_needs_the_right_to_purge_and_takes_no_grace(api, client, endpoint, run, leaked):
+    with quorepo.Client(endpoint, token=add_user(api, "admin", "team/").token) as other:
+        for dry_run in (True, False):
+            with pytest.raises(errors.PermissionDenied):
+                other.repositories.erase(APP, dry_run=dry_run)
+    for options in ({"erase": True, "grace_s": 1}, {"dry_run": True, "grace_s": 0}):
+        with pytest.raises(errors.InvalidArgument):
+            client.call(PruneRepositoryRequest(path=APP, **options))
+    assert "no --grace" in run(f"repo prune {APP} --erase --yes --grace 1d", False)
+    assert "needs --erase" in run(f"repo prune {APP} --dry-run --grace 0", False)
+    assert client.commits.get(APP, leaked)
+
+
+@pytest.mark.usefixtures("tag")
+def test_an_erasure_waits_for_level_13(client):
+    with pytest.raises(errors.ApiError, match="level") as refused:
+        client.repositories.erase(APP)
+    assert refused.value.conclusion == "rejected"
+
+
+def test_a_repeated_erasure_finishes_the_work_and_then_takes_nothing_more(
+    api, client, work, leaked, monkeypatch
+):
+    core, request_id = api.under_test.core, str(new_request_uuid())
+    propose = core.propose
+
+    async def failing(group, command, *rest):
+        if command.HasField("end_retention") and not command.end_retention.only_time:
+            raise Unavailable("no majority")
+        return await propose(group, command, *rest)
+
+    request = PruneRepositoryRequest(path=APP, erase=True, request_id=request_id)
+    with monkeypatch.context() as patch:
+        patch.setattr(core, "propose", failing)
+        assert "may still keep" in api.refused(api.repositories.PruneRepository, request).text
+    client.call(request)
+    for change in ("main", "+main~:main"):
+        work.git("push", api.under_test.url(APP), change)
+    client.call(request)
+    assert client.commits.get(APP, leaked)
 
 
 def test_only_revisions_before_the_branch_point_work(api, client, tag, run):

@@ -46,7 +46,7 @@ def test_merged_packs_go_before_a_push_is_refused(tmp_path, work):
         git("fsck", "--strict", cwd=clone(demo.url("n3", "app"), tmp_path / "clone"))
         demo.cli("backup", "now")
         demo.cli("backup", "verify", "--all")
-        assert "has a gap" not in demo.output()
+        assert "gap" not in demo.cli("backup", "status").stdout
 
 
 def test_a_short_disk_frees_merged_packs_by_itself_unless_the_sweep_is_off(tmp_path, work):

@@ -445,3 +445,37 @@ def test_a_short_disk_keeps_a_merged_pack_that_a_fork_has(replica: Replica) -> N
     replica.commit(log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY))
     merge(replica, [1], 2)
     assert replica.sweep(merged=(99, {})) == 0
+
+
+def test_an_erasure_takes_merged_pruned_and_damaged_packs_but_no_later_one(
+    replica: Replica,
+) -> None:
+    merge_and_prune(replica)
+    replica.layout.damaged.mkdir(exist_ok=True)
+    for number in (2, 3):
+        (replica.layout.damaged / f"{REPOSITORY}-pack-{pack(number).digest.hex()}.pack").touch()
+    replica.commit(log_pb2.EndRetention(repository_id=REPOSITORY, only_time=True))
+    assert replica.sweep() == 0
+    replica.commit(log_pb2.EndRetention(repository_id=REPOSITORY))
+    replica.stage(4)
+    replica.commit(replacement([3], [4], prune_epoch=1))
+    replica.commit(log_pb2.CutHistory(before_ms=replica.log.now_ms))
+    assert replica.store.removed_among([(REPOSITORY, pack(2).digest)]), "for a node that was down"
+    replica.is_pinned = True
+    assert replica.sweep() == 1
+    replica.is_pinned = False
+    assert replica.sweep() == 4
+    assert replica.kept_aside(pack(3).digest)
+
+
+def test_an_erasure_ends_no_retention_of_a_fork(replica: Replica) -> None:
+    shared = push(replica, 1)
+    replica.commit(log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY))
+    merge(replica, [1], 2)
+    replica.stage(3)
+    replica.commit(replacement([1], [3], repository_id="fork"))
+    for repository_id in (REPOSITORY, "fork"):
+        assert replica.kept_aside(shared)
+        replica.commit(log_pb2.EndRetention(repository_id=repository_id))
+        replica.sweep()
+    assert not replica.kept_aside(shared)

@@ -97,6 +97,11 @@ class JournalMachine(RuleBasedStateMachine):
         log.entries = [entry for entry in log.entries if entry[1] >= index]
         self.mark_synced()
 
+    @rule(group=GROUPS)
+    def wipe(self, group: int) -> None:
+        self.sync()
+        self.journal.wipe(group, max(1, self.logs[group].first))
+
     @rule()
     def free_segment(self) -> None:
         self.journal.free_segment()

@@ -1,0 +1,92 @@
+"""`PruneRepository` with `erase`: tells what is lost, prunes, and ends the retention."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from quorepo.cluster.state.purge_lookups import former_tips
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.core_client.rejections import check_result
+from quorepo.rpc.edge.grpc.repository_purge import RepositoryPurges
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.origin import Clock, Origin
+from quorepo.rpc.edge.upkeep.consolidation import Upkeep
+from quorepo.rpc.edge.upkeep.pack_switch import Outcome
+from quorepo.storage.errors import OutcomeUnknown, QuorepoError
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.names import normalize_path
+from quorepo.storage.upkeep.upkeep_jobs import FindUnreachable
+from quorepo.storage.workers.worker_pool import WorkerPool
+from quorepo.v1.repository_pb2 import Erasure, PruneRepositoryRequest
+
+_REFS_MAX = 1000
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class RepositoryErasures:
+    """Removes the unreachable objects of living repositories for good."""
+
+    core: Core
+    purges: RepositoryPurges
+    reads: Reads
+    upkeep: Upkeep
+    workers: WorkerPool
+    clock: Clock
+    limits: StorageLimits
+
+    async def run(self, request: PruneRepositoryRequest, origin: Origin) -> tuple[Outcome, Erasure]:
+        """Erases for an admin of everything. Must not be cancelled. Raises as `Pruning.prune`."""
+        view = await self.reads.open(normalize_path(request.path))
+        erasure, last = await self._describe(view), origin.step("end retention")
+        # A repeated request must not take what has become unreachable since.
+        kept = await self.reads.kept(view.group, last.request_id, None)
+        if request.dry_run or (kept is not None and check_result(kept)):
+            return Outcome(view.row.revision, len(view.pack_rows), len(view.pack_rows)), erasure
+        # A prune keeps what was reachable at the log's last entry, which may be the force push.
+        await self._propose(view, origin.another(), only_time=True)
+        outcome = await self.upkeep.prune(
+            view.path, origin, grace_s=0, unnamed_lfs_files=request.unnamed_lfs_files
+        )
+        try:
+            await self._propose(view, last, only_time=False)
+        except QuorepoError as error:
+            raise OutcomeUnknown(
+                f"the prune is done, but the nodes may still keep the old packs: {error.message}",
+                next_step="repeat the request",
+            ) from error
+        return outcome, erasure
+
+    async def _propose(self, view: RepositoryView, step: Origin, *, only_time: bool) -> None:
+        command = step.command()
+        command.first_seen_ms = self.clock.now_ms()  # a prune may outlast the window of requests
+        command.end_retention.CopyFrom(
+            log_pb2.EndRetention(
+                repository_id=view.repository_id, repository_path=view.path, only_time=only_time
+            )
+        )
+        check_result(await self.core.propose(view.group, command, PROPOSE_TIMEOUT_S))
+
+    async def _describe(self, view: RepositoryView) -> Erasure:
+        states, key = self.reads.states, view.repository_id
+        former = await states.in_group(view.group, lambda state: former_tips(state, key))
+
+        def job() -> FindUnreachable:
+            head = [view.row.detached_head] if view.row.detached_head else []
+            return FindUnreachable([*view.refs.values(), *head], [oid for _, oid in former])
+
+        objects, lost = await self.workers.run(
+            await states.in_thread(job), view.describe(), self.limits.worker_timeout_s
+        )
+        refs = sorted({name for name, oid in former if oid in lost})
+        copies = await self.purges.describe(view.group, view.row)
+        return Erasure(
+            unreachable_objects=objects,
+            refs=refs[:_REFS_MAX],
+            ref_count=len(refs),
+            forks=copies.forks,
+            fork_count=copies.fork_count,
+            has_backup=copies.has_backup,
+            has_tier=await states.has_tier(),
+        )
