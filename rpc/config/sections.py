@@ -481,7 +481,10 @@ class StorageSection(Section):
         "repository that a push takes beyond packs_max is noticed within a sixtieth of this time.",
     )
     packs_max: int = Field(
-        50, ge=2, description="A repository with more packs than this is consolidated."
+        50,
+        ge=2,
+        description="A repository with more packs than this is consolidated. A fork may "
+        "also keep twice as many packs of its source.",
     )
     repeated_fraction_max: float = Field(
         0.5,

@@ -53,9 +53,10 @@ def usage(path: str, settings: Settings) -> None:
 @request_id_option
 @common_options
 def optimize(path: str, incremental: bool, request_id: str | None, settings: Settings) -> None:
-    """Merges the packs of a repository into one; clones get faster, nothing else changes.
+    """Merges the packs of a repository into one, and makes the missing deltas.
 
-    Pushes and clones go on meanwhile. Waits until all replicas have switched.
+    Pushes and clones go on meanwhile. Waits until all replicas have switched. Without
+    --incremental, a fork stops sharing packs with its source.
 
     \b
     Examples:
