@@ -1,6 +1,7 @@
 """A released node refuses each option that it does not know, and changes nothing."""
 
 import pytest
+import urllib3
 from support.issuers import KEYS, pem
 
 from quorepo import errors
@@ -162,5 +163,12 @@ def test_a_node_of_0_7_0_refuses_an_erasure(pytestconfig, tmp_path, work):
             assert (refused.value.reason, refused.value.conclusion) == ("NODE_TOO_OLD", "rejected")
         done = demo.cli("repo", "prune", "app", "--erase", "--yes", check=False)
         assert (done.returncode, "upgrade" in done.stderr) == (1, True), done.stderr
+        for name, status in (("PruneRepository", 400), ("PruneRepositoryAtLevel13", 501)):
+            url = f"{demo.nodes['n1'].http}/quorepo.v1.RepositoryService/{name}"
+            headers, body = (
+                {"Authorization": f"Bearer {demo.token}"},
+                {"path": "app", "erase": True},
+            )
+            assert urllib3.request("POST", url, json=body, headers=headers).status == status
         assert state(client) == before
         assert client.repositories.prune("app").objects_dropped, "a dropped option would have shown"

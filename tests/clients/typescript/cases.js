@@ -300,6 +300,7 @@ const cases = {
     // The real node behind a proxy that drops the new fields, as an older node does.
     const older = await serve(async ({ url, headers: { authorization } }, sent) => {
       if (url === "/healthz") return new Response();
+      if (url.includes("AtLevel")) return Response.json({ code: "unimplemented" }, { status: 501 });
       const [, service, name] = url.split("/");
       const { input } = wire.getService(service).methods.find((method) => method.name === name);
       const { createTarget, forkTarget, limited, ruleWithQuota, destination, foreign, pick, ...known } = fromBinary(input, sent);
@@ -313,6 +314,7 @@ const cases = {
     const calls = [
       [old.repository.createRepository, { path: "older/a", expiresInS: undefined }, { expiresInS: 600 }],
       [old.repository.forkRepository, { path, newPath: "older/b", separate: false }, { only: ["main"] }],
+      [old.repository.pruneRepository, { path, erase: false }, { erase: true }],
       [old.access.mintToken, { path, options }, { refs: ["main"] }],
       [old.rule.setRule, { rule }, { rule: { ...rule, maxTotalBytes: 1n } }],
       [old.operation.merge, merge, { toRef: "refs/heads/result" }],
@@ -324,6 +326,7 @@ const cases = {
       await call(plain);
     }
     assert.ok((await clientOf([older, healthy]).access.mintToken({ path, options, refs: ["main"] })).token);
+    assert.ok((await clientOf([older, healthy]).repository.pruneRepository({ path, erase: true, dryRun: true })).erasure);
     // A node that knows the field does not count as old for the caller's own mistake.
     const mistakes = [
       [client.access.mintToken, { options, refs: ["main"] }],

@@ -215,7 +215,7 @@ def test_an_erasure_needs_the_right_to_purge_and_takes_no_grace(api, client, end
 
 @pytest.mark.usefixtures("tag")
 def test_an_erasure_waits_for_level_13(client):
-    with pytest.raises(errors.ApiError, match="level") as refused:
+    with pytest.raises(errors.ApiError, match="option erase needs level 13") as refused:
         client.repositories.erase(APP)
     assert refused.value.conclusion == "rejected"
 
