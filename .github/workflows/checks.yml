@@ -8,8 +8,8 @@ on:
 permissions:
   contents: read
 
-concurrency:
-  group: checks-${{ github.ref }}
+concurrency: # a group keeps only one waiting run, so each commit of main has its own
+  group: checks-${{ github.event_name == 'push' && github.sha || github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
@@ -17,23 +17,44 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7.0.1
         with:
           fetch-depth: 0
           persist-credentials: false
       - run: make test
 
+  runs: # the arguments of .ci/run: none, and for main also each suite
+    runs-on: ubuntu-24.04
+    outputs:
+      arguments: ${{ steps.list.outputs.arguments }}
+    steps:
+      - uses: actions/checkout@v7.0.1
+        with:
+          persist-credentials: false
+      - id: list
+        run: |
+          python3 - >>"$GITHUB_OUTPUT" <<'END'
+          import json, os, runpy
+          suites = runpy.run_path("tests/support/suites.py")["SUITES"] if os.environ["GITHUB_EVENT_NAME"] == "push" else []
+          print("arguments=" + json.dumps(["", *(f"--suite {name}" for name in suites)]))
+          END
+
   ci:
+    needs: runs
+    strategy:
+      fail-fast: false
+      matrix:
+        arguments: ${{ fromJSON(needs.runs.outputs.arguments) }}
     runs-on: ubuntu-24.04
     container: # the tests make namespaces and mounts, and unpack packages of Debian 12
       image: debian:12
       options: --privileged --init
-    timeout-minutes: 90
+    timeout-minutes: 60
     steps:
       - run: apt-get update && apt-get install --yes --no-install-recommends ca-certificates git
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7.0.1
         with:
-          fetch-depth: 0 # the released commits, and the commit of .ci/base
+          fetch-depth: 0 # the released commits
           persist-credentials: false
       - uses: ./.github/actions/machine
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.arguments }}

@@ -14,12 +14,12 @@ jobs:
     outputs:
       names: ${{ steps.list.outputs.names }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7.0.1
         with:
           persist-credentials: false
       - id: list
         run: |
-          names=$(python3 tests/support/suites.py --all | jq --raw-input --compact-output '["check"] + split(" ")')
+          names=$(python3 tests/support/suites.py | jq --raw-input --compact-output '["check"] + split(" ")')
           echo "names=$names" >>"$GITHUB_OUTPUT"
 
   part:
@@ -35,9 +35,9 @@ jobs:
     timeout-minutes: 60
     steps:
       - run: apt-get update && apt-get install --yes --no-install-recommends ca-certificates git
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7.0.1
         with:
-          fetch-depth: 0 # the released commits, and the commit of .ci/base
+          fetch-depth: 0 # the released commits
           persist-credentials: false
       - uses: ./.github/actions/machine
       - run: make test-release PARTS="$PART"

@@ -1,10 +1,13 @@
 """GitHub's workflows are valid, and call the three commands that a contributor calls."""
 
+import json
+import os
+import re
 import subprocess
 
 import pytest
 import yaml
-from support.suites import ROOT
+from support.suites import ROOT, SUITES
 
 ACTIONLINT = ROOT / "build/actionlint/bin/actionlint"
 WORKFLOWS = sorted(ROOT.glob(".github/workflows/*.yml"))
@@ -19,4 +22,25 @@ def test_actionlint_finds_no_fault():
 def test_they_call_the_three_commands():
     jobs = [job for one in WORKFLOWS for job in yaml.safe_load(one.read_text())["jobs"].values()]
     commands = {step.get("run") for job in jobs for step in job["steps"]}
-    assert {"make test", ".ci/run", 'make test-release PARTS="$PART"'} <= commands
+    assert {
+        "make test",
+        ".ci/run ${{ matrix.arguments }}",
+        'make test-release PARTS="$PART"',
+    } <= commands
+
+
+@pytest.mark.parametrize(("event", "suites"), [("push", SUITES), ("pull_request", ())])
+def test_a_push_to_main_also_runs_every_suite(tmp_path, event, suites):
+    jobs = yaml.safe_load((ROOT / ".github/workflows/checks.yml").read_text())["jobs"]
+    variables = {"GITHUB_EVENT_NAME": event, "GITHUB_OUTPUT": str(tmp_path / "output")}
+    script = jobs["runs"]["steps"][-1]["run"]
+    subprocess.run(["bash", "-ec", script], cwd=ROOT, env=os.environ | variables, check=True)
+    arguments = json.loads((tmp_path / "output").read_text().removeprefix("arguments="))
+    assert arguments == ["", *(f"--suite {name}" for name in suites)]
+
+
+def test_actions_are_pinned_by_version():
+    text = "".join(file.read_text() for file in ROOT.glob(".github/**/*.yml"))
+    actions = re.findall(r"uses: (\w\S+)", text)
+    assert actions
+    assert [one for one in actions if not re.search(r"@v\d+\.\d+\.\d+$", one)] == []

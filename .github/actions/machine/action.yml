@@ -10,14 +10,14 @@ runs:
           bzip2 curl default-jdk-headless gcc gpg gpg-agent iproute2 jq libc6-dev libdigest-sha-perl make maven \
           openssh-client openssl procps python3 python3-venv rsync unzip
         git config --global --add safe.directory "$GITHUB_WORKSPACE"
-    - uses: actions/setup-go@v5
+    - uses: actions/setup-go@v7.0.0
       with:
         go-version: "1.26.8"
         cache: false
-    - uses: actions/setup-node@v4
+    - uses: actions/setup-node@v7.0.0
       with:
         node-version: "20.20.2"
-    - uses: mamba-org/setup-micromamba@v2
+    - uses: mamba-org/setup-micromamba@v3.0.0
       with:
         micromamba-version: "2.9.0-0"
         init-shell: none
