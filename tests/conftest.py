@@ -60,7 +60,7 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     if config.args_source is pytest.Config.ArgsSource.ARGS:
         config.option.suites = None  # whoever names files or folders wants all that is in them
-    if unknown := set(config.option.suites or ()) - suites.SUITES.keys():
+    if unknown := set(config.option.suites or ()) - suites.PATTERNS.keys():
         raise pytest.UsageError(f"no suite {min(unknown)!r}; there are {', '.join(suites.SUITES)}")
     if config.option.times and not hasattr(config, "workerinput"):  # a worker reports to its parent
         config.pluginmanager.register(Times(config.option.times))
@@ -82,12 +82,13 @@ def pytest_collection_modifyitems(config, items):
     wanted, slow = config.option.suites, config.option.slow
     chosen, left, used = [], [], set()
     for item in items:
-        suite, pattern = suites.suite_of(name_of(item.path), item.name)
-        used.add(pattern)
-        is_wanted = wanted is None or suite in wanted
-        (chosen if is_wanted and (slow or "slow" not in item.keywords) else left).append(item)
-    # Else a renamed test would leave `make test` unnoticed.
-    unused = [one for name in wanted or () for one in suites.SUITES[name] if one not in used]
+        found = suites.suites_of(name_of(item.path), item.name)
+        is_run = slow or "slow" not in item.keywords
+        used |= {one for one in found.items() if is_run or one[0] not in ("first", "sample")}
+        is_wanted = wanted is None or not found.keys().isdisjoint(wanted)
+        (chosen if is_wanted and is_run else left).append(item)
+    # Else a test that is renamed or marked as slow would leave `make test` or CI unnoticed.
+    unused = [p for name in wanted or () for p in suites.PATTERNS[name] if (name, p) not in used]
     if unused and not config.getoption("lf", False):  # --last-failed collects fewer files
         raise pytest.UsageError(f"tests/suites.toml: no test matches {unused}")
     config.hook.pytest_deselected(items=left)

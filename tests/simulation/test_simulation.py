@@ -23,7 +23,7 @@ from simulation.run import environment, run_in_processes
 from simulation.seeds import ROOT, base_of_tree
 
 PROCESSES = 2
-FRESH_SCHEDULES = 10  # .ci/run goes on with them, to 400
+FRESH_SCHEDULES = 10  # .ci/run goes on with them
 SLOW_SCHEDULES = 3000
 # Caught within a handful of schedules: a sample in every run, the rest with --slow.
 QUICK_MUTATIONS = (

@@ -11,7 +11,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.git import WorkTree
 from support.leave_nothing import descendants, keep_orphans
 from support.suites import SUITES
 from support.waiting import eventually
@@ -119,7 +118,7 @@ def test_no_schedule_outlives_a_cancelled_run_of_the_simulator(start, cancel):
 
 
 CI_STEPS = [
-    *("clients", ".venv/.dev", "check", "simulate"),
+    *("clients", ".venv/.dev", "check", "docs", "simulate"),
     *("test", "test-lowest", "test-evicting", "test-suites"),
 ]
 
@@ -145,7 +144,7 @@ def test_ci_leaves_nothing_in_the_background(start, tmp_path, cancel):
 
 @pytest.mark.parametrize("step", CI_STEPS)
 def test_ci_fails_when_any_step_does(start, tmp_path, step):
-    run = start(ci_with(tmp_path, f"{step}:\n\t@echo the reason; false"))
+    run = start(ci_with(tmp_path, f"{step}:\n\t@echo the reason; false"), "--all")
     check_end(run)
     assert "the reason" in run.log.read_text()
 
@@ -160,20 +159,18 @@ def test_ci_ends_with_the_seconds_of_each_folder_and_file(start, tmp_path):
     assert " ".join(files).split() == ["60.0", "b/c/file", "18.0", "a/file9", "6.0", "a/file3"]
 
 
-def test_ci_runs_only_what_a_change_since_its_base_can_affect(start, tmp_path):
-    work = WorkTree(tmp_path / "work")
-    script = ci_with(work.path, f"{' '.join(CI_STEPS)}:\n\t@echo made $@ $(SUITES)")
-    (work.path / ".ci/base").write_text(work.commit("base", {".gitignore": "build/\n"}))
+def test_ci_runs_its_sample_one_suite_or_everything(start, tmp_path):
+    script = ci_with(tmp_path, f"{' '.join(CI_STEPS)}:\n\t@echo made $@ $(SUITES)")
 
     def made(*arguments):
         run = start(script, *arguments)
         assert run.process.wait() == 0, run.log.read_text()
         return set(re.findall(r"(?m)^made (.*)", run.log.read_text()))
 
-    always = {".venv/.dev", "check", "test"}
-    assert made() == always
-    work.commit("a page", {"rpc/edge/web/site.py": ""})
-    assert made() == always | {"clients", "test-suites web edge"}
+    setup, first = {".venv/.dev", "clients"}, {"check", "docs", "test"}
+    assert made() == setup | first | {"simulate", "test-suites unit edge sample"}
+    assert made("--suite", "tier") == setup | {"test-evicting", "test-suites tier"}
+    assert start(script, "--suite", "none").process.wait() == 2
     assert {step.split()[0] for step in made("--all")} == set(CI_STEPS)
 
 

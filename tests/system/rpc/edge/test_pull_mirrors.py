@@ -45,7 +45,6 @@ def test_another_node_takes_over_from_a_killed_one(source, tmp_path):
         assert refs_of(demo.url(mirror.status.node, "app")) == refs_of(url)
 
 
-@pytest.mark.slow  # starts a cluster of its own
 def test_all_nodes_of_a_folder_are_fresh_and_outlive_the_leader(source, work, tmp_path):
     with Demo(tmp_path / "demo", *OPEN) as demo, connect(demo) as client:
         client.mirrors.add("f/", source.url(""), "pull", folder=MirrorFolder(wait_s=PATIENCE_S))
