@@ -234,9 +234,9 @@ class FatalError(BaseException):
 
     @classmethod
     def of_disk(cls, error: OSError, message: str) -> Self:
-        """What ends a process whose file operation failed: EXIT_IO_ERROR, or EXIT_NO_ROOM. What was
-        not written may be written after a restart, which trusts no page that a failed fsync left.
-        """
+        """Returns the error for a failed file operation, with EXIT_IO_ERROR or EXIT_NO_ROOM unless
+        file descriptors ran out. A restart can repeat the write, and trusts no page that a failed
+        fsync left."""
         if error.errno in (errno.EMFILE, errno.ENFILE):  # the disk is fine, and a restart helps
             return cls(message)
         code = cls.EXIT_NO_ROOM if error.errno in NO_ROOM else cls.EXIT_IO_ERROR

@@ -181,8 +181,8 @@ def exceeded(limits: StorageLimits, key: str, what: str) -> LimitExceeded:
 
 
 def exceeded_by_name(name: bytes, limits: StorageLimits, *, is_new: bool) -> LimitExceeded | None:
-    """The limit that a ref name is above. Of names that exist already (`is_new` False) only the
-    length counts: those of many levels can still be deleted.
+    """Returns the error for a ref name that is too long or has too many levels, or None. Levels
+    count only if the name `is_new`, so that an existing deep ref can still be deleted.
 
     For the edge, not for apply, which must judge the same on all nodes. In apply,
     each level of a created ref costs a look whether the ref above it exists.

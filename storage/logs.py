@@ -61,7 +61,7 @@ def work_for(work: Work | None) -> contextvars.Token[Work | None]:
 
 
 def forget_work(token: contextvars.Token[Work | None]) -> None:
-    """Takes `work_for` back, in the same task."""
+    """Undoes `work_for`. Call it in the same task."""
     _work.reset(token)
 
 
@@ -170,7 +170,7 @@ def _quote(value: object) -> str:
 
 
 def _printable(encoded: str) -> str:
-    """The same JSON. What is no control character stays readable."""
+    """Escapes the unprintable characters in JSON text, and leaves the others readable."""
     if encoded.isprintable():
         return encoded
     return "".join(c if c.isprintable() else json.dumps(c)[1:-1] for c in encoded)
@@ -215,8 +215,8 @@ def level_of_workers() -> LogLevel:
 
 
 def pass_on(logger: logging.Logger, what: str, line: str, **about: Any) -> None:
-    """Logs a line that such a process wrote, as a field: whatever it is, it stands for no other
-    line. Its level is its own; what has none (a traceback, words of native code) is a warning."""
+    """Logs a line from a child process inside a field, so that it cannot forge another log line.
+    The line keeps its level; one without a level (a traceback, native output) is a warning."""
     found = _PASSED_ON.match(line)
     level = logging.getLevelNamesMapping()[found[1].upper()] if found else logging.WARNING
     logger.log(level, what, extra=fields(**about, line=line))

@@ -193,7 +193,7 @@ def _running(threads: list[threading.Thread]) -> list[threading.Thread]:
 
 
 def _stacks(threads: list[threading.Thread]) -> dict[threading.Thread, _Stack]:
-    """Keeps no frame, because a frame keeps its variables alive."""
+    """Returns each thread's stack, without frame objects: those keep their variables alive."""
     collects = gc.isenabled()
     gc.disable()  # a collection inside _current_frames can deadlock Python 3.11
     try:

@@ -25,7 +25,7 @@ def note_of(what: str) -> str:
 
 
 def write_note(data_dir: Path, note: str) -> None:
-    """The note is durable on return. Raises OSError."""
+    """Records a disk error in the data directory, durably. Raises OSError."""
     path, content = data_dir / FILE_NAME, f"{note}\n".encode()
     # Even if the disk syncs nothing, this file stops each start until the machine restarts.
     with contextlib.suppress(FileExistsError), path.open("xb") as file:
@@ -34,7 +34,7 @@ def write_note(data_dir: Path, note: str) -> None:
 
 
 def read_note(data_dir: Path) -> str | None:
-    """None without a note. The file's existence counts, whatever it holds.
+    """Returns the recorded disk error, or None. Even a damaged note counts as an error.
 
     Raises OSError if nobody can tell whether the file exists.
     """
@@ -51,7 +51,7 @@ def read_note(data_dir: Path) -> str | None:
 
 
 def clear_note(data_dir: Path) -> None:
-    """Raises OSError."""
+    """Removes the record of a disk error, durably. Raises OSError."""
     (data_dir / FILE_NAME).unlink(missing_ok=True)
     fsync_dir(data_dir)
 

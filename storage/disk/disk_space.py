@@ -53,8 +53,8 @@ class _Spare:
         self.known_inodes = 0
 
     def give_up(self) -> bool:
-        """Frees a piece; False when there is none. Which of the two is missing ENOSPC doesn't say,
-        so both are given."""
+        """Frees some spare bytes and inodes; returns False if none are left. It frees both, because
+        ENOSPC does not say which ran out."""
         with self._lock:
             try:
                 size = self._path.stat().st_size
@@ -80,7 +80,7 @@ class _Spare:
         return given
 
     def allocate(self, size_bytes: int, inodes: int) -> None:
-        """Raises OSError."""
+        """Preallocates the spare bytes and inodes. Raises OSError."""
         with self._lock:
             descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
@@ -107,9 +107,10 @@ def keep_spare(data_dir: Path) -> None:
 
 
 def make_room(error: OSError | sqlite3.Error) -> bool:
-    """Whether something was given up for a small write that met `error`, so that it is worth
-    another attempt: of the write, a transaction, or a whole new file, never of the fsync of the
-    same one."""
+    """Frees spare space if `error` means a full disk; returns whether to retry a small write.
+
+    Retry the write, the transaction or a whole new file, but never the fsync of the same file.
+    """
     if isinstance(error, OSError):
         is_full = error.errno in NO_ROOM
     else:
@@ -173,16 +174,16 @@ class DiskReserve:
         return self._free_inodes
 
     def lack(self) -> Lack:
-        """What there is too little of to begin anything new."""
+        """Returns what is below its reserve: "bytes", "inodes", or "" for neither."""
         self._look()
         return self._low
 
     def low(self) -> bool:
-        """Whether nothing new may be begun."""
+        """Whether free space is below the reserve, so that no new write may begin."""
         return bool(self.lack())
 
     def full(self) -> bool:
-        """Whether nothing may be taken over from others either."""
+        """Whether free space is below half the reserve, so that even peers' data is refused."""
         self._look()
         return bool(self._full)
 
@@ -209,7 +210,7 @@ class DiskReserve:
             self.check_new(size_bytes)
 
     def check_taken_over(self, size_bytes: int) -> None:
-        """Raises StorageFull when `size_bytes` that others accepted would not fit either."""
+        """Raises StorageFull if `size_bytes` from a peer would not leave half the reserve."""
         mark = self._reserve_bytes // 2
         if self.full() and self._full == "inodes":
             raise self._no_inodes(self._reserve_inodes // 2)
@@ -228,7 +229,7 @@ class DiskReserve:
         return missing > 0 or missing_inodes > 0
 
     def renew_spare(self) -> None:
-        """Allocates all of it again. Blocks; raises OSError."""
+        """Preallocates all spare bytes and inodes again. Blocks; raises OSError."""
         _spares[self._path].allocate(self._spare_bytes, self._spare_inodes)
 
     @property
@@ -272,7 +273,7 @@ class DiskReserve:
             self._full = self._lack(2, self._full)
 
     def _lack(self, share: int, was: Lack) -> Lack:
-        """What is below the `share`-th part of its reserve."""
+        """Returns which of bytes and inodes is below 1/`share` of its reserve; "" for neither."""
         if self._is_below(self._free_bytes, self._reserve_bytes // share, was == "bytes"):
             return "bytes"
         inodes, mark = self._free_inodes, self._reserve_inodes // share

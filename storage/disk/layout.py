@@ -127,8 +127,8 @@ class GroupLayout:
         return folder / f"{name}.pack", folder / f"{name}.idx"
 
     def pack_paths_elsewhere(self, repository_id: str, digest: bytes) -> list[tuple[Path, Path]]:
-        """Where a pack of a repository may be before it came there, after it was removed, and while
-        the repository is deleted."""
+        """Returns the other possible paths of a pack and its index: retired, in quarantine, and in
+        the deleted repository."""
         return [
             self.retired_pack_paths(digest),
             self.quarantine_paths(digest),
@@ -312,7 +312,7 @@ def promote_packs(layout: GroupLayout, packs: Iterable[tuple[str, bytes]]) -> No
 def _move_pack(
     layout: GroupLayout, digest: bytes, targets: tuple[Path, Path], holders: Iterable[str]
 ) -> None:
-    """The caller syncs the folders."""
+    """Moves a pack's files out of quarantine, or links a copy. The caller syncs the folders."""
     likely = _likely_folders(layout, holders)
     for source, target in zip(layout.quarantine_paths(digest), targets, strict=True):
         failpoint("layout.promote.before_rename")
@@ -389,7 +389,7 @@ def retire_packs(layout: GroupLayout, packs: Sequence[tuple[str, bytes]]) -> Non
 
 
 def _remove_derived(folder: Path, packs: set[str]) -> None:
-    """What was derived from packs (storage/git/commit_graph.py) and is not needed any more."""
+    """Deletes the derived files of these packs, such as their commit graphs."""
     for path in folder.glob(f"{DERIVED_PREFIX}*"):
         if path.name.removeprefix(DERIVED_PREFIX).partition(".")[0] in packs:
             path.unlink(missing_ok=True)
@@ -411,7 +411,7 @@ def pack_copies(layout: GroupLayout, digest: bytes) -> Iterator[tuple[Path, Path
 
 
 def _likely_folders(layout: GroupLayout, holders: Iterable[str]) -> Iterator[Path]:
-    """Where a pack is kept that was removed from a repository, or that these have or had."""
+    """Yields the folders to search first: that of retired packs, then those of `holders`."""
     yield layout.retired_pack_folder
     for holder in holders:
         repository = layout.repository(holder)
@@ -452,8 +452,8 @@ def _link_derived(layout: GroupLayout, folder: Path, target: Path, digest: bytes
 
 
 def _link_durably(layout: GroupLayout, source: Path, target: Path) -> None:
-    """A second name for a file, which gets it once its bytes are durable: `store_pack` may have
-    written it a moment ago, and what stands under its final name is not looked at again."""
+    """Links a file, and syncs it before the link gets its final name. `store_pack` may have just
+    written it, and nothing checks a file again once it has that name."""
     temporary = layout.quarantine / f"stage-{uuid.uuid4().hex}.tmp"
     share(source, temporary, layout.copies, target.name)
     try:

@@ -77,7 +77,7 @@ class LfsWriter:
         self._written = self._synced = 0
 
     def write(self, chunks: Iterable[bytes]) -> None:
-        """Raises WrongContent past the size."""
+        """Appends to the file. Raises WrongContent beyond the announced size."""
         with self._lock:
             self._write(chunks)
 
@@ -149,7 +149,10 @@ def store_lfs_files(layout: GroupLayout, contents: Mapping[bytes, bytes]) -> Non
 def put_in_place(
     layout: GroupLayout, temporaries: Mapping[bytes, Path], descriptor: int | None = None
 ) -> None:
-    """Replaces a file that exists: it may be damaged, or the sweep may be about to delete it."""
+    """Syncs temporary LFS files and renames them to their final paths, durably.
+
+    Replaces a file that exists: it may be damaged, or the sweep may be about to delete it.
+    """
     failpoint("lfs.store.before_fsync")
     if descriptor is None:
         fsync_paths(temporaries.values())

@@ -88,7 +88,7 @@ def sweep_copies(copies: Path) -> int:
 
 
 def _linked(source: Path, target: Path) -> bool:
-    """False if the source has no free link."""
+    """Creates a hard link; returns False if the source has too many links."""
     try:
         os.link(source, target)
     except OSError as error:
@@ -118,8 +118,8 @@ def _copy(source: Path, temporary: Path, kept: Path) -> None:
 
 
 def _is_whole(copy: io.BufferedReader, size: int, kept: Path) -> bool:
-    """A pack's name is its digest, and an index ends with its own. Every reader of a derived file
-    checks that file's checksum."""
+    """Checks a copy: a pack against the digest in its name, an index against its trailing hash. Of
+    a derived file it checks only the size, because every reader verifies the checksum."""
     if kept.suffix == ".pack":
         return kept.stem == f"pack-{hashlib.file_digest(copy, 'sha256').hexdigest()}"
     if kept.suffix == ".idx":

@@ -17,8 +17,8 @@ from quorepo.storage.failpoints import failpoint
 
 
 def spare_file(layout: GroupLayout) -> Path:
-    """An empty file for `store_pack`. To make one takes longer than to write it, and up to a
-    millisecond while something else is synced."""
+    """Creates an empty file for a later `store_pack`. Creating a file takes longer than writing it,
+    and up to a millisecond during another sync."""
     path = layout.quarantine / f"spare-{uuid.uuid4().hex}.tmp"
     os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
     return path

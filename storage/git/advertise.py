@@ -142,7 +142,7 @@ def _ref_line(oid: bytes, name: bytes) -> bytes:
 def _advertisement(
     view: RefsView, first: bytes | None, form: Form, words: bytes, version: int
 ) -> bytes:
-    """`first` is the line before all refs, which carries the words; else the first ref's does."""
+    """Encodes the refs. The capabilities (`words`) go on line `first`, or on the first ref's."""
     lines = view.table.lines(form)
     if first is None and lines:
         end = int(lines[0][:4], 16)

@@ -72,7 +72,7 @@ class CommitGraph:
 
     @classmethod
     def from_file(cls, contents: bytes | mmap.mmap, pack: PackFile) -> CommitGraph | None:
-        """None when the file is damaged or not about this pack."""
+        """Reads a graph from its file; None if the file is damaged or belongs to another pack."""
         width = pack.object_format.hash_bytes
         if len(contents) < _HEADER.size + _FANOUT.size:
             return None
@@ -159,7 +159,7 @@ _graphs: WeakKeyDictionary[PackFile, CommitGraph] = WeakKeyDictionary()
 
 
 def commit_graph_of(objects: PackSet, pack: PackFile) -> CommitGraph:
-    """The one of a pack of `objects`."""
+    """Returns the commit graph of one pack of `objects`, loading or building it if needed."""
     if pack not in _graphs:
         commit_graphs(objects)
     return _graphs[pack]
@@ -294,7 +294,7 @@ def parse_commit(content: bytes, oid: bytes, hash_bytes: int) -> Commit:
 
 
 def _committer_date(content: bytes, position: int) -> int:
-    """0 for a commit that has no readable date; fsck can be told to let those in."""
+    """Returns the committer's Unix time; 0 if it is unreadable, which fsck may allow."""
     start = content.find(b"\ncommitter ", position - 1)
     if start < 0:
         return 0

@@ -66,7 +66,7 @@ def write_derived(pack: PackFile, kind: str, content: bytes) -> None:
 def stage_derived(
     layout: GroupLayout, digest: bytes, kind: str, content: bytes | bytearray
 ) -> None:
-    """The same for a pack in quarantine. The file follows it to other nodes and its repository."""
+    """Writes a derived file in quarantine. It follows its pack to peers and to the repository."""
     path = layout.quarantine_derived(digest, kind)
     new = layout.new_upload()  # apply may move the file at any moment, and readers map it
     try:

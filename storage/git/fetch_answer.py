@@ -176,9 +176,8 @@ def _acknowledgments_v0(request: FetchRequest, negotiation: Negotiation) -> byte
 
 
 def _continued(request: FetchRequest, negotiation: Negotiation) -> list[bytes]:
-    """`multi_ack` has no word for "ready": git acknowledges what it does not have, so that the
-    client stops going down that line of history.
-    """
+    """Returns the haves to acknowledge with `continue`. `multi_ack` has no "ready", so once ready,
+    git also acknowledges commits that it lacks, to stop the client's walk."""
     if negotiation.ready:
         return list(request.haves)
     return list(negotiation.common)

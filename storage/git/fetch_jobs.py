@@ -169,7 +169,7 @@ def forget_visible() -> None:
 def _visible_objects(
     repository: PackSetDescription, reader: CommitReader, tips: list[bytes]
 ) -> VisibleObjects:
-    """Reuses the walk of the last job if it had the same tips of the same repository."""
+    """Returns the objects that `tips` reach; reuses the last walk if repository and tips match."""
     key = (repository.key, *tips)
     if key not in _visible:
         _visible.clear()

@@ -267,7 +267,7 @@ class _Fields:
         self.want_refs[name] = None
 
     def take_session(self, line: bytes) -> bool:
-        """Whether the line names the client's program or its session: for the log alone."""
+        """Keeps an `agent=` or `session-id=` line for the log; returns whether it was one."""
         for word, key in ((b"agent=", "agent"), (b"session-id=", "session_id")):
             if line.startswith(word):
                 self.values[key] = _shown(line[len(word) :])

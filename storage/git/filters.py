@@ -46,7 +46,7 @@ class ObjectFilter:
         )
 
     def types_kept(self) -> frozenset[int] | None:
-        """The types of which all objects are sent and no others; None: more than types decides."""
+        """Returns the object types that `blob:none` or `tree:0` keeps; None for other filters."""
         if self == ObjectFilter(blob_bytes_limit=0):
             return frozenset({COMMIT, TREE, TAG})
         return frozenset({COMMIT, TAG}) if self == ObjectFilter(tree_depth=0) else None

@@ -52,7 +52,7 @@ class Reach:
         self._absent_from: list[bytes] = []  # digests
 
     def add(self, oids: Iterable[bytes]) -> None:
-        """These objects are reached."""
+        """Marks these objects as reachable, and queues the new ones for the walk."""
         new = set(oids) - self.found
         self._unread += new
         self.found |= new

@@ -54,10 +54,10 @@ def negotiate(
 def negotiate_at_once(
     objects: PackSet, request: FetchRequest, tips: Sequence[bytes]
 ) -> Negotiation | None:
-    """What `negotiate` finds, where that takes a few steps; else None.
+    """Returns the result of `negotiate` if it takes only a few steps; else None.
 
-    So it is for most clones, and for a client that is done: all that it wants are `tips`, or were
-    a moment ago, and its history is cut off nowhere, or shall be right behind its wants.
+    This covers most clones, and clients that sent `done`. All wants must be `tips` or just behind
+    them, and the client must not be shallow, though it may ask for depth 1.
     """
     if request.client_shallow or not (request.done or not request.haves):
         return None
@@ -76,7 +76,7 @@ def negotiate_at_once(
 
 
 def _are_just_behind(objects: PackSet, commits: set[bytes], tips: Sequence[bytes]) -> bool:
-    """Whether a short walk from `tips` meets all these commits; no is no answer."""
+    """Whether a short walk from `tips` meets all these commits. False proves nothing."""
     if len(tips) > _TIPS_MAX or not is_at_hand(objects):
         return False
     reader = CommitReader(objects)

@@ -75,7 +75,8 @@ def build_pack(
 
 
 def may_be_thin(request: FetchRequest, negotiation: Negotiation) -> bool:
-    """A partial clone lacks bases that other clients have; `known` minds blob:none, but no more."""
+    """Whether a thin pack may be sent. A partial clone lacks some delta bases, and
+    `Selection.known` accounts for that only with blob:none."""
     is_minded = request.filter in (None, _NO_BLOBS)
     return request.thin_pack and is_minded and bool(negotiation.common)
 

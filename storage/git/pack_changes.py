@@ -116,9 +116,8 @@ class PackChanges:
         return bool(self._complete[rank])
 
     def changed(self, ranks: Iterable[int]) -> dict[int, int]:
-        """What these commits changed, themselves included: the numbers of entries, each with that
-        of what stood there before, or NOTHING.
-        """
+        """Maps the entry numbers of these commits, and of the objects that they changed, to the
+        number of the previous object at the same path, or to NOTHING."""
         found: dict[int, int] = {}
         starts, entries, earlier = self._starts, self._entries, self._earlier
         for rank in ranks:
@@ -164,7 +163,7 @@ class PackChanges:
         return bisect_left(self.offsets, offset)
 
     def may_change(self, rank: int, hashes: frozenset[int]) -> bool:
-        """False: at the paths of these hashes the commit has the same as its first parent."""
+        """Whether the commit may differ from its first parent at the paths with these hashes."""
         paths = self._paths[self._path_starts[rank] : self._path_starts[rank + 1]]
         return ANY_PATH in paths or not hashes.isdisjoint(paths)
 
@@ -173,7 +172,7 @@ class PackChanges:
         return self._first[number]
 
     def brought_by(self, number: int, rank: int) -> list[int]:
-        """The ranks of the commits that brought an entry, of all up to this rank."""
+        """Returns the ranks, up to `rank`, of the commits that introduced an entry."""
         first = self._first[number]
         if first > rank:
             return []
@@ -198,14 +197,14 @@ class PackChanges:
         return int(self._entries[self._starts[rank]])
 
     def before(self, rank: int, number: int) -> int:
-        """The number of what stood before at the one path where a commit brought a file. NOTHING:
-        there was nothing, or there are several paths."""
+        """Returns the entry number of the previous version of a file that a commit introduced.
+        NOTHING if there was none, or if the commit introduced the file at several paths."""
         low, high = self._starts[rank], self._starts[rank + 1]
         items = self._entries[low:high].tolist()
         return int(self._earlier[low + items.index(number)])
 
     def _places(self, value: int, table: int, low: int, high: int) -> Iterator[int]:
-        """Where the table at this position of the file has a value, from `low` up to `high`."""
+        """Yields each index from `low` to `high` where the table at offset `table` has `value`."""
         wanted = value.to_bytes(_NUMBER_BYTES, sys.byteorder)
         position, end = table + low * _NUMBER_BYTES, table + high * _NUMBER_BYTES
         while (position := self._contents.find(wanted, position, end)) >= 0:

@@ -137,8 +137,9 @@ class _Builder:
                 tables.first[number] = rank
 
     def _changed(self, root: bytes, bases: Sequence[bytes]) -> dict[bytes, bytes | None]:
-        """What no base has at the same path, each with what a base has there instead; a file that
-        is new at several paths with None."""
+        """Maps each object below `root` that no base has at that path to the object it replaces.
+        The value is None if it replaces nothing, or if it is a file that is new at several paths.
+        """
         found: dict[bytes, bytes | None] = {}
         pending = [(root, bases)]
         while pending:

@@ -34,7 +34,7 @@ class PackOutput:
         self._filed = 0
 
     def emit(self, data: bytes) -> None:
-        """The next bytes."""
+        """Appends bytes to the pack."""
         self.position += len(data)
         self._buffered += len(data)
         self._buffer.append(data)
@@ -42,7 +42,7 @@ class PackOutput:
             self._flush()
 
     def name(self, pack: PackFile, start: int, end: int) -> None:
-        """These bytes of a stored pack come next, and are not copied."""
+        """Appends a byte range of a stored pack by reference, without copying it."""
         self._flush()
         self._end_part()
         self._hash_named()
@@ -51,7 +51,7 @@ class PackOutput:
         self.position += end - start
 
     def finish(self, objects: int, reused: int) -> PackResult:
-        """The whole, with its hash where that is known."""
+        """Ends the pack and returns its parts, with the trailing hash if that is known."""
         pack_bytes = self.position + self._hash_bytes
         pack = self._named and self._named.pack
         is_all = self._named == (pack, HEADER_BYTES, self.position)

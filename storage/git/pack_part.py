@@ -83,10 +83,10 @@ def part_of_range(
     keeps_blobs: bool,
     elsewhere: Container[bytes] = frozenset(),
 ) -> tuple[PackPart, list[bytes]] | None:
-    """What the largest pack holds of the new commits of a range, and the new commits that are left.
+    """Selects the new commits' objects in the largest pack; also returns the commits left over.
 
-    None when that is not worth it, or the pack has no table yet. `elsewhere`: commits whose objects
-    are chosen in another way.
+    Returns None for too few commits, or if the pack has no table of changes yet. `elsewhere` are
+    commits whose objects are selected in another way.
     """
     if len(commits.new) < _COMMITS_MIN:
         return None
@@ -172,9 +172,8 @@ class _Copier:
         self._anew = self._to_be_made_anew()
 
     def leading_run(self) -> int:
-        """How many entries at the start of the pack are all sent: their bases are among them, and
-        the distances between them stay.
-        """
+        """Counts the entries at the start of the pack that can be copied as one block: all are
+        sent, so their delta bases and distances stay valid."""
         numbers = self._part.numbers
         low, high = 0, len(numbers)
         while low < high:
@@ -183,7 +182,7 @@ class _Copier:
         return 0 if self._anew else low
 
     def copy(self, start: int) -> None:
-        """The entries from the `start`th one on, each by itself."""
+        """Copies the selected entries from position `start` on, adjusting each delta's base."""
         pack, moved, emit = self._pack, self._part.moved, self._emit
         offsets, ends, anew = self._offsets, self._ends, self._anew
         position = self._where()
@@ -222,7 +221,7 @@ class _Copier:
         self.left.append((pack.oid_at(offsets[number]), earlier))
 
     def _to_be_made_anew(self) -> Collection[int]:
-        """Entries that are large although something stood at their path before."""
+        """Picks the entries worth a new delta: the largest that have a previous version."""
         part = self._part
         if not self._thin or not part.had:
             return ()
@@ -242,7 +241,7 @@ class _Copier:
         return {number for _, number in chosen}
 
     def _make_delta(self, number: int, size: int, position: int) -> bool:
-        """As a delta of what the client has at its path."""
+        """Tries to write an entry as a delta against an earlier version that the client has."""
         part, offsets = self._part, self._offsets
         before = part.earlier.get(number, NOTHING)
         seen = {number}

@@ -43,8 +43,8 @@ class Splice:
     def leave_out(
         self, numbers: Set[int], changes: PackChanges, resolved: Callable[[int], bytes]
     ) -> None:
-        """Writes the pack as far as it changes without these entries. `resolved` makes a whole
-        entry of the delta at an offset."""
+        """Writes the pack without the entries `numbers`, up to the last byte that this changes.
+        `resolved` turns the delta at an offset into a whole entry."""
         offsets = changes.offsets
         resized = -1  # the last entry whose size has changed
         for number, base in enumerate(changes.bases):  # NOTHING is higher than any number

@@ -43,8 +43,8 @@ def peel(packs: PackSet, oid: bytes) -> bytes | None:
 def peel_without_load(
     repository: PackSetDescription, oids: set[bytes], cache: PackCache, source_id: str = ""
 ) -> Peeled:
-    """The values that this disk tells: the packs that are here, then the files of the repository
-    and of a fork's source. Other ids are left out."""
+    """Peels `oids` without loading evicted packs. Reads the local packs, then the peeled files of
+    the repository and of a fork's source. Ids that none of these knows are left out."""
     layout, repository_id = repository.layout, repository.repository_id
     here = [each for each in repository.packs if layout.pack_paths(repository_id, each)[0].exists()]
     if len(here) < len(repository.packs):  # the shared cache knows only whole lists of packs

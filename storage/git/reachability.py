@@ -56,7 +56,7 @@ class VisibleObjects:
         return False
 
     def _root_trees(self) -> Iterator[list[bytes]]:
-        """Everything new in one root tree after the other."""
+        """Yields, for each reachable root tree, the objects that the walk newly finds in it."""
         entered: set[bytes] = set()
         for root in self._roots.trees:
             yield self._tree(root, entered)

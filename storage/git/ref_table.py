@@ -83,7 +83,7 @@ class Block:
         return cls(b"".join(lines), len(rows), has_tags, width)
 
     def lines(self, form: Form) -> bytes:
-        """All of it."""
+        """Returns all lines of the block in this form, and caches them."""
         found = self._forms.get(form)
         if found is None:
             found = self._forms[form] = b"".join(_line(row, form) for row in self.rows())
@@ -95,7 +95,7 @@ class Block:
         return self._forms[Form.PEELED]
 
     def rows(self) -> list[RefRow]:
-        """Parsed anew each time."""
+        """Parses the block's lines into rows. The result is not cached."""
         middle = 4 + 2 * self.width
         lines = self._forms[Form.PEELED].split(b"\n")
         del lines[-1]
@@ -108,9 +108,9 @@ class Block:
         return rows
 
     def place(self, name: bytes) -> int:
-        """Where in `stored` the first line is whose name is not before this one; its end if none.
+        """Returns the offset in `stored` of the first line with a name >= `name`, or the end.
 
-        Halves the bytes, not the rows: to parse them costs thirty times as much.
+        Bisects the bytes, because parsing the rows costs thirty times as much.
         """
         lines = self._forms[Form.PEELED]
         low, high = 0, len(lines)
@@ -313,7 +313,7 @@ class RefTable(Sequence[RefRow]):
         return len(self.blocks), 0
 
     def _place(self, name: bytes | None) -> _Location:
-        """Where the first ref is whose name is not before this one; the end for None."""
+        """Returns (block, offset) of the first ref with a name >= `name`; the end for None."""
         if name is None:
             return self._end
         number = self.block_of(name)
@@ -323,7 +323,7 @@ class RefTable(Sequence[RefRow]):
         return (number, start) if start < len(self.blocks[number].stored) else (number + 1, 0)
 
     def _ranges(self, prefixes: Sequence[bytes]) -> list[tuple[_Location, _Location]]:
-        """Where the names are that a prefix matches, in order, each once."""
+        """Returns the sorted, disjoint ranges of the refs that match any of the prefixes."""
         ranges: list[tuple[_Location, _Location]] = []
         end = 0, 0
         for prefix in sorted(prefixes):
@@ -391,7 +391,7 @@ class RefMap(Mapping[bytes, bytes]):
         return self._table.position(name)
 
     def starting_with(self, prefix: bytes) -> Iterator[bytes]:
-        """The names that do, in order."""
+        """Yields the names with this prefix, in order."""
         return self._table.names(prefix)
 
 

@@ -38,7 +38,7 @@ class RefsOrigin:
 
 
 def read_ref_table(path: Path) -> tuple[RefsOrigin, RefTable] | None:
-    """None when there is none, or it is damaged."""
+    """Reads a cached ref table and its origin; None if it is missing, unreadable or damaged."""
     try:
         content = path.read_bytes()
     except FileNotFoundError:

@@ -87,7 +87,7 @@ def _by_depth(
     heads: Iterable[bytes],
     depth: int,
 ) -> tuple[set[bytes], list[bytes]]:
-    """Breadth first, so that a depth is the smallest: (closer than `depth`, at `depth`)."""
+    """Returns (commits closer than `depth`, commits at `depth`), by their shortest distance."""
     level = list(dict.fromkeys(heads))
     seen = set(level)
     inside: set[bytes] = set()
@@ -126,7 +126,8 @@ def _by_selection(
     wants: Sequence[bytes],
     excluded: Collection[bytes],
 ) -> tuple[set[bytes], list[bytes]]:
-    """Everything young enough and not behind an excluded ref; the edge has a parent outside."""
+    """Selects commits by deepen-since and deepen-not. Returns those whose parents are all selected,
+    and the others, which form the shallow boundary."""
     since = request.deepen_since or 0
     too_old = _OlderThan(reader, since)
     found = commits_between(reader, wants, excluded, too_old).new

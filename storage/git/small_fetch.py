@@ -48,10 +48,10 @@ def small_pack(
     negotiation: Negotiation,
     tags: Sequence[tuple[bytes, bytes]],
 ) -> bytes:
-    """What `pack_builder.build_pack` writes, but for parts that it would copy; below
-    `read_budget.at_once`.
+    """Builds a small fetch's pack in memory, like `pack_builder.build_pack` but without copying
+    ranges of stored packs. Call it inside `read_budget.at_once`.
 
-    Raises TooMuchWork: it is not that small, or `objects` are not open.
+    Raises TooMuchWork if the fetch is too large, or `objects` are not open.
     """
     commits = _commits.get(objects)
     if commits is None:

@@ -54,11 +54,11 @@ class Selection:
         return oid in self.chosen or (self.part is not None and oid in self.part)
 
     def __len__(self) -> int:
-        """The same."""
+        """Counts the objects to send, apart from `whole`."""
         return len(self.chosen) + (0 if self.part is None else len(self.part))
 
     def take(self, part: PackPart) -> None:
-        """`part` is sent, and what is chosen of it is not sent twice."""
+        """Adds `part` to the selection, and drops its objects from those chosen one by one."""
         self.part = part
         self.drop(part.__contains__)
 
@@ -93,9 +93,9 @@ class TreeChanges:
         self._trees = TreeEntries(reader.objects, reader.trees)
 
     def take_all(self, count: Callable[[int], None]) -> None:
-        """Oldest commit first, so that the predecessor of an object is usually chosen before it.
+        """Selects the trees and blobs that the new commits changed; reports the total to `count`.
 
-        `count` hears how many objects are chosen.
+        The oldest commit goes first, so that an object's previous version usually precedes it.
         """
         reader, selection = self._reader, self._selection
         chosen = selection.chosen
@@ -134,7 +134,7 @@ class TreeChanges:
                         earlier[oid] = same_path[0]
 
     def _compare(self, tree: bytes, bases: Sequence[bytes]) -> tuple[Collection[Entry], Replaced]:
-        """As `TreeEntries.compared`; a client that has a base has its entries."""
+        """Calls `TreeEntries.compared`, and marks the entries of the client's bases as known."""
         known = self._selection.known
         for base in bases:
             if base in known:
@@ -148,7 +148,7 @@ class TreeChanges:
         return kind == TREE or (self._keeps_blobs and kind == BLOB)
 
     def _unexplained_bytes(self) -> int:
-        """Compressed bytes of what had nothing at its path before."""
+        """Sums the compressed bytes of chosen objects with no previous version, up to a limit."""
         selection = self._selection
         total = 0
         for oid in selection.chosen:

@@ -49,11 +49,11 @@ class TreeEnds:
         self._kept = 0
 
     def get(self, tree: TreeName) -> Sequence[int] | None:
-        """None: not known, or not any more."""
+        """Returns the end offsets of a tree's entries; None if they are not cached."""
         return self._ends.get(tree)
 
     def keep(self, tree: TreeName, ends: Sequence[int], *, shared: bool = False) -> None:
-        """`shared`: they are those of another tree."""
+        """Caches the end offsets of a tree's entries. `shared`: another tree's are reused."""
         cost = _KEY_COST if shared else len(ends) + _KEY_COST
         self._kept += cost
         if self._kept > _KEPT_MAX:
@@ -63,7 +63,7 @@ class TreeEnds:
 
 
 def ends_of(entries: Iterable[Entry], hash_bytes: int, start: int = 0) -> array[int]:
-    """Where entries (mode, name, id) end that follow each other from `start` on."""
+    """Returns the end offset of each of these consecutive tree entries, which begin at `start`."""
     more = hash_bytes + 2  # the id, a space and a NUL
     sizes = [len(mode) + len(name) + more for mode, name, _ in entries]
     return array("I", islice(accumulate(sizes, initial=start), 1, None))
@@ -72,10 +72,10 @@ def ends_of(entries: Iterable[Entry], hash_bytes: int, start: int = 0) -> array[
 def replaced_entries(
     origin: Origin, content: bytes, right: TreeEnds, hash_bytes: int
 ) -> list[bytes] | None:
-    """The entries of the tree `content` that its base has with another id, where that is all that
-    differs: then it is as right as its base, if they are. None: it is not known to be.
+    """Returns the entries of the tree `content` whose ids its delta may have changed. Only these
+    need validation. Returns None if names or modes may differ too, or if the base is unknown.
 
-    `right`: trees that were found right; this one is added.
+    `right` holds the trees that were found valid; this tree is added.
     """
     ends = right.get(origin.base) if origin.base is not None else None
     if not ends or ends[-1] != len(content):

@@ -33,9 +33,8 @@ def sort_of(mode: bytes) -> int:
 
 
 def named_entry(content: bytes, name: bytes, hash_bytes: int) -> tuple[bytes, bytes] | None:
-    """(mode, raw id) of the entry of that name in a tree, if it can be told without reading those
-    before it. None says nothing: what looks like the entry may be a part of an id.
-    """
+    """Searches a tree's bytes for a name, and returns the entry's (mode, raw id). None does not
+    prove absence: a match that may be part of an object id gives None too."""
     wanted = b" " + name + b"\0"
     position = content.find(wanted)
     if position < 0 or content.find(wanted, position + 1) >= 0:
@@ -60,7 +59,7 @@ class TreeEntries:
     """
 
     def __init__(self, objects: PackSet, ends: TreeEnds | None = None) -> None:
-        """`ends`: those of the last time, and for the next; of the same repository."""
+        """`ends` is a cache of entry offsets that readers of one repository can reuse."""
         self._objects = objects
         self._hash_bytes = objects.object_format.hash_bytes
         self._findall = named_entry_pattern(self._hash_bytes).findall
@@ -72,8 +71,8 @@ class TreeEntries:
         return self._findall(self._content(tree))
 
     def compared(self, tree: bytes, bases: Sequence[bytes]) -> tuple[Collection[Entry], Replaced]:
-        """The entries of a tree that no base has, and what the bases have by name that it has not;
-        gitlinks are not among the latter. Raises NotFound."""
+        """Returns the tree's entries that no base has, and by name the bases' entries that it
+        replaced or removed, except gitlinks. Raises NotFound."""
         if not bases:
             return self.read(tree), {}
         changed, before = self.difference(tree, bases[0])
@@ -118,7 +117,7 @@ class TreeEntries:
         return None
 
     def difference(self, tree: bytes, base: bytes) -> tuple[set[Entry], set[Entry]]:
-        """What a tree has that a base has not, and the other way round."""
+        """Returns the entries that only `tree` has, and those that only `base` has."""
         content, old = self._content(tree), self._content(base)
         ends = self._ends_of(base, old)
         if ends is None:
@@ -152,7 +151,7 @@ class TreeEntries:
         return {self._findall(content[start:end])[0] for start, end in pairs}
 
     def _ends_of(self, tree: bytes, content: bytes) -> Sequence[int] | None:
-        """None for a tree with something between its entries, which fsck can be told to let in."""
+        """Returns the entries' end offsets; None for a malformed tree, which fsck may allow."""
         ends = self._ends.get(tree)
         if ends is None:
             ends = ends_of(self._findall(content), self._hash_bytes)
@@ -169,7 +168,7 @@ def _replace(replaced: Replaced, mode: bytes, name: bytes, oid: bytes) -> None:
 
 
 def _unequal(old: bytes, new: bytes, ends: Sequence[int]) -> list[int]:
-    """The places of the entries in which two trees of one size differ, if both end there."""
+    """Returns the indexes of the differing entries, assuming that both trees have these `ends`."""
     found = []
     middle = len(ends) // 2  # the caller knows that they differ as a whole
     pending = [(middle, len(ends)), (0, middle)]
@@ -189,7 +188,7 @@ def _unequal(old: bytes, new: bytes, ends: Sequence[int]) -> list[int]:
 
 
 def _common(old: bytes, new: bytes, ends: Sequence[int]) -> tuple[int, int]:
-    """How many entries of `old` both begin with, and from which one on both end alike."""
+    """Returns the entry indexes in `old` where the common prefix ends and the suffix begins."""
     head, high = 0, len(ends)
     while head < high:
         middle = (head + high + 1) // 2

@@ -69,9 +69,8 @@ class WholePack:
 def whole_pack_for(
     reader: CommitReader, request: FetchRequest, negotiation: Negotiation, tips: Sequence[bytes]
 ) -> WholePack | None:
-    """The pack to send to a client that may see what `tips` reach, or None. To a client that
-    wants no files (blob:none) or no folders (tree:0) all the rest of it.
-    """
+    """Returns a stored pack to reuse for a clone that may see what `tips` reach, or None. With
+    blob:none or tree:0, the client gets the pack's objects of the other types."""
     if not request.ofs_delta or negotiation.common:
         return None
     if request.filter and request.filter.types_kept() is None:
@@ -107,8 +106,8 @@ def closed_pack(objects: PackSet) -> PackFile | None:
 
 
 def reached_of(reader: CommitReader, pack: PackFile, wants: Roots) -> WholePack | None:
-    """A closed pack without what `wants` do not reach. None: they reach little of it, or only the
-    table of changes could tell, and it is not built yet."""
+    """Returns the part of a closed pack that `wants` reach. Returns None if that part is small, or
+    if it takes the table of changes to find it and that is not built yet."""
     roots, commits = pack_roots(reader.objects, pack), first_inside(reader, pack, wants.commits)
     if set(commits).issuperset(roots.commits) and set(wants.tags).issuperset(roots.tags):
         return WholePack(pack, commits)
@@ -154,7 +153,7 @@ def _tags_of_commits(reader: CommitReader, wants: Roots) -> Iterator[bytes]:
 
 
 def _reads_trees(request: FetchRequest) -> bool:
-    """Whether the answer costs a look at all trees, if no stored pack is one."""
+    """Whether the request needs a walk of all trees, unless a stored pack can be reused."""
     kinds = request.filter and request.filter.types_kept()
     return not kinds or TREE in kinds
 

@@ -34,10 +34,10 @@ class Ancestors:
     def find(
         self, oid: bytes, get: Callable[[bytes], Commit], spend: Callable[[], None]
     ) -> bool | None:
-        """Whether the commit `oid` is one; None: another thread is walking just now.
+        """Whether the tips reach the commit `oid`; None while another thread is walking.
 
-        Raises what `get` and `spend` raise; `spend` is called before each step. The next question
-        goes on from there.
+        Raises what `get` and `spend` raise; `spend` is called before each step. The next call
+        resumes the walk.
         """
         if oid in self._found:
             return True

@@ -60,7 +60,7 @@ class LfsContent:
         self._file.close()
 
     def read(self, count: int = -1, /) -> bytes:
-        """The next bytes; the last of them only if all were right."""
+        """Reads the next bytes. The last read raises if the file's hash is wrong."""
         count = self._left if count < 0 else min(count, self._left)
         piece = self._file.read(count)
         self._hash.update(piece)

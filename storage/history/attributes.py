@@ -41,7 +41,7 @@ class _Rule:
         return compile_wildcards(self.pattern.removesuffix(b"/").removeprefix(b"/"))
 
     def matches(self, path: bytes, name: bytes, is_of_folder: bool) -> bool:
-        """`path` begins in the folder of the rule's file."""
+        """Whether the rule matches `path`, which is relative to the folder of the rule's file."""
         if self.pattern.endswith(b"/") and not is_of_folder:
             return False
         return self._expression.match(path if b"/" in self.pattern[:-1] else name) is not None
@@ -88,7 +88,7 @@ class Attributes:
         self._folders: dict[bytes, _Folder] = {b"": (tree, ((0, root),) if root else ())}
 
     def of(self, path: bytes, *, is_of_folder: bool = False) -> Values:
-        """The path need not exist. Raises TooMuchWork."""
+        """Returns the attributes of a path, which need not exist. Raises TooMuchWork."""
         start = path.rfind(b"/") + 1
         values: dict[bytes, bool | bytes | None] = {}
         for length, file in self._files_for(path[:start]):
@@ -108,7 +108,10 @@ class Attributes:
         return values
 
     def _files_for(self, folder: bytes) -> tuple[tuple[int, _File], ...]:
-        """`folder` is empty or ends with a slash. Not recursive: trees may be very deep."""
+        """Returns the attribute files that apply in `folder`, innermost first.
+
+        `folder` is empty or ends with a slash. Not recursive: trees may be very deep.
+        """
         if known := self._folders.get(folder):
             return known[1]
         unknown = []

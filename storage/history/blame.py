@@ -46,7 +46,7 @@ class WantedLines:
         return cls(0, lines)
 
     def runs(self) -> list[tuple[int, int, int]]:
-        """(line here, line that came of it, how many follow each other on both sides)."""
+        """Returns runs of consecutive lines: (start here, start in the blamed file, length)."""
         found = []
         start, lines = 0, self.lines
         while start < len(lines):
@@ -199,10 +199,9 @@ class _Work:
         self._sizes: dict[bytes, int] = {}
 
     def suspect(self, origin: _Origin, wanted: list[WantedLines]) -> None:
-        """These lines come from `origin` or from before it.
+        """Queues lines to be blamed on `origin` or on one of its ancestors.
 
-        Only commits that bring a version are queued. Where lines come from does not depend on the
-        order in which commits are looked at.
+        Only commits that change the file are queued. Their order does not affect the result.
         """
         if not wanted:
             return
@@ -237,7 +236,7 @@ class _Work:
             self.suspect(origin, [WantedLines.from_runs(runs) for runs in wanted])
 
     def found(self, first_line: int) -> list[BlamedLines]:
-        """Neighbours that were neighbours as one, in order of the lines."""
+        """Returns the lines blamed so far, in order; joins consecutive lines of one origin."""
         result: list[BlamedLines] = []
         start, end = first_line - 1, len(self._found)
         while start < end:
@@ -296,7 +295,7 @@ class _Work:
         return hunks(self._history.blob(old), self._history.blob(new))
 
     def _sources(self, origin: _Origin, parents: tuple[bytes, ...]) -> list[_Origin]:
-        """What the file was in the parents; one with the same content ends the search."""
+        """Returns the file's versions in the parents, or only the first with equal content."""
         only = self._versions.before(origin.commit, origin.blob)
         if only is not None:
             return [_Origin(only[0], origin.path, origin.mode, only[1])]

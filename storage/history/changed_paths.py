@@ -117,7 +117,7 @@ def changed_paths(
 def _file_changes(
     path: bytes, was: tuple[bytes, bytes] | None, now: tuple[bytes, bytes] | None
 ) -> list[Change]:
-    """The change of what are no folders; none when both are."""
+    """Returns the change of the file at `path`, if any. A folder counts as an absent file."""
     old = None if was is None or is_folder(was[0]) else Side(path, mode_number(was[0]), was[1])
     new = None if now is None or is_folder(now[0]) else Side(path, mode_number(now[0]), now[1])
     if (old is None and new is None) or old == new:

@@ -141,7 +141,7 @@ class _Checkup:
             return False
 
     def _tell_damage(self, message_id: str, text: str, oid: bytes, stored: bytes) -> None:
-        """`stored` is the object in which the damage was seen."""
+        """Reports damage found in object `stored`; omits the details if a fork may not name it."""
         if self._may_name(stored):
             self._tell(message_id, text, oid)
         else:

@@ -72,7 +72,7 @@ def _person(line: bytes, mailmap: bytes) -> dict[bytes, bytes]:
 
 
 def _mapped(name: bytes, email: bytes, mailmap: bytes) -> tuple[bytes, bytes]:
-    """gitmailmap(5): a line with the old name goes before the lines with only the old address."""
+    """Applies a gitmailmap(5). A match of name and address beats a match of the address alone."""
     by_email, by_name = (name, email), None
     for line in mailmap.split(b"\n"):
         found = _MAPPING.match(line)

@@ -83,12 +83,12 @@ def describe(
 
 
 def _flat(name: bytes) -> bytes:
-    """In the patterns of `git describe` a star also matches a slash. No ref name has this byte."""
+    """Replaces slashes by a byte that no ref has, so that `*` matches them as in `git describe`."""
     return name.replace(b"/", b"\x01")
 
 
 def _tagged_at(history: History, tag: bytes | None) -> int:
-    """Among the tags of one commit, git prefers annotated tags, and then the newest."""
+    """Returns a tag's date, or -1 if it is lightweight: git prefers the newest annotated tag."""
     if tag is None:
         return -1
     found = _TAGGED_AT.search(history.read(tag)[1].partition(b"\n\n")[0])

@@ -35,7 +35,7 @@ class Conversion:
 
     @classmethod
     def of(cls, values: Values) -> Conversion:
-        """`crlf` is the older name of `text`."""
+        """Derives the conversion from a path's attributes. `crlf` is the older name of `text`."""
         known = (True, False, b"input", b"auto")
         text = next((v for v in map(values.get, (b"text", b"crlf")) if v in known), None)
         eol = None if text is False else values.get(b"eol")

@@ -66,7 +66,7 @@ class _Walk:
         self._trees: dict[bytes, bytes | None] = {}
 
     def move(self, names: set[bytes], commit: bytes) -> None:
-        """May keep and change the set."""
+        """Queues `names` to be examined at `commit`. May keep and change the set."""
         if commit in self.waiting:
             self.waiting[commit] |= names
         else:

@@ -28,7 +28,7 @@ class Question(Job[_T]):
     starts_in: ClassVar[Literal["loop", "thread", "worker"]] = "thread"
 
     def answer(self, history: History) -> _T:
-        """Raises TooMuchWork when it exceeds the budget of `history`."""
+        """Computes the job's result. Raises TooMuchWork if it exceeds the budget of `history`."""
         raise NotImplementedError
 
     def run(self, context: JobContext) -> _T:

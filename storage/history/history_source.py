@@ -190,9 +190,8 @@ class History:
     def differences(
         self, old: bytes, new: bytes, compare: Callable[[bytes, bytes], list[Hunk]]
     ) -> list[Hunk]:
-        """What `compare` finds to differ between two blobs; kept, for the next blame of the file is
-        of the same versions and one more.
-        """
+        """Returns the hunks between two blobs, from the cache or from `compare`. The next blame of
+        a file compares mostly the same versions."""
         kept = self._caches.differences
         found = kept.get((old, new))
         if found is None:
@@ -208,7 +207,7 @@ class History:
         return self._caches.unchanged_since.setdefault(path, {})
 
     def remember(self, path: bytes, commits: list[bytes], since: bytes) -> None:
-        """What lies at `path` in all these commits is there since the commit `since`."""
+        """Records that in these commits `path` is unchanged since the commit `since`."""
         caches = self._caches
         if caches.unchanged_commits > _UNCHANGED_COMMITS_CACHED_MAX:
             caches.unchanged_since = {}

@@ -59,7 +59,7 @@ class _Texts(pygit2.OdbBackend):
         self._repository.set_odb(objects)
 
     def read_cb(self, oid: pygit2.Oid) -> tuple[int, bytes]:
-        """What libgit2 asks for."""
+        """Gives libgit2 the type and content of a blob."""
         return _BLOB, self._texts[oid]
 
     def compared(self, old: bytes, new: bytes) -> Any:
@@ -73,7 +73,7 @@ _of_thread = threading.local()
 
 
 def _trimmed(old: bytes, new: bytes) -> tuple[bytes, bytes]:
-    """Without a common end, in whole blocks and up to a line's end: git's trim_common_tail()."""
+    """Cuts off the common suffix, in whole blocks and at a line's end: git's trim_common_tail()."""
     blocks = common_end(old, new, min(len(old), len(new))) // _TRIMMED_BLOCK
     if not blocks:
         return old, new
@@ -115,7 +115,7 @@ def needless_head(old: bytes, new: bytes) -> int:
 
 
 def _ends(old: bytes, new: bytes, start: int) -> tuple[int, int]:
-    """Where the whole lines begin that both end with, after `start`."""
+    """Returns where the common trailing lines begin in `old` and in `new`, not before `start`."""
     common = common_end(old, new, min(len(old), len(new)) - start)
     old_end, new_end = len(old) - common, len(new) - common
     if old[old_end - 1 : old_end] == new[new_end - 1 : new_end] == b"\n":

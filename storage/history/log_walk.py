@@ -211,14 +211,15 @@ class _Walk:
         return known
 
     def _may_change(self, oid: bytes) -> bool:
-        """False: a table knows that the commit has the same at the paths as its first parent."""
+        """Whether the commit may differ from its first parent at the paths; True if unknown."""
         for table in self._tables:
             if (rank := table.rank(oid)) is not None:
                 return table.may_change(rank, self._hashes)
         return True
 
     def _compared(self, tree: bytes, parents: Sequence[bytes]) -> tuple[bool, Sequence[bytes]]:
-        """git's try_to_simplify_commit(): the first parent that has the same explains all."""
+        """Returns whether the paths changed, and the parents to follow. Like git's
+        try_to_simplify_commit(), it follows only the first relevant parent that is equal there."""
         own = self._at_paths(tree)
         if not parents:
             return any(entry is not None for entry in own), ()

@@ -131,7 +131,7 @@ def _is_binary_pair(change: Change, old: bytes, new: bytes, attributes: Attribut
 
 
 def is_binary(content: bytes) -> bool:
-    """git's guess."""
+    """Guesses as git does: a NUL near the start means binary."""
     return b"\0" in content[:_BINARY_LOOKED_AT]
 
 

@@ -180,7 +180,7 @@ def for_re2(source: bytes, *, ignore_case: bool, classes: _Classes = _OF_BYTES) 
 
 
 def _written(part: re.Match[bytes], classes: _Classes) -> bytes | None:
-    """As RE2 writes what `re` means; None if it cannot."""
+    """Translates one token of a `re` pattern to RE2; None if RE2 cannot express it."""
     if part["name"]:
         return b"("
     if part["brace"]:

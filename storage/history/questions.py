@@ -245,7 +245,7 @@ class Comparison(Struct):
     applies_attributes: bool = False
 
     def attributes(self, history: History) -> Attributes | None:
-        """Those of the new tree, if they were asked for."""
+        """Returns the attributes of the new tree; None unless the caller asked to apply them."""
         return Attributes(history, self.new) if self.applies_attributes else None
 
     def changes(self, history: History) -> tuple[list[Change], str]:

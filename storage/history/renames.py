@@ -42,9 +42,9 @@ class _Source:
 def find_renames(
     history: History, changes: list[Change], options: RenameOptions
 ) -> tuple[list[Change], bool]:
-    """The changes with deletions and additions that belong together as one.
+    """Returns the changes with matching deletions and additions joined into renames.
 
-    Returns also whether similar files were not looked for, because there were too many pairs.
+    Also returns whether it skipped the search for similar files because of too many pairs.
     """
     finder = _Finder(history, changes, options)
     finder.find()
@@ -54,7 +54,7 @@ def find_renames(
 def find_source(
     history: History, changes: list[Change], path: bytes, options: RenameOptions
 ) -> Side | None:
-    """What the added file at `path` is a rename of; None when of nothing."""
+    """Returns the file that was renamed to `path`; None if the file is new."""
     only = [change for change in changes if change.status != "A" or change.path == path]
     found, _ = find_renames(history, only, options)
     return next((c.old for c in found if c.status == "R" and c.path == path), None)
@@ -104,7 +104,7 @@ class _Finder:
         return result
 
     def _remaining(self) -> set[bytes]:
-        """Paths of sources that are on both sides."""
+        """Returns the paths of the changed files that exist in both trees."""
         return {c.old.path for c in self._changes if c.old is not None and c.new is not None}
 
     def _is_renamed(self, change: Change) -> bool:
@@ -135,7 +135,7 @@ class _Finder:
                 self._record(target, best, SCORE_MAX)
 
     def _find_by_name(self) -> None:
-        """Names that are unique among what is left; they must be more similar than others."""
+        """Pairs the unmatched files whose base name is unique, under a higher minimum score."""
         sources = _by_unique_name([(s.side.path, s) for s in self._sources if not s.is_used])
         targets = _by_unique_name([(t.path, t) for t in self._open_targets()])
         min_score = self._min_score + (SCORE_MAX - self._min_score) // 2

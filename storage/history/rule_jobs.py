@@ -122,7 +122,8 @@ class _Search:
 
     @functools.cached_property
     def _accepted(self) -> set[bytes]:
-        """Reads whole trees, so it waits until a large file is found."""
+        """Returns the large files of the boundary commits. It reads whole trees, so it runs only
+        after a large file is found."""
         seen: set[bytes] = set()
         trees = [self._reader.get(oid).tree for oid in self._boundary]
         return {file.oid for tree in trees for file in self._changed(tree, [], seen)}

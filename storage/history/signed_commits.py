@@ -152,5 +152,6 @@ def is_by_server(commit: bytes) -> bool:
 
 
 def _callers(commit: bytes) -> set[str]:
-    """Ignores whose key has signed, because a user can register the server's public key."""
+    """Returns the callers that a commit's header names. Ignores whose key has signed, because a
+    user can register the server's public key."""
     return set(b" ".join(_CALLERS.findall(commit.partition(b"\n\n")[0])).decode().split())

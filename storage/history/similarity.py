@@ -59,7 +59,7 @@ class Similarity:
         return size
 
     def _chunks_of(self, side: Side) -> Counter[bytes]:
-        """Bytes by the content of the chunk that they are in."""
+        """Splits a blob into chunks, and returns the total bytes of each distinct chunk."""
         chunks = self._chunks.get(side.oid)
         if chunks is None:
             content = self._history.blob(side.oid)

@@ -83,7 +83,7 @@ class PartWriter:
         self._part(b"J", encode(value))
 
     def write(self, data: Any) -> int:
-        """Bytes of a content; the interface of a file, for what writes archives."""
+        """Appends content bytes. Archive writers call it like a file's `write`."""
         content = bytes(data)
         self._pending += content
         while len(self._pending) >= CHUNK_BYTES:
@@ -130,7 +130,7 @@ class PartList:
         self.parts.append(value)
 
     def write(self, data: Any) -> int:
-        """Bytes of a content."""
+        """Keeps content bytes in memory, in chunks."""
         content = bytes(data)
         self._take(len(content))
         starts = range(0, len(content), CHUNK_BYTES)
@@ -367,4 +367,4 @@ class WriteStream(Job[None]):
         return [self.out, self.out.with_suffix(".pack")]
 
     def for_trial(self) -> None:
-        """The client gets the file while it grows, so the job cannot begin again."""
+        """Allows no trial: the client gets the file while it grows, so the job cannot restart."""

@@ -44,9 +44,8 @@ class Versions:
         return history.named(tree, names[-1])
 
     def since(self, commit: bytes, path: bytes, blob: bytes) -> bytes:
-        """The commit back to which the file `blob` at `path` stays as it is, on the way that git
-        takes: to the first parent that has the same.
-        """
+        """Returns the commit that introduced `blob` at `path`. Like git, it walks back from
+        `commit`, always to the first parent that has the same blob there."""
         for table in self._tables:
             rank = table.rank(commit)
             if rank is not None:
@@ -54,8 +53,8 @@ class Versions:
         return self._walked(commit, path, blob)
 
     def before(self, commit: bytes, blob: bytes) -> tuple[bytes, bytes] | None:
-        """(the only parent of a commit, the file there) that the commit made to `blob`. None: there
-        is none, or the trees have to be looked at."""
+        """Returns the commit's only parent and the previous version of `blob` in it. Returns None
+        if there is none, or if the tables of changes cannot tell."""
         for table in self._tables:
             rank = table.rank(commit)
             if rank is not None:

@@ -84,7 +84,7 @@ def _class_of(kind: Any) -> str:
 
 
 def _lines(lexer: Lexer, lines: list[str]) -> list[str]:
-    """Empty if the lexer changed the text, as a few lexers do."""
+    """Returns each line's HTML; nothing if the lexer changed the text, as a few lexers do."""
     text = "\n".join(lines) + "\n"
     pieces, seen = [], []
     for name, tokens in itertools.groupby(lexer.get_tokens(text), lambda t: _class_of(t[0])):

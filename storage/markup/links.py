@@ -84,7 +84,7 @@ class Links(Struct, frozen=True):
         return ", ".join(f"{url} {size}".rstrip() for url, size in found if url) or None
 
     def _from_root(self, path: str) -> str:
-        """A path in its normal form, which has `..` only at its start."""
+        """Resolves a link's path to a normalized, quoted path from the root; `..` may lead it."""
         joined = posixpath.join(self.folder, unquote_to_bytes(path))
         return quote(posixpath.normpath(joined.lstrip(b"/")))
 
@@ -112,7 +112,7 @@ class Links(Struct, frozen=True):
 
 
 def _our_page(names: list[str], *, is_raw: bool) -> list[str]:
-    """The path below a repository that stands for one of GitHub's."""
+    """Translates the path of a GitHub page, such as `releases`, to that of our matching page."""
     match names:
         case ["releases", "tag", *tag]:
             return ["tree", *tag]

@@ -106,7 +106,8 @@ def _affected(history: History, tree: bytes, changed: Changed) -> Iterator[tuple
 
 
 def _may_be_dirty(values: Values) -> bool:
-    """`text=auto` alone never is: git keeps the line ends that the repository has."""
+    """Whether these attributes can make a fresh checkout look modified. `text=auto` alone cannot:
+    git keeps the line ends that the repository has."""
     if not values:
         return False
     conversion = Conversion.of(values)

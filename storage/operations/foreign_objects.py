@@ -57,7 +57,8 @@ def write_needed(
 
 
 def _needed(objects: NewObjects, tip: bytes, had: PackSet, limits: StorageLimits) -> Selection:
-    """The walk ends at each object of the target, because the target has all that it reaches."""
+    """Selects the stored objects that `tip` reaches and the target (`had`) lacks. The walk stops at
+    the target's objects, because the target has all that they reach."""
     stored, width = objects.packs, had.object_format.hash_bytes
     entries = tree_entry_pattern(width).findall
     commits: list[bytes] = []

@@ -188,7 +188,7 @@ class _Chain:
         self._landed = dict(job.landed)
 
     def add(self, push: Pushed, listed: dict[bytes, bytes]) -> Landed:
-        """Raises Rejected, and then changes nothing."""
+        """Lands one push on the current tip. Raises Rejected, and then changes nothing."""
         packs = with_new(self._context.repository, self._base, push.packs)
         objects = NewObjects(packs, self._job.signer)
         commits = [oid for oid in reversed(listed) if oid not in self._branch.added]
@@ -239,7 +239,8 @@ class _Chain:
         return made
 
     def _check_no_copy(self, objects: NewObjects, oid: bytes, mark: bytes) -> None:
-        """`git pull --rebase` gives a landed commit a new id, and so would undo its revert."""
+        """Raises Rejected for a copy of a landed commit that would apply its change again. `git
+        pull --rebase` gives a landed commit a new id, and so would undo its revert."""
         first, parents = self._landed.get(mark), objects.parents_of(oid)
         if first is None or len(parents) != 1:
             return
@@ -268,7 +269,8 @@ class _Chain:
         )
 
     def _check_kept(self, done: Sequence[bytes]) -> None:
-        """To skip a lost commit would lose work, and to replay it could bring a secret back."""
+        """Raises Rejected if a commit that landed earlier is no longer on the branch. Skipping it
+        would lose work, and replaying it could bring a secret back."""
         for oid in reversed(done):
             if (new := self._landed[oid]) not in self._branch:
                 how = "was on the branch" if new == oid else f"landed as {_short(new)}"
@@ -300,7 +302,8 @@ class _Chain:
         return Landed(self._tip, tip, outcome, 0, commits, originals=originals)
 
     def _merge(self, objects: NewObjects, theirs: bytes, done: Sequence[bytes]) -> bytes:
-        """Commits that have landed count as common history, so a revert of them holds."""
+        """Merges `theirs` into the tip, and returns the merge commit. Landed commits count as
+        common history, so the merge does not undo their reverts."""
         header = objects.get(theirs)[1].partition(b"\n\n")[0]
         committer, encoding = _COMMITTER.search(header), _ENCODING.search(header)
         bases = merge_bases(History(objects.packs), theirs, [self._tip, *done])

@@ -89,7 +89,7 @@ class _Marks:
         return best, fewest if has_common else 0
 
     def _compare_by_myers(self, span: Span, first: int = 0) -> None:
-        """The side that is `first` decides between equally short differences."""
+        """Marks a span's changed lines by Myers' diff. The side that is `first` breaks ties."""
         from pygit2 import Patch  # slow to load, and seldom needed
         from pygit2.enums import DiffOption
 

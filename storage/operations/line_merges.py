@@ -74,7 +74,7 @@ def _joined(regions: Iterator[_Region]) -> list[_Region]:
 
 
 def _has_crlf(lines: Lines, after: int) -> bool | None:
-    """Tells by the line before line `after`, or by the first line. None: no line has an end."""
+    """Whether the line before `after`, or else the first, ends in CRLF; None if no line ends."""
     ended = [line for line in lines[max(0, after - 2) : max(1, after)] if line.endswith(b"\n")]
     return ended[-1].endswith(b"\r\n") if ended else None
 

@@ -140,7 +140,7 @@ class _Merger:
         return self.applied(base, tree_of(ours), tree_of(theirs), theirs, resolved)
 
     def _base_tree(self, bases: list[bytes], work_tree: bytes) -> bytes:
-        """Where histories cross there are several merge bases: git merges them, oldest first."""
+        """Returns the ancestor tree of a merge. Like git, merges several bases, oldest first."""
         if not bases:
             return self.empty_tree()
         if len(bases) > self._base_merges_left:

@@ -48,7 +48,7 @@ class Effort:
         self._left = COMPARED_BYTES_MAX
 
     def spend(self, compared_bytes: int) -> None:
-        """Raises TooMuchWork."""
+        """Charges the budget for compared bytes. Raises TooMuchWork."""
         self._left -= compared_bytes
         if self._left < 0:
             raise TooMuchWork
@@ -109,7 +109,7 @@ class _Search:
             self.moves.update((old.path, anywhere) for old in list(self._wanted(sources)))
 
     def _open(self, sources: list[Side], targets: list[Side]) -> tuple[list[Side], list[Side]]:
-        """Without those whose partner is certain."""
+        """Returns the sources and targets that are not part of a certain rename yet."""
         gone = {old: move.targets[0].path for old, move in self.moves.items() if move.is_certain}
         taken = set(gone.values())
         return (
@@ -122,7 +122,8 @@ class _Search:
         return (s for s in sources if s.path in self._others and s.path not in self.moves)
 
     def _pair_equal(self, olds: list[Side], news: list[Side]) -> None:
-        """git gives each new file, in some order, an old one of its name or else the first."""
+        """Records renames among files of equal content. git gives each new file, in some order, an
+        old file of the same name or else the first."""
         names, by_name = Counter(_name(old.path) for old in olds), _by_name(news)
         finds_names = len(olds) <= _EQUAL_TRIED_MAX and all(
             len(same) <= names[name] for name, same in by_name.items()
@@ -140,8 +141,8 @@ class _Search:
                 self._contested.update(new.path for new in move.targets)
 
     def _pair_by_name(self, sources: list[Side], targets: list[Side]) -> None:
-        """git compares files first whose name is unique, or that would be where most of the files
-        of their folder went."""
+        """Records renames among files of the same base name. git tries these first if the name is
+        unique, or if the new file lies where most files of the old folder went."""
         names, by_name = Counter(_name(old.path) for old in sources), _by_name(targets)
         sure_names = Counter(_name(old.path) for old in sources if old.path not in self.moves)
         by_path = {new.path: new for new in targets}
@@ -171,7 +172,7 @@ class _Search:
                     self._claimed.add((old.path, path))
 
     def _folders_of_moves(self) -> dict[bytes, tuple[Counter[bytes], Counter[bytes]]]:
-        """By old folder: how many equal files went to which one, for certain and perhaps."""
+        """Counts, by old folder, the certain and the possible renames into each new folder."""
         found: dict[bytes, tuple[Counter[bytes], Counter[bytes]]] = {}
         together = Counter((_folder(path), id(move)) for path, move in self.moves.items())
         moves = {id(move): move for move in self.moves.values()}
@@ -183,7 +184,7 @@ class _Search:
     def _folders_for(
         self, path: bytes, folders: Mapping[bytes, tuple[Counter[bytes], Counter[bytes]]]
     ) -> list[bytes]:
-        """Where git may look for a file of a folder that is gone: one place, or it is open."""
+        """Returns where git may look for a file whose folder is gone; several folders if unsure."""
         folder = _folder(path)
         if folder not in folders:
             return []
@@ -216,7 +217,7 @@ class _Search:
         return other is not None and other.new == new
 
     def _alike(self, olds: Iterable[Side], news: Collection[Side]) -> list[_Pair]:
-        """Raises TooMuchWork."""
+        """Returns the pairs that may be similar enough for a rename. Raises TooMuchWork."""
         least = _ALIKE - _INACCURACY
         found: list[_Pair] = []
         for old in olds:
@@ -226,14 +227,14 @@ class _Search:
         return found
 
     def _score(self, old: Side, new: Side, least: int) -> int:
-        """Raises TooMuchWork."""
+        """Returns the similarity of two files, and charges the budget. Raises TooMuchWork."""
         before = self._similarity.compared_bytes
         score = self._similarity.score(old, new, least)
         self._effort.spend(self._similarity.compared_bytes - before + _PAIR_BYTES)
         return score
 
     def _choose(self, pairs: list[_Pair], rivals: list[_Pair]) -> None:
-        """The most similar ones first, as long as nothing else comes close."""
+        """Records renames, most similar first. A pair with a close rival stays uncertain."""
         around: dict[tuple[bool, bytes], list[_Pair]] = defaultdict(list)
         for pair in (*pairs, *rivals):
             around[False, pair[1].path].append(pair)

@@ -38,7 +38,7 @@ class NewObjects:
 
     @property
     def packs(self) -> PackSet:
-        """What is stored."""
+        """The repository's stored objects, without the new ones."""
         return self._packs
 
     @functools.cached_property
@@ -47,7 +47,7 @@ class NewObjects:
         return _Sources(self)
 
     def keep_only(self, tip: bytes) -> None:
-        """Forgets what was made on the way: all that a commit does not lead to."""
+        """Drops the new objects that `tip` does not reach."""
         found: set[bytes] = set()
         pending = [tip]
         while pending:

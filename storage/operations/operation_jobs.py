@@ -189,7 +189,7 @@ class Operate(Job[Made | Conflicts]):
         return made
 
     def _usable(self, own: JobContext) -> PackSet:
-        """A fork also stores commits and tags that its refs never reached. They count as absent."""
+        """Returns the stored objects, without the commits and tags that a fork never reached."""
         stored = own.repository.open()
         if self.fork is None:
             return stored

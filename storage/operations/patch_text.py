@@ -240,7 +240,8 @@ def _side(label: bytes) -> tuple[bytes, bool]:
 
 
 def _path_of_both(names: bytes) -> bytes:
-    """Names may hold spaces. Equal names have no prefix, because git's two prefixes differ."""
+    """Returns the path that a `diff --git` line names twice; it may contain spaces. Equal names
+    have no prefix, because git's two prefixes differ."""
     spaces = [found.start() for found in re.finditer(b" ", names[:_NAMES_BYTES_MAX])]
     spaces.sort(key=lambda at: abs(at - len(names) // 2))
     for at in spaces[:_SPACES_TRIED_MAX]:

@@ -53,7 +53,8 @@ class ApplyPatch(Struct, tag=True):
     bytes_max: int
 
     def make(self, objects: NewObjects) -> tuple[bytes, Answer]:
-        """Raises InvalidArgument (a corrupt patch), LimitExceeded, Rejected (it does not apply)."""
+        """Commits the patch, and returns the new tip and the answer. Raises InvalidArgument (a
+        corrupt patch), LimitExceeded, Rejected (it does not apply)."""
         content = self.content_file.read_bytes() if self.content_file else self.small_content
         text, was_converted = as_git_wrote(content)
         patcher = _Patcher(objects, self, was_converted)
@@ -148,7 +149,8 @@ class _Patcher:
             prefixes.add(file.prefix if is_short else b"")
 
     def _changes(self, files: list[FilePatch]) -> dict[bytes, Entry | None]:
-        """A diff is no sequence: renames and copies read the old tree, so two files can swap."""
+        """Applies a diff, and returns the new entry of each path; None for a removed path. Renames
+        and copies read the old tree, so two files can swap."""
         leaving = {file.old_path for file in files if file.kind in ("delete", "rename")}
         written: dict[bytes, Entry] = {}
         for file in files:

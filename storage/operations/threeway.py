@@ -71,8 +71,8 @@ class ThreeWay:
         return (conflicts if texts is None else merge.with_texts(conflicts, texts)) or tree
 
     def merge_bases(self, ancestor: bytes, ours: bytes, theirs: bytes, work_tree: bytes) -> bytes:
-        """A tree for the ancestor in another merge: it has something in place of each conflict that
-        neither side of that merge has, as git's has. `work_tree` is ours of that merge."""
+        """Merges two merge bases into the ancestor tree of an outer merge. As in git, a conflict
+        gets content that neither side of the outer merge has. `work_tree` is ours of that merge."""
         merge = _Merge(self._objects, self._contents, ours, work_tree, is_base=True)
         return merge.run(ancestor, theirs, self._effort)
 
@@ -97,7 +97,7 @@ class _Merge:
         self._results: dict[bytes, Entry | None] = {}
 
     def run(self, ancestor: bytes, theirs: bytes, effort: Effort) -> bytes:
-        """The tree; with conflicts, what there is of it."""
+        """Merges the trees and returns the result's id. With conflicts, the tree is incomplete."""
         trees = (self._ours, theirs)
         lists = [changed_paths(self._history, ancestor, tree) for tree in trees]
         changes = [{change.path: change for change in found} for found in lists]
@@ -170,7 +170,7 @@ class _Merge:
         # Or it stays a file that one side removed and the other one changed: a conflict.
 
     def _follow_removed(self, path: bytes, mine: Move | None, others: Move | None) -> None:
-        """Neither side has the file where it was."""
+        """Handles a file that each side renamed or deleted: follows it, or marks a conflict."""
         key = (id(mine), id(others))  # thousands of files may share their moves
         if key not in self._moved_alike:
             self._moved_alike[key] = self._is_moved_alike(mine, others)
@@ -190,7 +190,7 @@ class _Merge:
             self._paths[targets.pop()][_ANCESTOR] = self._paths[path][_ANCESTOR]
 
     def _is_moved_alike(self, mine: Move | None, others: Move | None) -> bool:
-        """Whether both sides have the same wherever a file may be that both moved."""
+        """Whether both sides moved the file alike, and agree at each of its possible new paths."""
         moves = [move for move in (mine, others) if move is not None]
         targets = {new.path for move in moves for new in move.targets}
         is_same = mine == others or not all(move.targets for move in moves)
@@ -220,7 +220,7 @@ class _Merge:
         return Attributes(self._history, self._work_tree)
 
     def _merged(self, path: bytes, old: Entry | None, ours: Entry, theirs: Entry) -> Entry | None:
-        """One file of two; None where they disagree."""
+        """Merges mode and content of one file; returns None for a conflict."""
         old_mode, old_oid = old or (0, b"")
         mode = _changed(old_mode, ours[0], theirs[0])
         oid = _changed(old_oid, ours[1], theirs[1])
@@ -295,7 +295,7 @@ class _Merge:
         return mode, self._objects.add(BLOB, resolution.content)
 
     def _refuse(self, path: bytes, kind: Kind, instead: Entry | None) -> None:
-        """`instead` is what a merge of merge bases has there."""
+        """Records a conflict at `path`. A merge of merge bases puts `instead` there."""
         sides = self._paths.get(path, [None] * 3)
         blobs = tuple(None if side is None else side[1] for side in sides)
         self.conflicts[path] = Conflict(path, blobs, kind)
@@ -319,7 +319,7 @@ def _file(entry: Entry | None) -> Entry | None:
 
 
 def _changed(old: _T, ours: _T, theirs: _T) -> _T | None:
-    """What both sides together make of a value; None when they disagree."""
+    """Merges one value three ways; None if the two sides changed it differently."""
     if ours in (theirs, old):
         return theirs
     return ours if theirs == old else None

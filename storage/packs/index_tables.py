@@ -65,8 +65,10 @@ class PackIndex:
         return int.from_bytes(self._contents[start : start + 8], "big")
 
     def find(self, oid: bytes) -> int | None:
-        """Ids are evenly spread, so an id lies near its share of those with its first byte: a
-        search for its bytes there takes half the time of a binary search by calls from C.
+        """Returns the object's offset in the pack, or None.
+
+        Ids are evenly spread, so it estimates the position and scans the bytes around it. That
+        takes half the time of `bisect` with a key function.
         """
         first = oid[0]
         low = self.fanout[first - 1] if first else 0

@@ -18,8 +18,8 @@ _OPENED_AT_ONCE_BYTES_MAX = 256 * 1024
 
 
 def open_newest(objects: PackSet, sizes: Sequence[int]) -> bool:
-    """Opens the packs that are not yet, if they are few and small; `sizes` in bytes, of all packs.
-    They were written a moment ago. False: more than that is not open."""
+    """Opens the unopened packs if they are few and small, as those of recent pushes are; else
+    returns False. `sizes` has the bytes of every pack."""
     both = zip(objects.packs, sizes, strict=True)
     missing = [(pack, size) for pack, size in both if not pack.is_open]
     total = sum(size for _, size in missing)
@@ -36,7 +36,7 @@ def may_open(objects: PackSet) -> bool:
 
 
 def open_packs(objects: PackSet) -> None:
-    """Opens all that are not yet; in a thread."""
+    """Opens all unopened packs. Call it in a thread."""
     for pack in objects.packs:
         if not pack.is_open:
             _open(pack)

@@ -53,7 +53,7 @@ def encode_roots(digest: bytes, roots: PackRoots) -> bytes:
 
 
 def decode_roots(content: bytes, digest: bytes, hash_bytes: int) -> PackRoots | None:
-    """None when it is damaged or not about this pack."""
+    """Parses the output of `encode_roots`; None if it is damaged or belongs to another pack."""
     body, checksum = content[:-32], content[-32:]
     start = len(_MAGIC) + len(digest)
     if hashlib.sha256(body).digest() != checksum or body[:start] != _MAGIC + digest:

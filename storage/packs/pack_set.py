@@ -330,8 +330,8 @@ class PackCache:
             count -= len(held.popitem(last=False)[1].packs)
 
     def let_removed_go(self) -> frozenset[PackFile]:
-        """Keeps no pack open whose file was removed: only then the disk has its space back. Returns
-        those packs; a caller that keeps a PackSet must release them, too."""
+        """Drops the packs whose files were deleted, because an open file keeps its disk space.
+        Returns those packs; a caller that keeps a PackSet must release them, too."""
         with self._lock:
             packs = list(self._living.values())
         removed = frozenset(pack for pack in packs if pack.is_removed())
@@ -347,7 +347,7 @@ class PackCache:
         return removed
 
     def _forget_damaged(self, layout: GroupLayout) -> None:
-        """Under the paths that are open there may be other files since a scrub healed a pack."""
+        """Forgets all open packs after a scrub has healed one: its path now names another file."""
         changed_ns = healed_ns(layout)
         if self._healed_ns.get(layout.damaged, 0) != changed_ns:
             self._healed_ns[layout.damaged] = changed_ns
@@ -363,8 +363,8 @@ class PackCache:
 
 
 def healed_ns(layout: GroupLayout) -> int:
-    """Changes when a scrub put a good pack in the place of a damaged one: what was opened before
-    may still read the damaged file."""
+    """Returns a timestamp that changes when a scrub replaces a damaged pack. A pack that was opened
+    earlier may still read the damaged file."""
     try:
         return os.stat(layout.damaged).st_mtime_ns
     except FileNotFoundError:

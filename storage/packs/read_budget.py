@@ -37,7 +37,7 @@ _budget: contextvars.ContextVar[ReadBudget | None] = contextvars.ContextVar(
 
 
 def at_once(function: Callable[[], _Result], budget: ReadBudget) -> _Result:
-    """`function()`. Raises TooMuchWork when the function reads more than `budget`."""
+    """Calls `function` under a read budget. Raises TooMuchWork if it reads more."""
     token = _budget.set(budget)
     try:
         return function()
@@ -51,7 +51,7 @@ def is_limited() -> bool:
 
 
 def charge(size: int) -> None:
-    """An object of `size` bytes is about to be read, or its content looked through."""
+    """Charges the budget, if any, for reading or scanning `size` bytes. Raises TooMuchWork."""
     budget = _budget.get()
     if budget is not None:
         budget.objects_left -= 1

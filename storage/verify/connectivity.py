@@ -38,11 +38,11 @@ class Connectivity:
         self._referred = bytearray()  # by number in the pack
 
     def expect(self, count: int) -> None:
-        """The pack has so many objects."""
+        """Prepares for a pack of `count` objects."""
         self._referred = bytearray(count)
 
     def refer(self, oid: bytes, type_num: int) -> None:
-        """Some object refers to `oid` as an object of that type. Raises CorruptPack."""
+        """Records a reference to `oid` with this type. Raises CorruptPack if the types conflict."""
         number = self._objects.get(oid)
         if number is None:
             known = self._open.setdefault(oid, type_num)
@@ -53,7 +53,7 @@ class Connectivity:
             raise _mismatch(oid, known, type_num)
 
     def arrive(self, oid: bytes, type_num: int) -> None:
-        """An object of the pack is known. Raises CorruptPack when it was taken for another type."""
+        """Records an object of the pack. Raises CorruptPack if a reference gave it another type."""
         expected = self._open.pop(oid, None)
         if expected is None:
             return
@@ -62,9 +62,8 @@ class Connectivity:
         self._referred[self._objects[oid]] = 1
 
     def settle(self) -> None:
-        """All objects arrived: what is still open must exist. Raises CorruptPack; its metadata
-        `missing` names an object that is nowhere, and `missing_type` its type.
-        """
+        """Checks at the end that the repository has each referenced object that the pack lacks.
+        Raises CorruptPack; its metadata `missing` and `missing_type` name an absent object."""
         for oid, type_num in self._open.items():
             located = self._existing.locate(oid)
             if located is None:

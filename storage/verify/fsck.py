@@ -177,8 +177,8 @@ class Fsck:
             self._right_trees.keep(origin.name, ends)
 
     def _check_by_outline(self, oid: bytes, content: bytes, origin: Origin) -> bool:
-        """Checks a tree whose delta adds, removes or renames entries. False: it must be checked
-        whole, which also finds the words for a mistake."""
+        """Checks only the entries that a tree's delta changed, and their order. Returns False if
+        the whole tree must be checked, which also gives the right error message."""
         base_ends = None if origin.base is None else self._right_trees.get(origin.base)
         if base_ends is None or len(base_ends) < _OUTLINED_ENTRIES_MIN:
             return False

@@ -236,7 +236,7 @@ class _Ingest:
         return _Complete(digest, size, trailer, thin_bytes, thin_object_count)
 
     def inline(self, file: IO[bytes], pack: _Complete, bytes_max: int) -> IngestResult | None:
-        """The pack and its index, if both together are no larger."""
+        """Returns the pack and its index in memory; None if together they exceed `bytes_max`."""
         if pack.size >= bytes_max:
             return None
         index = io.BytesIO()
@@ -391,7 +391,8 @@ class _Ingest:
         return content if type_num == BLOB else None
 
     def _check_stored_chains(self) -> None:
-        """Deltas against a stored object that the pack holds too will be read from the pack."""
+        """Checks the delta depth again if the pack also holds a base that was read from the
+        repository. Later readers use the pack's copy, whose chain may be longer."""
         if self._resolver.externals.isdisjoint(self._resolver.objects):
             return
         depth = self._resolver.stored_depths_max()

@@ -225,7 +225,7 @@ class PackResolver:
             number = self._next_waiter[number]
 
     def _resolve_waiting(self) -> None:
-        """The second pass: everything whose base was not at hand in the first."""
+        """Resolves the deltas whose base was not available in the first pass."""
         total = len(self.offsets) - len(self.objects)
         if total == 0:
             return

@@ -38,7 +38,7 @@ class CpuBudget:
         signal.signal(signal.SIGPROF, self._before)
 
     def call(self, function: Callable[_P, _R], *args: _P.args, **kwargs: _P.kwargs) -> _R:
-        """The result of a call that may be broken off. Raises CpuTimeSpent."""
+        """Calls `function`, and interrupts it with CpuTimeSpent when the CPU time runs out."""
         self._is_calling = True  # first: a signal from here on ends it
         try:
             if self._is_spent:

@@ -65,8 +65,8 @@ class Job(Struct, Generic[_T], forbid_unknown_fields=True):
         return []
 
     def for_trial(self) -> Job[_T] | None:
-        """The job in a form that may be killed, after which this job can still run; None: there is
-        no such form. A trial that is not killed replaces this job."""
+        """Returns a form of the job that is safe to kill before this job runs, or None. If that
+        trial finishes, it replaces this job."""
         return self
 
     def decode_result(self, body: bytes | Raw) -> _T:

@@ -50,7 +50,7 @@ class KeptWorker:
         timeout_s: float,
         on_progress: Callable[[str], None] | None = None,
     ) -> _T:
-        """What `WorkerPool.run` does. Raises Unavailable, too, when no process can be started."""
+        """Runs a job like `WorkerPool.run`. Also raises Unavailable if no process can start."""
         async with self._turn:
             pool = await self._started()
             try:

@@ -360,7 +360,8 @@ class WorkerPool:
                 self._too_long -= Counter([kind])
 
     async def close_removed_packs(self) -> None:
-        """The idle workers do so now. A busy worker does so within `REMOVED_PACKS_S` of its job."""
+        """Makes the idle workers close deleted packs now. A busy worker does so within
+        `REMOVED_PACKS_S` of its job."""
 
         async def ask(worker: _Worker) -> None:
             worker.is_usable = False  # until its pipes are in a known state again
@@ -533,7 +534,8 @@ class WorkerPool:
                 spare.worker = self._lend(waiter)
 
     def _lacks_spare(self) -> bool:
-        """The first starts when all workers are busy, so it is ready before a small push comes."""
+        """Whether to start a spare worker. The first starts when all workers are busy, so it is
+        ready before a small push comes."""
         if not self._has_spares or self._started < self._size:
             return False
         if self._patient.line.waiting:
