@@ -45,7 +45,7 @@ class ConfigurationHistory:
         return len(self._known) != before
 
     def restart(self, index: int, configuration: log_pb2.Configuration) -> None:
-        """The log begins anew behind a snapshot of entry `index`."""
+        """Resets to the configuration of a snapshot at entry `index`."""
         self._known = [(index, configuration)]
 
     def commit(self, index: int) -> None:

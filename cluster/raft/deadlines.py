@@ -39,11 +39,11 @@ class Wait(Generic[T]):
         return self.future.done()
 
     def expire(self) -> None:
-        """The deadline passed: gives the answer that is true then."""
+        """Ends the wait at its deadline, with the outcome known by then."""
         self._fail(self.late)
 
     def stop(self) -> None:
-        """The host ends: gives the answer that is true then."""
+        """Ends the wait because the host stops, with the outcome known by then."""
         self._fail("the node is stopping")
 
     def _fail(self, why: str) -> None:

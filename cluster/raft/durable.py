@@ -158,7 +158,7 @@ class DirectoryLock:
         )
 
     def release(self) -> None:
-        """Lets others in. May be called again."""
+        """Releases the lock. May be called again."""
         if self._descriptor is not None:
             os.close(self._descriptor)
             self._descriptor = None

@@ -288,12 +288,12 @@ class Engine(SyncObj):  # type: ignore[misc]
     # ---- overrides of pysyncobj's private methods
 
     def _SyncObj__onBecomeLeader(self) -> None:
-        """The original appends a no-op without a time, and counts replies of an earlier term."""
+        """Becomes leader. pysyncobj's own no-op has no time, and it counts older terms' replies."""
         self.hooks.become_leader()
 
     def _SyncObj__sendAppendEntries(self) -> None:
-        """The original does not tell probing from pipelining, sends without limit, and pickles (S4,
-        X2)."""
+        """Sends heartbeats. pysyncobj's method does not tell probing from pipelining, sends without
+        limit, and pickles (S4, X2)."""
         self.hooks.send_heartbeats()
 
     def _SyncObj__getEntries(
@@ -310,20 +310,21 @@ class Engine(SyncObj):  # type: ignore[misc]
         return [(b"", start, self.log.term_at(start))]
 
     def _SyncObj__getCurrentLogIndex(self) -> int:
-        """The same answer without reading the entry."""
+        """Returns the last index. Unlike pysyncobj, it does not read the entry."""
         return self.log.last_index
 
     def _SyncObj__getCurrentLogTerm(self) -> int:
-        """The same answer without reading the entry."""
+        """Returns the last term. Unlike pysyncobj, it does not read the entry."""
         return self.log.last_term
 
     def _SyncObj__applyLogEntries(self) -> bool:
-        """After an exception, the original applies an entry again, possibly for ever (S5)."""
+        """Hands committed entries to apply. pysyncobj may reapply a failing entry for ever (S5)."""
         self.hooks.hand_over()
         return False
 
     def _checkCommandsToApply(self) -> None:
-        """The original allows unsafe member changes, reuses ids and unpickles (S3, S6, X2)."""
+        """Processes queued commands. pysyncobj's method allows unsafe member changes, reuses ids
+        and unpickles (S3, S6, X2)."""
         self.hooks.take_commands()
 
     def _SyncObj__onLeaderChanged(self) -> None:

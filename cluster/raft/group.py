@@ -442,7 +442,7 @@ class RaftGroup:
     # ---- status
 
     def promises_of(self, replica_id: str) -> Promised:
-        """The least that the disk of that replica must still hold."""
+        """Returns the lowest term and log index that the replica's disk must still have."""
         return self.promises.promised_by(Node(replica_id), leading=self.engine.is_leader)
 
     def role(self) -> Role:

@@ -130,12 +130,12 @@ class GroupLog:
 
     @property
     def record_bytes(self) -> int:
-        """What the entries take in the journal's segments."""
+        """The size of this log's records in the journal."""
         return self._journal.record_bytes(self._group)
 
     def first_within(self, bytes_max: int) -> int:
-        """The first entry of the longest end of the log that takes at most `bytes_max`, and keeps
-        no old segments if `holds_back` says so."""
+        """Returns the first index of the longest log suffix that fits in `bytes_max` and, if
+        `holds_back` is true, frees the old segments."""
         first = self._journal.first_within(self._group, bytes_max)
         return max(first, self._first_let_go(bytes_max))
 

@@ -162,7 +162,8 @@ class RaftHost:
                 group.stop()
 
     def step(self) -> float:
-        """One step; returns the seconds until the next is due. For the thread and simulators."""
+        """Handles the inbox, runs the due groups, syncs the journal and sends the messages. Returns
+        the seconds until the next step. The Raft thread or a simulator calls it."""
         now = self._monotonic()
         self._inbox.take()
         due = self._due(now)
@@ -205,7 +206,7 @@ class RaftHost:
     # ---- messages
 
     def deliver(self, from_replica: str, messages: Sequence[peer_pb2.GroupMessage]) -> None:
-        """Messages from an authenticated peer, in order. Thread-safe."""
+        """Queues an authenticated peer's messages for the Raft thread, in order. Thread-safe."""
         self._inbox.post(self._receive, from_replica, messages)
 
     def _receive(self, from_replica: str, messages: Sequence[peer_pb2.GroupMessage]) -> None:
@@ -235,11 +236,11 @@ class RaftHost:
         self._inbox.release(connection)
 
     def peer_connected(self, replica_id: str) -> None:
-        """Messages to this replica will be carried from now on. Thread-safe."""
+        """Tells the groups that messages can now reach this replica. Thread-safe."""
         self._inbox.post(self._on_connected, replica_id)
 
     def peer_disconnected(self, replica_id: str) -> None:
-        """The connection is gone, and with it what was in flight on it. Thread-safe."""
+        """Tells the groups that a connection and its messages in flight are lost. Thread-safe."""
         self._inbox.post(self._on_disconnected, replica_id)
 
     def _on_connected(self, replica_id: str) -> None:
@@ -258,7 +259,7 @@ class RaftHost:
         return True
 
     def _flush(self) -> None:
-        """All messages of a step for one replica go out together."""
+        """Sends the queued messages, in one batch for each replica."""
         outbox, self._outbox = self._outbox, {}
         for replica_id, messages in sorted(outbox.items()):
             self._transport.send(replica_id, messages)
@@ -370,8 +371,7 @@ class RaftHost:
     # ---- reports from apply and from the pack gate
 
     def applied(self, group: int, up_to_index: int, results: Mapping[int, Any]) -> None:
-        """The sink's report: everything up to `up_to_index` is durable in the state. Thread-
-        safe."""
+        """Tells the group that the entries up to `up_to_index` are applied. Thread-safe."""
 
         def run() -> None:
             self._touched.add(group)
@@ -380,7 +380,7 @@ class RaftHost:
         self._inbox.post(run)
 
     def packs_arrived(self, group: int) -> None:
-        """The gate's report: packs that were wanted are here. Thread-safe."""
+        """Tells the group that packs which it waited for have arrived. Thread-safe."""
 
         def run() -> None:
             self._touched.add(group)
@@ -389,7 +389,7 @@ class RaftHost:
         self._inbox.post(run)
 
     def space_changed(self) -> None:
-        """The disk's report: it has room again, or not any more. Thread-safe."""
+        """Wakes all groups because the disk has become full, or has room again. Thread-safe."""
         self._inbox.post(lambda: self._touched.update(self._groups))
 
     # ---- upkeep: what must happen on the Raft thread, between two turns
@@ -421,8 +421,7 @@ class RaftHost:
     # ---- status
 
     def status(self, group: int) -> GroupStatus:
-        """The newest published picture: indexes at most some 20 ms old, leadership current.
-        Thread-safe."""
+        """Returns the group's status. Indexes may lag by 20 ms, leadership not. Thread-safe."""
         return self._status.get(group)
 
 

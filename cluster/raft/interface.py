@@ -167,10 +167,10 @@ class DiskSpace(Protocol):
     """
 
     def low(self) -> bool:
-        """Below the reserve: nothing new is begun here."""
+        """Whether free space is below the reserve, so that no new write may begin."""
 
     def full(self) -> bool:
-        """Far below it: nothing is taken over from others either."""
+        """Whether free space is so far below the reserve that even peers' data is refused."""
 
 
 class AmpleSpace:
@@ -189,7 +189,7 @@ class SnapshotClient(Protocol):
     def offered(
         self, group: int, index_min: int, configuration: log_pb2.Configuration, leader: str
     ) -> None:
-        """The replica `leader` has a state at or behind `index_min`. Never blocks; called often."""
+        """Notes that `leader` has a snapshot at `index_min` or later. Frequent; never blocks."""
 
 
 class RaftTransport(Protocol):

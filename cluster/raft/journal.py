@@ -199,7 +199,7 @@ class Journal:
             bytes_max: of data in all; the first entry comes however large it is.
 
         Returns:
-            (data, index, term) of each; empty when `start` is behind the last entry or `stop`.
+            (data, index, term) of each; empty when `start` is past the last entry or `stop`.
 
         Raises:
             LookupError: `start` was dropped (it is below `first_index`).
@@ -308,11 +308,11 @@ class Journal:
         self.free_segment()
 
     def record_bytes(self, group: int) -> int:
-        """What the entries of `group` take in the segments."""
+        """Returns the size of the group's records in the segments."""
         return self._logs.get(group, _EMPTY).record_bytes
 
     def first_within(self, group: int, bytes_max: int) -> int:
-        """The first entry of the longest end of the log that takes at most `bytes_max`."""
+        """Returns the first index of the longest log suffix that fits in `bytes_max`."""
         return self._logs.get(group, _EMPTY).first_within(bytes_max)
 
     def exceeds(self, group: int, start: int, bytes_max: int) -> bool:
@@ -414,8 +414,9 @@ class Journal:
         }
 
     def _leave(self, oldest: int, gain_min: int = 2) -> int:
-        """The first segment that is needed, once short logs are copied out of those before it. Only
-        where that frees `gain_min` times what it copies, because copies fill segments too."""
+        """Copies short logs out of old segments, and returns the first segment still needed. Does
+        nothing unless that frees over `gain_min` times the copied bytes: copies fill segments too.
+        """
         logs = {group: log for group, log in self._logs.items() if log.last_index}
         short = {g: log for g, log in logs.items() if self._moved_from(log) == log.first_index}
         current = self._writer.segment.header.number
@@ -430,12 +431,12 @@ class Journal:
         return needed
 
     def _moved_from(self, log: LogIndex) -> int:
-        """Where a log has to begin to be copied: little is behind it, or its last entry alone."""
+        """Returns the index from which a log is short enough to copy; at most its last index."""
         return min(log.first_within(self._moved_bytes_max), log.last_index)
 
     def _finish_moves(self) -> None:
-        """Copies again what a crash left half copied, with its first entries behind its last: a
-        start without the originals of those finds the log only if all of it was copied."""
+        """Copies again each log that a crash left half copied. Once the old segments are gone,
+        recovery finds a log only if all of it was copied."""
         for group, log in self._logs.items():
             if log.last_index:
                 first, last = log.location_of(log.first_index), log.location_of(log.last_index)
@@ -470,7 +471,7 @@ class Journal:
 
     @contextlib.contextmanager
     def _ends_journal(self) -> Iterator[None]:
-        """Whatever interrupts the body leaves memory and disk apart: nothing is done after it."""
+        """Makes the journal unusable if the block raises, because memory and disk may differ."""
         try:
             yield
         except BaseException as error:
@@ -502,7 +503,7 @@ class SegmentWriter:
         on_sync: Callable[[float], None] | None,
         clock_s: Callable[[], float],
     ) -> None:
-        """Then `open`.
+        """Creates a writer without a file; call `open` next.
 
         Args:
             segment_bytes_max: when its user begins another segment.

@@ -91,8 +91,8 @@ class LogIndex:
         return sum(self._sizes) + RECORD_HEADER_BYTES * len(self._sizes)
 
     def first_within(self, bytes_max: int) -> int:
-        """The first entry of the longest end of the log whose records take at most `bytes_max`;
-        `last_index + 1` when the last one alone takes more. Takes time in the number of entries."""
+        """Returns the first index of the longest log suffix whose records fit in `bytes_max`;
+        `last_index + 1` if not even the last fits. Linear in the number of entries."""
         left, index = bytes_max, self.last_index + 1
         for size in reversed(self._sizes):
             left -= size + RECORD_HEADER_BYTES
@@ -132,7 +132,7 @@ class LogIndex:
         """The number of the oldest segment that holds an entry; the log must not be empty.
 
         Not always the first entry's: of a log that was being moved when a crash came, the first
-        entries may stand in a newer segment than those behind them. Takes time in the number of
+        entries may stand in a newer segment than those after them. Takes time in the number of
         entries.
         """
         return min(self._locations) >> 32

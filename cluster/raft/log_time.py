@@ -35,7 +35,7 @@ class LogTime:
         self._clocks_ms[node] = clock_ms - 1000 * self._engine.now if clock_ms else None
 
     def _reported_ms(self, nodes: Iterable[Node], own_ms: int) -> list[float]:
-        """What this clock and those of `nodes`, which were heard, show now."""
+        """Returns this node's time, and that of each of `nodes` as estimated from its report."""
         now_ms = 1000 * self._engine.now
         clocks = [self._clocks_ms[node] for node in nodes]
         return [own_ms, *(own_ms if clock is None else clock + now_ms for clock in clocks)]

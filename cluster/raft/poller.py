@@ -29,7 +29,7 @@ class Connection(Stoppable, Protocol):
     def fileno(self) -> int: ...
 
     def ready(self) -> None:
-        """Something of `events` happened. Raises nothing."""
+        """Handles the connection when one of its `events` has occurred. Raises nothing."""
 
 
 class Poller:
@@ -45,7 +45,7 @@ class Poller:
         self._connections: dict[int, Connection] = {}
 
     def fileno(self) -> int:
-        """Ready when `wait` would not wait: for a loop that has more to look after."""
+        """Returns the epoll descriptor for an outer loop; readable when `wait` would not block."""
         return self._epoll.fileno()
 
     def wait(self, timeout_s: float) -> Sequence[int]:

@@ -69,7 +69,7 @@ class Attempt(Wait[Proposal]):
         self._on_end = on_end
 
     def __call__(self, _result: object, reason: int) -> None:
-        """pysyncobj's way to say that the command was certainly not appended."""
+        """Ends the attempt as not applied. pysyncobj calls this for a command not appended."""
         self.end(Outcome.NOT_APPLIED, Refusal(reason).reason)
 
     def expire(self) -> None:
@@ -337,7 +337,7 @@ class Commands:
         return room and engine.handed_over < min(engine.commit_index, engine.log.durable_index)
 
     def note_applied(self, up_to_index: int, results: Mapping[int, Any]) -> None:
-        """The sink's report: the state holds everything up to `up_to_index`, durably."""
+        """Records that the entries up to `up_to_index` are applied; resolves their proposals."""
         engine = self._engine
         if up_to_index > engine.handed_over:
             raise FatalError(

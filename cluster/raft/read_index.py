@@ -251,7 +251,7 @@ class ReadIndex:
         engine.send(node, "leadership_pong", round=message["round"])
 
     def on_leadership_pong(self, node: Node, message: Message) -> None:
-        """The voter was in this term after every round up to this one had begun."""
+        """Counts a voter's confirmation of this leader for its round and all earlier rounds."""
         engine = self._engine
         if not engine.is_leader or message["term"] != engine.current_term:
             return

@@ -179,7 +179,7 @@ def _read_header(path: Path, number: int, data: bytes) -> tuple[SegmentHeader, i
 def _check_follows(
     path: Path, header: SegmentHeader, logs: dict[int, LogIndex], previous_bytes: int | None
 ) -> None:
-    """What the header says of the segments before must be what was read from them."""
+    """Raises FatalError unless a segment's header agrees with the segments read before it."""
     if previous_bytes is None:
         return
     if header.previous_bytes != previous_bytes:
@@ -227,7 +227,7 @@ def _replay(
 
 
 def _apply(log: LogIndex, record: Record, segment: int) -> str:
-    """Does to the log what the record says; a reason when it cannot be so."""
+    """Replays one record on the log's index. Returns why the record is invalid, or ""."""
     index, term = record.index, record.term
     location = EntryLocation(segment, record.offset, record.data_bytes)
     if record.kind == Kind.ENTRY:

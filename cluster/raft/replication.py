@@ -70,7 +70,7 @@ class Progress:
         self.flow = Flow.SNAPSHOT
 
     def answered(self, match_index: int) -> None:
-        """Everything up to `match_index` has arrived."""
+        """Drops the appends in flight up to the acknowledged `match_index`."""
         while self.inflight and self.inflight[0] <= match_index:
             self.inflight.popleft()
 
@@ -87,7 +87,7 @@ class Replication:
         self.commit_due_at = math.inf  # when the commit index is sent without entries
 
     def begin_leading(self) -> None:
-        """A new term of office: nothing is known of the followers' logs (Raft, figure 2)."""
+        """Resets the progress of all followers after an election (Raft, figure 2)."""
         engine = self._engine
         self.progress.clear()
         engine.match_index.clear()
@@ -299,7 +299,7 @@ class Replication:
             self._on_rejection(node, progress, message)
 
     def _on_success(self, node: Node, progress: Progress, message: Message) -> None:
-        """The follower's log is durable and the same as ours up to next_node_idx - 1."""
+        """Records that a follower's log durably matches ours up to next_node_idx - 1."""
         engine = self._engine
         match_index = message["next_node_idx"] - 1
         if match_index > engine.log.last_index:
@@ -323,7 +323,7 @@ class Replication:
             engine.next_index[node] = match_index + 1
 
     def _on_rejection(self, node: Node, progress: Progress, message: Message) -> None:
-        """The follower lacks the entry prev, or has another one there."""
+        """Probes further back, because the follower lacks entry `prev` or has another there."""
         engine = self._engine
         prev, match_index = message["prev"], engine.match_index[node]
         last_prev = engine.next_index[node] - 1  # of all appends since the last probe

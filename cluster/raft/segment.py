@@ -302,7 +302,7 @@ def _ends_at(data: bytes, offset: int) -> bool:
 
 
 def _later_batch(data: bytes, header: SegmentHeader, offset: int) -> bool:
-    """Whether a BATCH record that passes stands behind `offset`."""
+    """Whether a valid BATCH record follows `offset`."""
     in_record = RECORD_HEADER_BYTES  # the salt is the first thing in a BATCH record's data
     position = data.find(header.salt, offset + 1 + in_record)
     while position >= 0:
@@ -322,7 +322,7 @@ def _runs_past_end(data: bytes, offset: int) -> bool:
 
 
 def _has_hole(data: bytes, broken: Broken) -> bool:
-    """Whether a sector's share of the batch, at or behind the broken record, is all zeros."""
+    """Whether a sector's part of the batch, at or after the broken record, is all zeros."""
     sector = broken.offset - broken.offset % _SECTOR_BYTES
     # If a batch's length is unknown, its BATCH record alone decides.
     end = broken.batch_end or broken.offset + BATCH_BYTES

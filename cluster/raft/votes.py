@@ -38,7 +38,7 @@ class VoteFile:
     def __init__(self, path: Path) -> None:
         """Reads `path`; a file that is not there is term 0 without a vote.
 
-        The folder is synced first: a process that was killed behind the rename, and before its
+        The folder is synced first: a process that was killed after the rename, and before its
         sync, left a file that can be read and may be gone after a power cut.
 
         Raises:

@@ -194,7 +194,7 @@ def policies_on(connection: Connection, kind: str, scopes: tuple[str, ...]) -> l
 
 
 def policies_with_paths(connection: Connection, kind: str) -> list[tuple[str, PolicyRow]]:
-    """All policies of a kind, each behind its path. That of a deleted repository is empty."""
+    """Returns (path, policy) for all policies of a kind. A deleted repository's path is empty."""
     rows = connection.execute(
         "SELECT coalesce(path, iif(scope LIKE '%/', scope, '')), scope, name, record"
         " FROM policies LEFT JOIN paths ON repository_id = scope WHERE kind = ? ORDER BY 1, 3",

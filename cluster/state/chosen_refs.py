@@ -32,7 +32,7 @@ def matching(
 def _beginning_with(
     connection: sqlite3.Connection, repository_id: str, start: bytes
 ) -> Iterator[tuple[bytes, bytes]]:
-    """In pieces, so that the caller may write to the table meanwhile."""
+    """Yields the refs with a prefix. Reads in pages, so that the caller may write meanwhile."""
     first = start
     # UTF-8 has no byte 0xff, and every name begins with `refs/`.
     end = start[:-1] + bytes([start[-1] + 1]) if start else b"\xff"

@@ -174,7 +174,7 @@ def _members_problem(command: log_pb2.Command) -> str | None:
 
 
 def _repository_id_problem(repository_id: str) -> str | None:
-    """An id becomes a folder name in apply, where a refusal would come too late."""
+    """Returns why an id cannot be a folder name, or None. In apply it is too late to refuse it."""
     if not (repository_id.isascii() and repository_id.isalnum()):
         return f"repository id {repository_id!a} is not alphanumeric"
     if len(repository_id) > _REPOSITORY_ID_CHARS_MAX:
@@ -196,7 +196,7 @@ def check_command(data: bytes, group: int) -> log_pb2.Command:
 
 
 def _check_for_directory(command: log_pb2.Command) -> None:
-    """Apply stores these values as they are, and relies on them later."""
+    """Refuses oversized integers and unknown roles or kinds, which apply would store unchecked."""
     for field, value in getattr(command, command_kind(command)).ListFields():
         if isinstance(value, int) and value >= 1 << 63:
             raise InvalidArgument(f"{field.name} is above SQLite's largest integer")

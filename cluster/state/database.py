@@ -52,7 +52,7 @@ def _primary_code(error: sqlite3.Error) -> int:
 
 
 def fatal_from_sqlite(error: sqlite3.Error, doing: str) -> FatalError:
-    """What a failed statement of the writer means: always the end of the process.
+    """Converts an SQLite error of the writer into a FatalError.
 
     I/O errors and damage carry `EXIT_IO_ERROR`, which no supervisor answers with a restart.
     """
@@ -66,7 +66,7 @@ def fatal_from_sqlite(error: sqlite3.Error, doing: str) -> FatalError:
 
 
 def fatal_from_os(error: OSError, doing: str) -> FatalError:
-    """A failed file operation of the writer."""
+    """Converts an OSError of the writer into a FatalError."""
     return FatalError.of_disk(error, f"{doing}: {error}")
 
 

@@ -121,7 +121,8 @@ def install(layout: GroupLayout, group: int, database: Path) -> int:
 
 
 def _check_sound(database: Path, group: int) -> None:
-    """Also leaves the file in WAL mode, so that readers may open it as soon as CURRENT names it."""
+    """Checks a state file's format and integrity. Also leaves it in WAL mode, so that readers may
+    open it as soon as CURRENT names it."""
     try:
         connection = connect_writer(database)
         try:

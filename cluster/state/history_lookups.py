@@ -17,7 +17,7 @@ _ROWS_AT_ONCE = 500
 
 
 def transactions_after(connection: Connection, log_index: int, count: int) -> list[TransactionRow]:
-    """The `whole_entries` of all repositories' transactions."""
+    """Returns `count` transactions after `log_index`, plus the rest of the last one's entry."""
     starts, found = timeline_starts(connection), []
     rows = whole_entries(connection, "transactions", log_index + 1, count).fetchall()
     for index, of_entry in itertools.groupby(rows, lambda row: row[3]):

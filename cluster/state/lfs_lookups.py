@@ -59,7 +59,7 @@ def lfs_files_page(
     limit: int = _PAGE_FILES,
     since_ms: int = 0,
 ) -> list[LfsRow]:
-    """The repository's files by oid, from behind `after`, that arrived at `since_ms` or later."""
+    """Returns a page of the repository's files by oid, of those that arrived from `since_ms` on."""
     if not has_format(connection, LFS_FORMAT):
         return []
     query = f"{_ROWS} AND oid > ? AND arrived_ms >= ? ORDER BY oid LIMIT ?"
@@ -68,7 +68,7 @@ def lfs_files_page(
 
 
 def lfs_totals(connection: Connection, repository_id: str) -> LfsTotals:
-    """Reads one row."""
+    """Returns the count and bytes of a repository's LFS files. Reads one row."""
     if not has_format(connection, LFS_FORMAT):
         return LfsTotals()
     query = "SELECT counter, files, bytes, forked_bytes FROM lfs_totals WHERE repository_id = ?"
@@ -146,7 +146,7 @@ def disposable_lfs_files(
     connection: Connection, among: Sequence[bytes], horizon_ms: int, first_index: int
 ) -> dict[bytes, int]:
     """The files `among` these that no repository needs, and that none has lost after log time
-    `horizon_ms` or by an entry behind `first_index`. A purge has no such retention.
+    `horizon_ms` or by an entry after `first_index`. A purge has no such retention.
 
     Each comes with the log time of its last purge or erasure, or 0.
     """

@@ -57,7 +57,7 @@ def paths_alike_in(connection: sqlite3.Connection, path: str) -> list[str]:
 
 
 def _is_start(connection: sqlite3.Connection, start: str) -> bool:
-    """Whether a path begins so. 0xff sorts behind every character of UTF-8."""
+    """Whether any path begins with `start`. 0xff sorts after every character of UTF-8."""
     row = connection.execute(
         "SELECT 1 FROM paths WHERE path >= ? AND path < CAST(? AS TEXT) LIMIT 1",
         (start, start.encode("utf-8") + b"\xff"),
@@ -89,8 +89,8 @@ def result_in(
 def lost_races_in(
     connection: sqlite3.Connection, repository_id: str, ref: bytes, age_ms: int, limit: int
 ) -> list[bytes]:
-    """The requests that came too late to change a ref, of the last `limit` to its repository and
-    the last `age_ms` of the log."""
+    """Returns the ids of the requests that failed on `ref` with a stale old value. Searches the
+    repository's last `limit` requests, within `age_ms` of log time."""
     rows = connection.execute(
         "SELECT request_id, result FROM requests"
         " WHERE age_ms > (SELECT log_time_ms FROM position) - ? AND scope = ?"
@@ -110,7 +110,7 @@ def lost_races_in(
 def packs_in(
     connection: sqlite3.Connection, repository_id: str, after_counter: int = -1
 ) -> list[PackRow]:
-    """The packs that a living repository got behind a revision counter, the oldest first."""
+    """Returns the packs that a live repository got after a revision counter, oldest first."""
     rows = connection.execute(
         f"SELECT {_PACK_COLUMNS} FROM packs"  # noqa: S608
         f" WHERE repository_id = ? AND added_counter > ? AND {LIVE} ORDER BY added_counter, digest",
@@ -122,7 +122,8 @@ def packs_in(
 def packs_now(
     connection: sqlite3.Connection, row: RepositoryRow, generation: int, known: KnownPacks | None
 ) -> list[PackRow]:
-    """What `packs_in` reads, in the transaction that read `row` from state `generation`."""
+    """Returns a repository's packs; reads only those after `known` if all changes were pushes. Call
+    it in the transaction that read `row` from state `generation`."""
     if known is None or known.generation != generation:
         return packs_in(connection, row.repository_id)
     if not _only_pushed_to(connection, known.repository, row):
@@ -201,7 +202,7 @@ def refs_in(
     after: bytes = b"",
     limit: int | None = None,
 ) -> list[RefRow]:
-    """Refs sorted by name: those that start with `prefix`, from behind the name `after`."""
+    """Returns the refs whose names start with `prefix` and follow `after`, sorted by name."""
     conditions = ["repository_id = ?", LIVE]
     parameters: list[str | bytes | int] = [repository_id, repository_id]
     # One lower bound only: with two, SQLite may search by the one and filter by the other.
@@ -223,7 +224,7 @@ def refs_in(
 
 
 def _after_prefix(prefix: bytes) -> bytes:
-    """The smallest bytes behind everything that starts with `prefix`; empty: there are none."""
+    """Returns the exclusive upper bound of the names with `prefix`; empty if there is none."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else b""
 

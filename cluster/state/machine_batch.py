@@ -44,13 +44,13 @@ class Batch:
         self._oldest_ms: int | None = row[0]
 
     def defer(self, *, on: bool) -> None:
-        """Whether rows may be put off from now on; what was put off is written before."""
+        """Writes the buffered rows, then turns buffering on or off."""
         self.settle()
         self._repositories.clear()
         self._deferring = on
 
     def settle(self) -> None:
-        """Writes everything that was put off."""
+        """Writes all buffered rows."""
         for table, rows in self._rows.items():
             if rows:
                 self._connection.executemany(_INSERTS[table], rows)
@@ -61,7 +61,7 @@ class Batch:
             self._changed.clear()
 
     def insert(self, table: str, row: _Row) -> None:
-        """A row of `transactions` or `ref_changes`; no transaction of refs reads these."""
+        """Inserts or buffers a `transactions` or `ref_changes` row, which no ref update reads."""
         if self._deferring:
             self._rows[table].append(row)
         else:
@@ -70,11 +70,11 @@ class Batch:
     # ---- repositories
 
     def repository(self, repository_id: str) -> Repository | None:
-        """The row as an entry of this batch left it; None when it has to be read."""
+        """Returns the row that this batch last wrote; None if it must be read from the database."""
         return self._repositories.get(repository_id)
 
     def update(self, repository: Repository, values: _Row) -> None:
-        """The new row; `values` are those of UPDATE_REPOSITORY."""
+        """Writes or buffers a repository's row. `values` are those of UPDATE_REPOSITORY."""
         if self._deferring:
             self._repositories[repository.repository_id] = repository
             self._changed[repository.repository_id] = values

@@ -28,7 +28,7 @@ _REFS_AT_ONCE = 10_000
 
 
 def undelete(context: Context, command: log_pb2.UndeleteRepository) -> Applied:
-    """Takes a tombstone back: the repository is as it was, one revision further."""
+    """Restores a deleted repository as it was, at its next revision."""
     repository = repositories.load(context.connection, command.repository_id)
     if repository is None:
         return repositories.not_found(command.repository_id)
@@ -127,7 +127,7 @@ def fork(context: Context, command: log_pb2.ForkRepository) -> Applied:
 
 
 def _copy_refs(connection: sqlite3.Connection, source_id: str, fork_id: str) -> None:
-    """In pieces, because SQLite holds all rows in memory that a table copies from itself."""
+    """Copies the refs to a fork, in pages: SQLite buffers all rows of a copy within one table."""
     copied = _REFS_AT_ONCE
     while copied == _REFS_AT_ONCE:
         copied = connection.execute(
@@ -140,7 +140,7 @@ def _copy_refs(connection: sqlite3.Connection, source_id: str, fork_id: str) -> 
 
 
 def _with_packs(context: Context, repository: Repository, result: log_pb2.Result) -> Applied:
-    """The answer, with all packs of the repository to be brought to its place."""
+    """Returns `result`, with all the repository's packs listed for promotion to its folder."""
     object_format = object_format_of(repository.object_format)
     assert object_format is not None
     rows = context.connection.execute(

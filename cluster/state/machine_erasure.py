@@ -114,7 +114,7 @@ def _cut_access(context: Context, before_ms: int, rows_max: int) -> int:
 
 
 def _cut_path_changes(context: Context, before_ms: int, rows_max: int) -> int:
-    """The old paths stay: they are no history, and clones use them for years."""
+    """Deletes old history of path changes. Former paths stay, because clones use them for years."""
     if not has_format(context.connection, PATH_FORMAT):
         return 0
     rows = _delete_oldest(context, "path_changes", "new_path", before_ms, rows_max)
@@ -140,7 +140,7 @@ def _delete_oldest(
 
 
 def _cut_transactions(context: Context, before_ms: int, rows_max: int) -> int:
-    """Takes whole log entries, because `history_cut` and the cursors name an entry."""
+    """Deletes old transactions by whole log entries, which `history_cut` and cursors name."""
     execute, rows, last_index = context.connection.execute, 0, 0
     oldest = whole_entries(context.connection, "transactions", 0, rows_max)
     for repository_id, counter, kind, index, time_ms, actor, request_id in oldest.fetchall():
@@ -175,7 +175,8 @@ def _note_cut(context: Context, index: int, time_ms: int, request_id: bytes) -> 
 
 
 def _cut_removed_packs(context: Context, before_ms: int, rows_max: int) -> int:
-    """Keeps erased rows as long as others: a row tells a node that was down to retire its pack."""
+    """Deletes old rows of `removed_packs`. Erased rows stay as long as others, because a row tells
+    a node that was down to retire its pack."""
     return context.connection.execute(
         "DELETE FROM removed_packs WHERE (repository_id, digest, removed_counter) IN ("
         " SELECT repository_id, digest, removed_counter FROM removed_packs"

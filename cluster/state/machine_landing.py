@@ -15,7 +15,8 @@ _FORGOTTEN_MORE = 8  # than the transaction adds
 
 
 def record(context: Context, command: log_pb2.Transaction, *, is_applied: bool) -> None:
-    """`is_applied` is the verdict on the transaction's one ref."""
+    """Updates the branch's landing queue, and records the landed commits if the transaction's one
+    ref update `is_applied`."""
     migrate(context.connection, WORK_FORMAT)
     execute, landing = context.connection.execute, command.landing
     key = command.repository_id, command.ref_updates[0].name

@@ -82,7 +82,7 @@ def begin_change(context: Context, command: log_pb2.BeginMembershipChange) -> Ap
 
 
 def end_change(context: Context, command: log_pb2.EndMembershipChange) -> Applied:
-    """Moves a running change on: to be taken back, done, or taken back."""
+    """Marks a membership change as cancelling, cancelled or done."""
     row = context.connection.execute(
         "SELECT state, kind, node, replica_id FROM membership_changes WHERE change_id = ?",
         (command.change_id,),
@@ -119,7 +119,7 @@ def end_change(context: Context, command: log_pb2.EndMembershipChange) -> Applie
 
 
 def set_draining(context: Context, command: log_pb2.SetNodeDraining) -> Applied:
-    """A registered node is to be drained, or no more."""
+    """Sets or clears the drain mark of a registered node."""
     known = context.connection.execute(
         "SELECT 1 FROM nodes WHERE name = ?", (command.node,)
     ).fetchone()

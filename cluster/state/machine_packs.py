@@ -108,7 +108,7 @@ def _pack_numbers(pack: log_pb2.PackAddition) -> tuple[int, int, int, int, int]:
 
 
 def replace_packs(context: Context, command: log_pb2.ReplacePacks) -> Applied:
-    """Consolidation: other packs, the same objects, one revision further."""
+    """Applies a consolidation: swaps packs for others with the same objects, in a new revision."""
     repository = repositories.load(context.connection, command.repository_id)
     if repository is None:
         return repositories.not_found(command.repository_id)
@@ -118,7 +118,7 @@ def replace_packs(context: Context, command: log_pb2.ReplacePacks) -> Applied:
 
 
 def prune(context: Context, command: log_pb2.Prune) -> Applied:
-    """Fewer objects and LFS files, and the next prune epoch: earlier checks are made again."""
+    """Drops objects and LFS files. Raises the prune epoch, so that earlier checks are repeated."""
     repository = repositories.load(context.connection, command.repository_id)
     if repository is None:
         return repositories.not_found(command.repository_id)

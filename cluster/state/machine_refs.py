@@ -86,7 +86,7 @@ def _aborted(result: log_pb2.RefResult) -> log_pb2.RefResult:
 
 
 def _compare(refs: _Refs, update: log_pb2.RefUpdate) -> tuple[log_pb2.RefResult, RefChange | None]:
-    """The update by itself: its name, and its expected old value."""
+    """Checks one update's name and expected old value; returns its result and its change."""
     if update.refused:
         return log_pb2.RefResult(name=update.name, status=log_pb2.REF_STATUS_REFUSED), None
     if check_ref_name(update.name) is not None:

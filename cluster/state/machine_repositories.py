@@ -172,7 +172,7 @@ def exists(repository_id: str) -> Applied:
 
 
 def head_problem(branch: bytes) -> str | None:
-    """Why HEAD of a new repository can't point there; empty: it is left open, which is fine."""
+    """Returns why `branch` cannot be a new repository's HEAD, or None. Empty leaves HEAD open."""
     if branch and (check_ref_name(branch) is not None or not branch.startswith(b"refs/heads/")):
         return f"default branch {branch!r} is no branch name"
     return None

@@ -38,7 +38,7 @@ class ChangeRow(NamedTuple):
 
     @property
     def comes(self) -> bool:
-        """Whether a replica comes with it."""
+        """Whether this change adds a replica."""
         return self.kind in (log_pb2.MEMBERSHIP_KIND_ADD, log_pb2.MEMBERSHIP_KIND_REPLACE)
 
     @property
@@ -81,7 +81,7 @@ class DesiredMembers(NamedTuple):
     registered: tuple[tuple[str, str, str], ...] = ()  # name, replica id, version of every node
 
     def keeps_learner(self, replica_id: str) -> bool:
-        """The mark holds for the node, so that a learner on a new disk stays a learner."""
+        """Whether the replica must stay a learner. The mark holds for its node, on any disk."""
         node = replica_id.partition("@")[0]
         return any(kept.partition("@")[0] == node for kept in self.kept_learners)
 

@@ -90,18 +90,18 @@ class NonblockingReader:
         return self._opened, version
 
     def path(self, path: str) -> PathRow | None:
-        """Which repository a normalized path names, by the file of the last `moment`; None: none,
-        or cannot say."""
+        """Looks up a normalized path in the state file of the last `moment`. Returns None if it is
+        unknown, or cannot be read now."""
         return self.read(lambda connection: path_in(connection, path))
 
     def repository(self, repository_id: str) -> RepositoryRow | None:
-        """The row of a repository, a deleted one's too; None: none, or cannot say."""
+        """Returns a repository's row, even if deleted; None if unknown or not readable now."""
         return self.read(lambda connection: repository_in(connection, repository_id))
 
     def snapshot(
         self, repository_id: str, refs_max: int, known: KnownPacks | None = None
     ) -> RepositorySnapshot | None:
-        """A small repository as a reader shows it; None: not that small, none, or cannot say."""
+        """Returns a repository's snapshot; None if absent, above `refs_max` or not readable now."""
         return self._read_together(
             lambda connection: snapshot_in(
                 connection, repository_id, self._generation, refs_max, known
@@ -120,7 +120,7 @@ class NonblockingReader:
         )
 
     def result(self, request_id: bytes, scope: str | None) -> log_pb2.Result | None:
-        """See `lookups.result_in`; of the state as it is now. Raises TooMuchWork: cannot say."""
+        """Returns a request's stored result. Raises TooMuchWork if it cannot be read now."""
         if self.moment() is not None and self._connection is not None:
             try:
                 return result_in(self._connection, request_id, scope)

@@ -53,7 +53,7 @@ def live_packs(connection: sqlite3.Connection) -> Iterator[PackLocation]:
 def live_packs_page(
     connection: sqlite3.Connection, after: PackLocation | None, digest: bytes | None = None
 ) -> list[PackLocation]:
-    """The next of `live_packs` behind `after`, or only those with `digest`. Empty at the end.
+    """Returns the next page of `live_packs`, only with `digest` if given. Empty at the end.
 
     The order is that of the table's key, so the pages miss no pack that was live all the time.
     """
@@ -78,8 +78,8 @@ def has_pack(connection: sqlite3.Connection, repository_id: str, digest: bytes) 
 
 
 def is_needed(connection: sqlite3.Connection, digest: bytes, horizon_ms: int) -> bool:
-    """Whether a repository has the pack that lives, can be undeleted, or was deleted after log
-    time `horizon_ms`."""
+    """Whether the pack belongs to a repository that is live, can be undeleted, or was deleted after
+    log time `horizon_ms`."""
     row = connection.execute(
         "SELECT 1 FROM packs AS p CROSS JOIN repositories AS r USING (repository_id)"  # noqa: S608
         f" WHERE p.digest = ? AND (r.deleted_ms IS NULL OR r.deleted_ms > ? OR {_KEPT}) LIMIT 1",
@@ -161,8 +161,8 @@ def last_removal_index(connection: sqlite3.Connection, horizon_ms: int) -> int:
 def kept_removed_packs(
     connection: sqlite3.Connection, horizon_ms: int, first_index: int
 ) -> set[bytes]:
-    """Digests that some repository lost behind log time `horizon_ms`, or by an entry from
-    `first_index` on: their files are still kept."""
+    """Returns the digests of the removed packs whose files must stay: those removed after log time
+    `horizon_ms`, or by an entry from `first_index` on."""
     rows = connection.execute(
         "SELECT DISTINCT digest FROM removed_packs WHERE removed_ms > ? OR removed_index >= ?",
         (horizon_ms, first_index),

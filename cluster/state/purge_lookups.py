@@ -78,7 +78,7 @@ def last_erasure_index(connection: Connection) -> int:
 
 
 def retention_ended_at(connection: Connection, after_index: int = 0) -> int:
-    """Returns the log index of the newest `EndRetention` behind `after_index`; 0 without one."""
+    """Returns the log index of the newest `EndRetention` after `after_index`; 0 without one."""
     if not has_format(connection, RECOVERY_FORMAT):
         return 0
     query = "SELECT max(log_index) FROM access_history WHERE log_index > ? AND action = 'erase'"

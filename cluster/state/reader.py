@@ -92,7 +92,7 @@ class StateReader:
             return repository_in(connection, repository_id)
 
     def repositories(self, after: str = "", limit: int = 1000) -> list[RepositoryRow]:
-        """Repositories by id, deleted ones too, from behind `after`."""
+        """Returns a page of the repositories by id, including deleted ones."""
         with self._reading() as (_, connection):
             rows = connection.execute(
                 f"SELECT {REPOSITORY_COLUMNS} FROM repositories WHERE repository_id > ?"  # noqa: S608
@@ -108,7 +108,7 @@ class StateReader:
         after: bytes = b"",
         limit: int | None = None,
     ) -> list[RefRow]:
-        """Refs sorted by name: those that start with `prefix`, from behind the name `after`."""
+        """Returns the refs whose names start with `prefix` and follow `after`, sorted by name."""
         with self._reading() as (_, connection):
             return refs_in(connection, repository_id, prefix, after, limit)
 
@@ -143,12 +143,11 @@ class StateReader:
         changes_max: int,
         known: KnownPacks | None = None,
     ) -> RepositoryChanges | None:
-        """What `snapshot` would read, for a caller that has the refs of `revision` from state
-        `generation`.
+        """Returns the changes that update a snapshot of `revision` from state `generation`.
 
-        None when they are no help: of another state file or another incarnation, newer than what
-        this node has, more than `changes_max` changes old, older than the history, or the
-        repository is gone.
+        Returns None if the repository is gone, or if that snapshot is of another state file or
+        incarnation, newer than this node's, over `changes_max` changes old, or older than the
+        history.
         """
         with self._reading() as (found, connection):
             if found != generation:
@@ -158,7 +157,7 @@ class StateReader:
     def ref_changes(
         self, repository_id: str, after_counter: int = 0, limit: int = 1000
     ) -> list[RefChangeRow]:
-        """What happened to refs behind the revision counter `after_counter`, in order.
+        """Returns the ref changes after revision counter `after_counter`, in order.
 
         Also of deleted repositories. A page may end inside a transaction: go on from the last
         complete counter.
@@ -203,7 +202,7 @@ class StateReader:
         return "" if row is None else str(row[0])
 
     def undeletable(self, after: str, limit: int) -> list[RepositoryRow]:
-        """Tombstones that can be taken back, by repository id, from behind `after`."""
+        """Returns a page of the deleted repositories that can still be undeleted, by id."""
         with self._reading() as (_, connection):
             rows = connection.execute(
                 f"SELECT {REPOSITORY_COLUMNS} FROM repositories WHERE deleted_ms IS NOT NULL"  # noqa: S608
@@ -221,7 +220,7 @@ class StateReader:
             return path_in(connection, path)
 
     def paths(self, after: str = "", limit: int = 1000, prefix: str = "") -> list[PathRow]:
-        """Paths sorted by UTF-8 bytes: those that start with `prefix`, from behind `after`."""
+        """Returns a page of the paths that start with `prefix`, sorted by UTF-8 bytes."""
         behind = after >= prefix
         # 0xff sorts behind every character of UTF-8.
         end = prefix.encode("utf-8") + b"\xff"
@@ -313,7 +312,7 @@ class StateReader:
     # ---- connections
 
     def transactions(self, after_index: int, limit: int) -> tuple[list[TransactionRow], int, int]:
-        """All repositories' transactions behind a log index, in log order.
+        """Reads all repositories' transactions after a log index, in log order.
 
         Returns: `limit` of them and the rest of the last one's entry, and the log index and log
         time (Unix ms) up to which there are no others: those of the last one, or of the state.
@@ -330,7 +329,7 @@ class StateReader:
     def changes_of(
         self, repository_id: str, counter: int, after_position: int, limit: int
     ) -> list[tuple[int, bytes, bytes | None, bytes | None]]:
-        """(position, name, old, new) of one transaction's ref changes behind a position."""
+        """Returns a page of one transaction's ref changes, as (position, name, old, new)."""
         with self._reading() as (_, connection):
             return connection.execute(
                 "SELECT position, name, old_oid, new_oid FROM ref_changes WHERE repository_id = ?"
@@ -367,10 +366,10 @@ class StateReader:
             )
 
     def prune_news(self, repository_id: str, after_counter: int) -> PruneNews | None:
-        """What may need other objects than at revision `after_counter`. None: unknown id.
+        """Returns the current packs, and the ref values set after revision `after_counter`.
 
-        A ref, or a detached HEAD, points to what it pointed to then or to one of `roots`; so did
-        every one in between.
+        Since then, every ref and a detached HEAD has pointed only to its value of that revision or
+        to one of `roots`. Returns None for an unknown id.
         """
         with self._reading() as (_, connection):
             row = repository_in(connection, repository_id)

@@ -363,7 +363,7 @@ class StateStore:
             raise fatal_from_sqlite(error, what) from error
 
     def read(self, doing: str, function: Callable[[sqlite3.Connection], T]) -> T:
-        """What `function` reads in one transaction. Raises FatalError, in which `doing` stands."""
+        """Runs `function` in one read transaction. Raises FatalError, with `doing` in its text."""
         with self._reading(doing) as connection:
             return function(connection)
 

@@ -28,7 +28,7 @@ def stored_files(connection: Connection) -> Iterator[PackLocation]:
 def stored_page(
     connection: Connection, after: PackLocation | None, digest: bytes | None = None
 ) -> list[PackLocation]:
-    """The next of `stored_files` behind `after`, or only those with `digest`. Empty at the end."""
+    """Returns the next page of `stored_files`, only with `digest` if given. Empty at the end."""
     after_oid = None if after is None else lfs_oid(after.digest)
     if after_oid is None and (page := live_packs_page(connection, after, digest)):
         return page

@@ -88,7 +88,7 @@ def backlog_of(connection: Connection, repository_id: str) -> Iterator[log_pb2.P
 
 
 def stored_names(connection: Connection) -> list[bytes]:
-    """All of them at once, for a command that runs while the node is stopped."""
+    """Returns the names of all stored files at once, for a command on a stopped node."""
     if not has_format(connection, TIER_FORMAT):
         return []
     return [name for (name,) in connection.execute("SELECT name FROM stored ORDER BY name")]
@@ -116,7 +116,7 @@ def holder_of(connection: Connection, name: bytes, now_ms: int) -> str | None:
 
 
 def holders_of(connection: Connection, name: bytes, now_ms: int, limit: int) -> list[str]:
-    """Up to `limit` such repositories."""
+    """Returns up to `limit` repositories with this file that are live or can be undeleted."""
     table, key, value = _table_and_key(name)
     rows = connection.execute(
         # CROSS JOIN: in this order. SQLite might begin with all repositories.
