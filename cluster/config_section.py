@@ -9,7 +9,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, ValidationInfo
 
 
 def _absolute(path: Path, info: ValidationInfo) -> Path:
-    """Relative paths are relative to the file that holds them, not to where the process started.
+    """Makes a path absolute, starting from the folder of the configuration file.
 
     Links are resolved, except those of a Secret or ConfigMap of Kubernetes: they lead into a folder
     `..TIME`, which the next update removes.

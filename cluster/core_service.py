@@ -153,7 +153,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         checks: ReplacementChecks,
         describe_replica: Callable[[core_pb2.CoreGroupStatus], None] = lambda group: None,
     ) -> None:
-        """From now on this node belongs to a cluster.
+        """Connects the service to Raft, packs and states, once this node belongs to a cluster.
 
         `describe_replica(group)` adds what this node knows of its own replica's packs.
         """
@@ -654,7 +654,8 @@ def merge_peers(status: core_pb2.CoreStatus, peers: Sequence[core_pb2.CoreStatus
 def _join_elections(
     group: core_pb2.CoreGroupStatus, views: dict[str, core_pb2.CoreGroupStatus]
 ) -> None:
-    """The earliest report of a term counts, because a node that was away learns of it late."""
+    """Merges the peers' lists of elections into `group`. The earliest report of a term counts,
+    because a node that was away learns of it late."""
     elections = [one for view in (group, *views.values()) for one in view.elections]
     by_term = {one.term: one for one in sorted(elections, key=lambda one: -one.time_ms)}
     newest = [by_term[term] for term in sorted(by_term, reverse=True)[:ELECTIONS_KEPT]]

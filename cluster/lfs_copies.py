@@ -162,7 +162,7 @@ class _Upload:
         self.streams[replica].add_done_callback(ended)
 
     def offer(self, readable: int) -> None:
-        """So many bytes may be read now."""
+        """Tells the streams that the file's first `readable` bytes can be sent."""
         self._readable = max(self._readable, readable)
         self._tell()
 

@@ -54,7 +54,7 @@ class NodeReport:
     _awaits_members_until: float | None = None
 
     def describe(self) -> core_pb2.CoreStatus:
-        """Everything but the groups."""
+        """Returns this node's status, without that of its groups."""
         identity = self.formation.identity
         wrong = self.wrong_disk
         return core_pb2.CoreStatus(
@@ -80,7 +80,7 @@ class NodeReport:
         return any(not self.host.status(group).leader for group in self.groups)
 
     def _may_serve_old(self) -> bool:
-        """A replica that is known to be incomplete must not serve even stale reads."""
+        """Whether this node may serve stale reads. A replica known to be incomplete must not."""
         if not self.serve_without_majority or self.wrong_disk is not None or self.host is None:
             return False
         if self._is_removed() or not self._is_settled():

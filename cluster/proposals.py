@@ -213,8 +213,8 @@ class ProposalDriver:
         holders: Iterable[str] = (),
         what: str = "pack",
     ) -> Sequence[str]:
-        """`replicate_pack` for anything that `copy` brings to a peer. The replicas in `holders`
-        have it already."""
+        """Runs `copy` for peers until a majority has the data, like `replicate_pack`. The replicas
+        in `holders` have it already."""
         tasks: dict[str, asyncio.Task[object]] = {}
         try:
             deadline = time.monotonic() + timeout_s
@@ -262,7 +262,7 @@ class ProposalDriver:
         holders: set[str],
         what: str,
     ) -> Sequence[str]:
-        """`tasks`: the copies under way, by replica."""
+        """Copies until a majority with the leader has the data. `tasks` gets the running copies."""
         failures: dict[str, str] = {}
         while True:
             status = self._host.status(group)
@@ -347,7 +347,7 @@ class ProposalDriver:
                 task.add_done_callback(self._finished)
 
     async def _stage_patiently(self, peer: PeerAddress, header: peer_pb2.PackHeader) -> None:
-        """Retries, because a replica that lags cannot check a replacement yet."""
+        """Stages a pack on a peer, with retries: a lagging peer cannot check a replacement yet."""
         for _ in range(_REPLACEMENT_ATTEMPTS - 1):
             try:
                 await self._stager.stage(peer, header)

@@ -59,7 +59,7 @@ class Compactor:
         self._interval_s = interval_s
 
     async def run(self) -> None:
-        """Runs for ever."""
+        """Syncs packs and compacts the logs at each interval, for ever."""
         while True:
             await asyncio.sleep(self._interval_s)
             await asyncio.get_running_loop().run_in_executor(None, self._sync_packs)

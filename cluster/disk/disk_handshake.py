@@ -56,7 +56,7 @@ class DiskHandshake:
         self.disks = KnownDisks(data_dir / "known-disks.json", self._promises, self._answers_as)
 
     def begin(self, host: RaftHost) -> peer_pb2.BootRecord:
-        """What peers are told of this disk; to be called before the host is started."""
+        """Returns the boot record that peers check. Call it before the host is started."""
         self._host = host
         boot = self._identity.boot.message()
         for group in self._groups:
@@ -86,7 +86,7 @@ class DiskHandshake:
         return answer.boot_nonce if answer.replica_id == replica_id else b""
 
     def refused(self, reason: str, detail: str, peer: str) -> None:
-        """A peer says that this disk is the wrong one: the end of this process."""
+        """Records that a peer refused this disk, and exits. Ignores a peer of another cluster."""
         if reason == "other-cluster":
             return  # two nodes cannot decide which is wrong; they refuse each other
         record_wrong_disk(self._data_dir, reason, detail, node_of_replica(peer))
@@ -98,5 +98,5 @@ class DiskHandshake:
         self._end_process(error)
 
     def diverged(self, detail: str) -> None:
-        """A majority agrees on another state than this node has."""
+        """Marks this disk as wrong and exits, because its state differs from a majority's."""
         self.refused("diverged", detail, "a majority@its members")

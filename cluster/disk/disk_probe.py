@@ -42,13 +42,13 @@ class DiskProbe:
         return taken_s if taken_s > _OVERDUE_S else 0.0
 
     async def run(self) -> None:
-        """Runs for ever."""
+        """Probes the disk at each interval, for ever."""
         while True:
             await self.look()
             await asyncio.sleep(_INTERVAL_S)
 
     async def look(self) -> None:
-        """One write. Returns once the disk took it, however long that takes."""
+        """Makes one test write, without a timeout. Logs a disk that fails or hangs."""
         self._began_at = self._monotonic()
         try:
             await asyncio.to_thread(self._write)

@@ -54,13 +54,13 @@ class DiskWatch:
         self._spare_renewed_at = float("-inf")
 
     async def run(self) -> None:
-        """Runs for ever."""
+        """Checks the disk at each interval, for ever."""
         while True:
             await self.look()
             await asyncio.sleep(_LOOK_INTERVAL_S)
 
     async def look(self) -> None:
-        """One look at the disk."""
+        """Publishes free space and renews the spare. A low or hung disk gives up leadership."""
         low, full = self._space.low(), self._space.full()
         free_inodes = self._space.free_inodes()
         self._metrics.disk_free_bytes.set(self._space.free_bytes())

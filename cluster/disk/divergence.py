@@ -58,7 +58,7 @@ def fingerprints(
 
 
 def _behind(readers: Mapping[int, StateReader], after: RepositoryKey) -> Iterator[RepositoryKey]:
-    """The repositories that are not deleted."""
+    """Yields the keys after `after` of the repositories that are not deleted."""
     for group, reader in readers.items():
         last = after[1] if group == after[0] else ""
         while group >= after[0] and (rows := reader.repositories(last)):
@@ -95,7 +95,7 @@ def _fingerprint(
 def diverged(
     nodes: Sequence[core_pb2.CoreNodeVerification], members: int
 ) -> dict[str, list[core_pb2.CorePackFault]]:
-    """What each node has otherwise than a majority of the `members` at the same revision.
+    """Returns, by node, where it differs from a majority of `members` at the same revision.
 
     A node counts once, whatever it sends.
     """

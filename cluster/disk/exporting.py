@@ -73,7 +73,8 @@ def export_node(
     on_progress: Callable[[int, int], None] = lambda done, total: None,
     load: Load = lambda file, targets: "no store was given",
 ) -> Export:
-    """The export is durable on return. `below` is a normalized path; empty: everything.
+    """Exports a stopped node's repositories to `target`, durably. `below` is a normalized path that
+    selects them; empty: all.
 
     Raises Rejected before it writes anything, and FatalError, sqlite3.Error or OSError later.
     """
@@ -114,7 +115,7 @@ def _refuse_folders(data_dir: Path, target: Path) -> None:
 
 
 def _paths(disk: StoppedDisk) -> dict[str, str]:
-    """By repository id."""
+    """Returns the path of each repository id; nothing if the directory is unreadable."""
     try:
         if directory := disk.state(DIRECTORY_GROUP):
             return dict(directory.execute("SELECT repository_id, path FROM paths"))
@@ -126,7 +127,7 @@ def _paths(disk: StoppedDisk) -> dict[str, str]:
 def _chosen(
     state: sqlite3.Connection, paths: dict[str, str], below: str
 ) -> Iterator[tuple[Repository, str]]:
-    """A repository without a path may lie below any path, so it is always chosen."""
+    """Yields the repositories at or under `below`, and those whose path is unknown."""
     for (repository_id,) in state.execute("SELECT repository_id FROM repositories").fetchall():
         repository = machine_repositories.load(state, repository_id)
         assert repository is not None
@@ -250,7 +251,8 @@ class _Writer:
         return is_whole
 
     def _other_places(self, digest: bytes) -> Iterator[Sequence[Path]]:
-        """A search of all folders for each evicted pack would take days."""
+        """Yields the paths of a pack's other copies. For a pack in the tier it tries only the
+        holders, because a search of all folders for each evicted pack would take days."""
         if stored_among(self.state, [digest]):
             yield from (
                 self.layout.pack_paths(one, digest) for one in pack_holders(self.state, digest)

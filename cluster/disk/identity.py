@@ -146,7 +146,7 @@ def _decode_configuration(text: str) -> log_pb2.Configuration | None:
 
 
 def _refuse_state_without_identity(data_dir: Path) -> None:
-    """A journal without `node.json` is a half-restored disk: never start on it as if new."""
+    """Raises FatalError for data without `node.json`: that disk is half restored, not new."""
     for name in ("journal", "groups"):
         folder = data_dir / name
         if folder.is_dir() and any(folder.iterdir()):

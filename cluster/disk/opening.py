@@ -97,8 +97,8 @@ async def open_disk(
 
 
 def _make_private(folder: Path) -> None:
-    """The directory's state and the journal hold the signing key and the secrets of callbacks.
-    SQLite's files are readable by all, and a data directory that an operator made may be too."""
+    """Restricts a folder to its owner: state and journal hold the signing key and the secrets of
+    callbacks. SQLite's files are readable by all, and an operator's data directory may be too."""
     try:
         if (mode := folder.stat().st_mode) & 0o077:
             folder.chmod(mode & 0o7700)

@@ -30,7 +30,7 @@ _READ_BYTES = 4 * 1024 * 1024
 
 @contextlib.contextmanager
 def kept_stopped(data_dir: Path) -> Iterator[None]:
-    """No node starts on the directory meanwhile. Raises Rejected if one runs there."""
+    """Locks the data directory so that no node starts on it. Raises Rejected if one runs there."""
     with contextlib.ExitStack() as stack:
         try:
             lock = stack.enter_context((data_dir / "lock").open("rb"))

@@ -62,7 +62,7 @@ class StoredSizes:
             reader.close()
 
     def look(self) -> None:
-        """Publishes how much it is now. Blocks."""
+        """Updates the metrics of repository count and stored bytes. Blocks."""
         for group, reader in self._readers.items():
             with contextlib.suppress(Unavailable):  # a snapshot is being installed: next time
                 applied = reader.applied()

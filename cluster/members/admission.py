@@ -101,7 +101,7 @@ class Admission:
     async def create_token(
         self, request: core_pb2.CoreJoinTokenRequest
     ) -> core_pb2.CoreJoinTokenResponse:
-        """Raises Rejected, InvalidArgument, Unavailable: there is no token then."""
+        """Creates a join token, or raises Rejected, InvalidArgument or Unavailable."""
         lifetime = datetime.timedelta(milliseconds=request.lifetime_ms) or _LIFETIME_DEFAULT
         if lifetime > LIFETIME_MAX:
             raise InvalidArgument(f"a join token lives {LIFETIME_MAX.days} days at most")
@@ -134,7 +134,7 @@ class Admission:
     async def join(
         self, request: peer_pb2.JoinRequest, token_digest: bytes
     ) -> peer_pb2.JoinResponse:
-        """Uses the token and signs.
+        """Redeems a join token, and signs the new node's certificate.
 
         Raises:
             InvalidArgument: the request contradicts itself.

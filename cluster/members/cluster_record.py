@@ -61,7 +61,8 @@ class ClusterRecord(Protocol):
 async def keep_filled(
     record: ClusterRecord, member: NodeIdentity, interval_s: float = _KEEP_INTERVAL_S
 ) -> None:
-    """Runs for ever on a member: its cluster may be restored, or older than the record."""
+    """Fills the record whenever it is empty, for ever: the cluster may be restored, or older than
+    the record."""
     assert member.founding is not None
     own = Founding(member.cluster_id, frozenset(r.replica_id for r in member.founding.replicas))
     last_error = ""

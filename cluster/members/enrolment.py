@@ -55,7 +55,7 @@ class TlsFiles:
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
-        """One process at a time writes them. Raises ConfigError when another process does."""
+        """Locks the certificate files. Raises ConfigError if another process holds the lock."""
         for path in (self.ca, self.certificate, self.key, self.ca_key):
             if path is not None:
                 path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -150,7 +150,8 @@ class Formation:
         return bool(proof) and hmac.compare_digest(proof, self._proof(request.replica_id))
 
     def _proof(self, replica_id: str) -> bytes:
-        """Empty without the secret: an operator may delete it once the cluster is formed."""
+        """Returns the id's HMAC under the bootstrap secret. Empty without the secret, which an
+        operator may delete once the cluster is formed."""
         if self._plan.secret_file is None:
             return b""
         try:
@@ -253,8 +254,8 @@ class Formation:
         *,
         fill: bool,
     ) -> Founding | None:
-        """The founding that the record allows. None: the node stays up and waits, since a member
-        may come back.
+        """Returns the founding that the cluster record allows. With None the node stays up and
+        waits, since a member may come back.
 
         A record that names exactly these replicas was left by a founder that died before it
         founded: none of them belongs to a cluster, so that cluster has never stored anything.
@@ -281,7 +282,7 @@ class Formation:
         return None
 
     def _refuse_disk_of_another_cluster(self) -> None:
-        """The file beside the certificates names the cluster of this machine."""
+        """Raises FatalError if the disk and the certificates' marker name different clusters."""
         if self._former and self._former != self.identity.cluster_id:
             raise FatalError(
                 f"{self._data_dir} belongs to cluster {self.identity.cluster_id}, but this node "
@@ -392,8 +393,9 @@ class Formation:
     def _proof_of_a_new_name(
         self, members: Collection[peer_pb2.IdentifyResponse], *, is_later: bool
     ) -> bytes:
-        """Empty if this node must not join by the secret. With a record a founder may too, since
-        nobody edits the configuration of one pod after a restore or a recovery."""
+        """Returns the proof for joining by the bootstrap secret; empty if this node must not. With
+        a record even a founder may: nobody edits one pod's configuration after a restore or a
+        recovery."""
         plan = self._plan
         if not plan.expect or not (is_later or plan.record) or self._former:
             return b""

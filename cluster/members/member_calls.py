@@ -61,11 +61,11 @@ class MemberCalls:
         self._starting: asyncio.Task[None] | None = None
 
     def serve(self, host: RaftHost, groups: Sequence[int], replica_id: str) -> None:
-        """From now on this node belongs to a cluster, as this replica."""
+        """Sets the Raft host, groups and replica id, once this node belongs to a cluster."""
         self._host, self._groups, self._replica_id = host, tuple(groups), replica_id
 
     def called(self, node: str, peer_address: str) -> None:
-        """A node asked to be taken in; where it waits is remembered."""
+        """Remembers the address of a node that asked to join."""
         self._callers[node] = peer_address
 
     # ---- the members
@@ -134,10 +134,10 @@ class MemberCalls:
     # ---- what they store
 
     async def verify(self, request: core_pb2.CoreVerifyRequest) -> core_pb2.CoreVerifyResponse:
-        """Every node's pass over its packs. With `start` they begin once all repositories were
-        compared; where that takes longer than a call may, this node is `running` meanwhile.
+        """Returns the status of every node's scrub. With `start`, compares all repositories and
+        then starts the scrubs; this node counts as `running` during a long comparison.
 
-        Raises Unavailable: this node has none.
+        Raises Unavailable if this node belongs to no cluster yet.
         """
         if self.verify_here is None:
             raise Unavailable("this node does not belong to a cluster yet; nothing was started")
@@ -174,8 +174,8 @@ class MemberCalls:
     async def own_divergence(
         self, keys: Collection[RepositoryKey] = ()
     ) -> list[core_pb2.CorePackFault]:
-        """What this node has otherwise than a majority, of `keys` or of everything; another node
-        that has is asked to look for itself. Raises Unavailable."""
+        """Returns where this node differs from a majority, in `keys` or in all repositories. Asks
+        each other node that differs to check itself. Raises Unavailable."""
         found, _ = await self._compare(keys)
         for other in self.others():
             if other.node in found:
@@ -329,7 +329,7 @@ def _replica(status: GroupStatus, replica_id: str | None) -> log_pb2.Replica | N
 
 
 def _target(status: GroupStatus, to_node: str) -> tuple[str | None, str]:
-    """(replica id or None for any, why there is none)."""
+    """Picks the next leader. Returns (replica id or None for any, error text or "")."""
     connected = {r.replica_id for r in status.replicas if r.connected}
     able = [
         r

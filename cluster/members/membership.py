@@ -140,7 +140,7 @@ class Membership:
     # ---- the loop
 
     async def run(self) -> None:
-        """Runs for ever."""
+        """Advances membership changes at each interval, for ever."""
         while True:
             await self.look()
             await asyncio.sleep(_LOOK_INTERVAL_S)
@@ -179,7 +179,8 @@ class Membership:
         self._metrics.level_cluster.set(self._levels.cluster)
 
     async def _raise_level(self) -> None:
-        """The directory's leader records that every member knows more by now."""
+        """Raises the cluster's level once all members know a higher one. Only the directory's
+        leader does."""
         level = self._levels.may_rise_to()
         if not level or not self._leads(DIRECTORY_GROUP):
             return
@@ -289,7 +290,7 @@ class Membership:
             self._waits.pop(group, None)
 
     async def _change(self, group: int, configuration: log_pb2.Configuration, action: str) -> str:
-        """Returns why it did not work, or an empty string."""
+        """Proposes a configuration. Returns why it was not applied, or an empty string."""
         failpoint(f"membership.before_{action}")
         proposal = await asyncio.wrap_future(
             self._host.change_configuration(group, configuration, _CHANGE_TIMEOUT_S)
@@ -311,7 +312,7 @@ class Membership:
         return ""
 
     async def _end(self, change: ChangeRow) -> None:
-        """The directory's leader records the end, once every group is through, durably."""
+        """Records the end of a change in the directory, once every group has committed its part."""
         if not all(self._is_done(change, group) for group in self._groups):
             return
         end = log_pb2.MEMBERSHIP_END_CANCELLED if change.cancelling else log_pb2.MEMBERSHIP_END_DONE
@@ -351,11 +352,11 @@ class Membership:
     async def rejoin(
         self, request: peer_pb2.RejoinRequest, *, by_itself: bool = True
     ) -> peer_pb2.RejoinResponse:
-        """Whether the replica that asks is in the configuration of every group.
+        """Answers a request to rejoin: accepted once the replica is in every group.
 
-        With `by_itself` a replica that does not is taken in, in place of the node's old replica, in
-        every group that this node leads; the caller asks the other members too, since the groups
-        may have different leaders. Otherwise an operator has to ask for it: `quorepo node add`.
+        With `by_itself`, a missing replica replaces the node's old replica in every group that this
+        node leads; the caller asks the other members too, since the groups may have different
+        leaders. Otherwise an operator has to run `quorepo node add`.
         """
         missing = [
             group
@@ -391,7 +392,7 @@ class Membership:
         return peer_pb2.RejoinResponse(accepted=not reasons, reason="; ".join(reasons))
 
     async def _take_in(self, group: int, newcomer: log_pb2.Replica, replaces: bool) -> str:
-        """Returns why it did not work, or an empty string."""
+        """Removes the node's old replicas and adds `newcomer`. Returns why that failed, or ""."""
         async with self._changing:
             if not replaces and any(
                 replica.node == newcomer.node and replica.replica_id != newcomer.replica_id

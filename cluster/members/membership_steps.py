@@ -256,7 +256,7 @@ def _mark(status: GroupStatus, replica: log_pb2.Replica, *, may_lead: bool) -> S
 def _promote_waiting(
     status: GroupStatus, wanted: DesiredMembers, me: str, caught_up: frozenset[str]
 ) -> Step | None:
-    """Learners that came back by themselves, with an emptied disk."""
+    """Returns a step that promotes a learner which rejoined by itself with an emptied disk."""
     running = wanted.running.replica_id if wanted.running is not None else ""
     for replica in status.configuration.replicas:
         if (

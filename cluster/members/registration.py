@@ -47,7 +47,7 @@ async def form_before(forming: Coroutine[Any, Any, object], stopping: asyncio.Ev
 
 
 def registration(identity: NodeIdentity, peer_address: str, reached: Reachable) -> log_pb2.Command:
-    """A new request each time: the newest registration stands."""
+    """Builds the command that registers this node. Its request id is new, so the latest wins."""
     return log_pb2.Command(
         version=COMMAND_VERSION,
         request_id=secrets.token_bytes(16),

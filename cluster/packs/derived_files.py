@@ -54,7 +54,7 @@ class IncomingDerived:
         return bool(self._files)
 
     def take(self, chunk: peer_pb2.DerivedChunk) -> None:
-        """Drops a file that does not fit, or of a kind that only another version knows. Blocks."""
+        """Appends a chunk to its file. Drops unknown kinds and files that do not fit. Blocks."""
         if chunk.kind not in DERIVED_KINDS:
             return
         self._left -= len(chunk.data)

@@ -50,17 +50,17 @@ class DurablePacks:
             self._coming.pop((group, digest), None)
 
     def expect(self, group: int, digest: bytes) -> None:
-        """The pack comes with an entry that is about to enter the journal; apply adds it."""
+        """Notes a pack whose entry is about to enter the journal. Apply calls `add` for it."""
         if not self.has(group, digest):
             with self._lock:
                 self._coming[group, digest] = None
 
     def is_expected(self, group: int, digest: bytes) -> bool:
-        """Whether apply has yet to write the pack; or its entry was overtaken by another one."""
+        """Whether the pack's entry is not applied yet; also true if that entry was overwritten."""
         return (group, digest) in self._coming
 
     def discard(self, group: int, digest: bytes) -> None:
-        """The last copy is about to go; call this before the files are unlinked."""
+        """Forgets a pack. Call this before the files of its last copy are unlinked."""
         with self._lock:
             self._digests.get(group, set()).discard(digest)
 

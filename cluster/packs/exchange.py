@@ -141,11 +141,11 @@ class PackExchange:
         await self._files.close()
 
     async def write_file(self, function: Callable[..., T], *arguments: Any) -> T:
-        """File work of others under the same rules: only a full disk is survived (StorageFull)."""
+        """Runs a write in a thread. A full disk raises StorageFull; a disk error is fatal."""
         return await self._files.write(function, *arguments)
 
     async def read_file(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Reading for others. Raises Unavailable, DamagedPack."""
+        """Runs a read in a thread. Raises Unavailable, DamagedPack."""
         return await self._files.read(function, *arguments)
 
     # ---- small LFS files, many in one call
@@ -232,7 +232,7 @@ class PackExchange:
     async def stream(
         self, peer: PeerAddress, header: peer_pb2.PackHeader, batches: AsyncIterator[bytes]
     ) -> None:
-        """`stage` for a file that still arrives on this node."""
+        """Copies a file to `peer` like `stage`, while the file is still arriving here."""
         growing = peer_pb2.PackHeader(growing=True)
         growing.MergeFrom(header)
         with self._observe("stage_out"):
@@ -509,7 +509,7 @@ class PackExchange:
 
     @contextlib.asynccontextmanager
     async def _arriving(self, header: peer_pb2.PackHeader) -> AsyncIterator[None]:
-        """One arrival per pack at a time; the later ones wait, and mostly find it held then."""
+        """Admits one incoming transfer of a pack at a time. Later ones mostly find it stored."""
         key = (header.group, header.digest)
         while (other := self._arrivals.get(key)) is not None:
             await asyncio.wait([other])
@@ -629,7 +629,7 @@ class _IncomingPack:
         return self._size_bytes - self.received_bytes
 
     async def feed(self, chunk: bytes) -> None:
-        """Raises StorageFull when the disk has filled since the pack began to come."""
+        """Buffers a chunk, and writes full batches. Raises StorageFull if the disk has filled."""
         self._batch.append(chunk)
         self._batch_size += len(chunk)
         self.received_bytes += len(chunk)
@@ -640,7 +640,7 @@ class _IncomingPack:
             self._batch, self._batch_size = [], 0
 
     async def finish(self) -> None:
-        """A small pack comes here in one batch: one hop writes, checks and syncs it."""
+        """Writes the last batch, then checks and syncs the pack, all in one call to a thread."""
         await self._settle()
         await self._run(self._writer.finish, self._batch)
 
@@ -651,7 +651,7 @@ class _IncomingPack:
         await self._run(self._writer.restart)
 
     def abandon(self) -> None:
-        """The transfer ended; whatever a write under way still says is of no interest."""
+        """Ignores the outcome of a write that is still running after the transfer has ended."""
         if self._writing is not None:
             self._writing.add_done_callback(lambda task: task.cancelled() or task.exception())
 
@@ -674,7 +674,7 @@ class FileThreads:
         await asyncio.get_running_loop().run_in_executor(None, self._executor.shutdown)
 
     async def read(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Reading; a failure fails this call only, since another node has the pack as well."""
+        """Runs a read in a thread. An error is not fatal, since another node has the pack too."""
         try:
             return await self._run(function, *arguments)
         except OSError as error:
@@ -683,7 +683,8 @@ class FileThreads:
             raise kind(f"the pack cannot be read here: {error}") from error
 
     async def write(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Writing; a full disk is survived, any other disk error ends the process (`on_fatal`)."""
+        """Runs a write in a thread. Raises StorageFull for a full disk and Unavailable without file
+        descriptors; any other OSError ends the process (`on_fatal`)."""
         try:
             return await self._run(function, *arguments)
         except OSError as error:

@@ -125,7 +125,7 @@ def _record(layout: GroupLayout) -> Path:
 
 
 def _synced_index(layout: GroupLayout) -> int:
-    """0 when nothing is known: then all that the journal has is written again."""
+    """Returns the log index up to which inline packs are synced; 0 if unknown, to rewrite all."""
     path = _record(layout)
     text = path.read_bytes().strip() if path.exists() else b""
     return int(text) if text.isdigit() else 0

@@ -269,7 +269,7 @@ def _places(layout: GroupLayout, header: peer_pb2.PackHeader, part: int) -> Iter
 
 
 def _copies(layout: GroupLayout, digest: bytes) -> Iterable[tuple[Path, Path]]:
-    """The pack in other repositories. A pack that a tier has is not worth a search of all."""
+    """Returns a pack's paths in other repositories; for a pack in the tier, only in its holders."""
 
     def holders_if_stored(connection: sqlite3.Connection) -> list[str] | None:
         holders = itertools.islice(pack_holders(connection, digest), _HOLDERS_MAX)

@@ -110,7 +110,7 @@ class PackRepair:
         group.missing_digests.extend(p.digest for p in itertools.islice(known.missing, _NAMED_MAX))
 
     async def run(self) -> None:
-        """Runs for ever."""
+        """Finds and fetches missing packs, at intervals and on request, for ever."""
         loop = self._loop = asyncio.get_running_loop()
         look_at = loop.time()
         try:
@@ -136,7 +136,7 @@ class PackRepair:
             reader.close()
 
     def _look_soon(self) -> None:
-        """Any thread. Before `run` there is nothing to do: it begins with a look."""
+        """Requests a search for missing packs, from any thread. `run` begins with one anyway."""
         if self._loop is not None:
             with contextlib.suppress(RuntimeError):  # it has ended, and the next start looks
                 self._loop.call_soon_threadsafe(self._asked.set)
@@ -235,8 +235,8 @@ class PackRepair:
         return outcome == "restored"
 
     def _put_in_place(self, group: int, location: PackLocation) -> bool:
-        """From quarantine, or from another repository of the group; False when it is nowhere or
-        damaged, or the repository is just being deleted or taken back."""
+        """Gives a repository its pack, from quarantine or from another repository. Returns False if
+        the pack is absent or damaged, or the repository is being deleted or undeleted."""
         failpoint("repair.before_promote")
         layout = self._layouts[group]
         if lfs_oid(location.digest):  # a fetch puts it in its only place
@@ -263,7 +263,7 @@ class PackRepair:
         return True
 
     def _take_back_if_gone(self, group: int, location: PackLocation) -> None:
-        """A transaction may have removed the pack while it was on its way."""
+        """Retires a fetched pack if a transaction removed it during the transfer."""
         key = (location.repository_id, location.digest)
         if lfs_oid(location.digest):
             return  # the sweep finds it

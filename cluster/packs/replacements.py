@@ -284,9 +284,8 @@ class ReplacementChecks:
         digests: Sequence[bytes],
         retain: Retain | None,
     ) -> None:
-        """Every object of the new packs is read, and their ids compared with those of the old ones;
-        `digests` are the packs in which a prune follows what it retains.
-        """
+        """Has a worker read every object of the new packs and compare the ids with the old packs'.
+        `digests` are the packs in which a prune walks the objects that it retains."""
         repository = self._describe(group, body, digests)
         if coming := [d for d in absent if self._held.is_expected(group, d)]:
             raise Unavailable(f"pack {coming[0].hex()} is in the log, and not applied here yet")
@@ -321,7 +320,7 @@ class ReplacementChecks:
     async def _check_prune(
         self, group: int, body: log_pb2.Prune, absent: tuple[bytes, ...], ahead: bool
     ) -> str:
-        """The outcome: passed, or stale when apply will refuse the command anyway."""
+        """Checks a prune. Returns "passed", or "stale" if apply will refuse it anyway."""
         self._describe(group, body, ())
         name = _without_revision(body)
         proof = None if absent else self._proofs.get(name)
@@ -369,7 +368,7 @@ class ReplacementChecks:
     async def _check_again(
         self, group: int, body: log_pb2.Prune, proof: _Proof, news: PruneNews
     ) -> None:
-        """Whether what came since `proof` leads to what the prune drops. Raises CorruptPack."""
+        """Raises CorruptPack if refs or packs newer than `proof` need what the prune drops."""
         new = [digest for digest in news.packs if digest not in proof.packs]
         if not new and not news.roots:
             return
@@ -381,9 +380,8 @@ class ReplacementChecks:
         await self._short_checks.run(job, repository, self._limits.worker_timeout_s)
 
     async def _news(self, group: int, body: log_pb2.Prune, since: int) -> PruneNews:
-        """What came after revision `since`, at the revision that the prune was computed from or a
-        later one. Raises Unavailable while this node is behind that.
-        """
+        """Returns the changes after revision `since`, once this node has the revision that the
+        prune was computed from. Raises Unavailable if that takes too long."""
         deadline = time.monotonic() + _REVISION_WAIT_S
         while True:
             news = await asyncio.to_thread(
@@ -408,7 +406,7 @@ class ReplacementChecks:
 
 
 def _without_revision(body: log_pb2.Prune) -> bytes:
-    """What all attempts at one prune have in common."""
+    """Serializes a prune without its revision, as a key that all its attempts share."""
     common = log_pb2.Prune()
     common.CopyFrom(body)
     common.computed_from = 0

@@ -113,7 +113,7 @@ class Scrubber:
         return answer
 
     async def run(self) -> None:
-        """Runs for ever."""
+        """Scrubs at each interval and on request, for ever; checks suspect packs in between."""
         if await self._in_thread(self._was_interrupted):
             self._asked.set()
         try:
@@ -171,7 +171,7 @@ class Scrubber:
         )
 
     async def _check_group(self, group: int, packs_left: int, bytes_left: int) -> None:
-        """Checks all packs of a group, of which the report's totals expect so many."""
+        """Checks a group's packs. Corrects the totals if they differ from the expected counts."""
         report = self._report
         async for location in self._locations(group):
             await self._check_suspects()
@@ -211,7 +211,7 @@ class Scrubber:
                 await self._repair_missing(self._report)
 
     async def _repair_missing(self, report: core_pb2.CoreNodeVerification) -> int:
-        """After checks; returns how many packs are still at fault."""
+        """Fetches the missing packs after a check; returns how many faults are left."""
         for group in self._layouts:
             await self._repair.look(group)
         for fault in report.faults:
@@ -313,7 +313,8 @@ class Scrubber:
     # ---- a good copy in the place of a damaged one
 
     async def _heal(self, group: int, location: PackLocation) -> None:
-        """Raises Unavailable, StorageFull, FatalError; the damaged files stay in place then."""
+        """Replaces a damaged pack or LFS file with a good copy. Raises Unavailable, StorageFull,
+        FatalError; the damaged files then stay in place."""
         layout = self._layouts[group]
         if lfs_oid(location.digest):
             await self._fetch_again(group, location)  # over the damaged file

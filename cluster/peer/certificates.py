@@ -308,8 +308,8 @@ def way_to_privacy(path: Path, status: os.stat_result) -> str | None:
 
 
 def _is_opened_by_volume(path: Path, status: os.stat_result) -> bool:
-    """Kubernetes gives a volume to the pod's fsGroup: it adds 0660 to each file, and 2770 to each
-    folder. The files are the node's, or root's if a restore of the volume wrote them."""
+    """Whether Kubernetes' fsGroup explains the file's mode: it adds 0660 to a volume's files and
+    2770 to its folders. The owner is the node, or root after a restore of the volume."""
     if stat.S_IMODE(status.st_mode) != _OF_VOLUME or status.st_uid not in (0, os.geteuid()):
         return False
     folder = path.parent.stat()

@@ -126,7 +126,7 @@ _BY_STATUS: dict[grpc.StatusCode, type[errors.QuorepoError]] = {
 
 
 def from_rpc_error(peer: PeerAddress, error: aio.AioRpcError) -> errors.QuorepoError:
-    """The error tree's word for a failed call to `peer`; all calls may be repeated."""
+    """Converts a failed gRPC call to `peer` into a QuorepoError. All calls are safe to retry."""
     kind = _BY_STATUS.get(error.code(), errors.Unavailable)
     return kind(f"peer {peer}: {error.code().name.lower()}: {error.details()}")
 
@@ -181,8 +181,8 @@ class PeerClients:
         return peer_pb2_grpc.PeerStub(channel)
 
     def revive(self, node: str) -> None:
-        """The node was heard just now. A channel that waits out its backoff would fail every call
-        for up to two seconds more: the next call opens another."""
+        """Drops the failed channels to a node that is back, so that the next call reconnects. A
+        channel in backoff would fail every call for up to two more seconds."""
         for peer, channel in list(self._channels.items()):
             given_up = channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
             if peer.node == node and given_up:
@@ -196,7 +196,7 @@ class PeerClients:
     async def identify(
         self, peer: PeerAddress, request: peer_pb2.IdentifyRequest, timeout_s: float
     ) -> peer_pb2.IdentifyResponse:
-        """Raises `grpc.aio.AioRpcError`."""
+        """Asks the peer who it is. Raises `grpc.aio.AioRpcError`."""
         call: Any = self.stub(peer).Identify(request, timeout=timeout_s)
         try:
             response: peer_pb2.IdentifyResponse = await call
@@ -208,7 +208,7 @@ class PeerClients:
     async def rejoin(
         self, peer: PeerAddress, request: peer_pb2.RejoinRequest, timeout_s: float
     ) -> peer_pb2.RejoinResponse:
-        """Raises `grpc.aio.AioRpcError`."""
+        """Asks the peer to add this replica to its groups. Raises `grpc.aio.AioRpcError`."""
         call: Any = self.stub(peer).Rejoin(request, timeout=timeout_s)
         response: peer_pb2.RejoinResponse = await call
         return response
@@ -216,7 +216,7 @@ class PeerClients:
     async def status(
         self, peer: PeerAddress, request: core_pb2.CoreStatusRequest, timeout_s: float
     ) -> core_pb2.CoreStatus:
-        """Raises `grpc.aio.AioRpcError`."""
+        """Asks the peer for its status. Raises `grpc.aio.AioRpcError`."""
         call: Any = self.stub(peer).GetStatus(request, timeout=timeout_s)
         response: core_pb2.CoreStatus = await call
         return response
@@ -224,7 +224,7 @@ class PeerClients:
     async def transfer(
         self, peer: PeerAddress, request: core_pb2.CoreTransferRequest, timeout_s: float
     ) -> core_pb2.CoreTransferResponse:
-        """Raises `grpc.aio.AioRpcError`."""
+        """Asks the peer to transfer leadership. Raises `grpc.aio.AioRpcError`."""
         call: Any = self.stub(peer).TransferLeader(request, timeout=timeout_s)
         response: core_pb2.CoreTransferResponse = await call
         return response
@@ -232,14 +232,13 @@ class PeerClients:
     async def verify(
         self, peer: PeerAddress, request: core_pb2.CoreVerifyRequest, timeout_s: float
     ) -> core_pb2.CoreNodeVerification:
-        """Raises `grpc.aio.AioRpcError`."""
+        """Starts or polls the peer's verification. Raises `grpc.aio.AioRpcError`."""
         call: Any = self.stub(peer).Verify(request, timeout=timeout_s)
         response: core_pb2.CoreNodeVerification = await call
         return response
 
     def _note(self, peer: PeerAddress, error: aio.AioRpcError) -> None:
-        """A node that forms a cluster retries for ever, so it logs only once why no peer
-        answers."""
+        """Logs a peer's TLS problem once, because a node that forms a cluster retries for ever."""
         problem = tls_problem(peer, error.details() or "")
         if problem and self._last_logged.get(peer) != problem:
             self._last_logged[peer] = problem

@@ -65,7 +65,7 @@ class DirectConnections:
 
     @property
     def port(self) -> int:
-        """Where callers are awaited; 0: nowhere."""
+        """The listening port; 0 if there is none."""
         return int(self._listening[0].getsockname()[1]) if self._listening else 0
 
     def listen(self, host: str, port: int) -> None:
@@ -129,7 +129,7 @@ class DirectConnections:
                 self._begin_admission(accepted, address[0])
 
     def _begin_admission(self, accepted: socket.socket, address: str) -> None:
-        """TLS takes the descriptor over, unless the task is cancelled before it starts."""
+        """Admits a connection in a task. Closes the socket afterwards, unless TLS took it over."""
         self._spawn(self._admit(accepted, address)).add_done_callback(lambda _: accepted.close())
 
     async def _admit(self, accepted: socket.socket, address: str) -> None:
@@ -162,7 +162,7 @@ class DirectConnections:
     # ---- making connections
 
     async def dial(self, node: str, host: str, port: int, token: bytes) -> ssl.SSLSocket:
-        """The connection that `node` expects. Raises OSError or TimeoutError."""
+        """Opens a TLS connection to `node` and sends the token. Raises OSError or TimeoutError."""
         with contextlib.ExitStack() as undo:
             async with asyncio.timeout(self._timeout_s):
                 plain = undo.enter_context(await connect(host, port, self._timeout_s))
@@ -196,7 +196,7 @@ def _prepare(connection: ssl.SSLSocket) -> None:
 
 
 async def _until_done(connection: ssl.SSLSocket, step: Callable[[], Any]) -> Any:
-    """What `step` returns once TLS has all it needs for it."""
+    """Retries a non-blocking TLS operation whenever the socket is ready; returns its result."""
     while True:
         try:
             return step()

@@ -32,7 +32,8 @@ async def watch_certificate(
     now: Callable[[], datetime.datetime] = _now,
     interval_s: float = _INTERVAL_S,
 ) -> None:
-    """Runs for ever. `seconds_left` is computed when it is read; negative once it is over."""
+    """Warns at intervals of an expiring certificate, for ever. The gauge `seconds_left` is computed
+    when it is read, and is negative after the expiry."""
     expires_at = credentials.expires_at
     seconds_left.set_function(lambda: (expires_at - now()).total_seconds())
     while True:

@@ -89,7 +89,7 @@ class Incoming:
             self._reader.cancel()
 
     def read_directly(self, arrived: asyncio.Future[ssl.SSLSocket]) -> None:
-        """Frames come by this connection from now on; the stream only tells when they end."""
+        """Reads frames from the direct connection from now on; the stream only signals the end."""
         if arrived.cancelled():
             return
         self._direct = FrameReader(arrived.result(), self._take_directly, self._lost_directly)
@@ -99,7 +99,7 @@ class Incoming:
             self._inbox.serve(self._direct)
 
     def end(self) -> None:
-        """Nothing is delivered any more once this returns."""
+        """Stops delivery: no frame is delivered after this returns."""
         with self._lock:
             self._over = True
         if self._direct is not None:

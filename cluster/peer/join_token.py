@@ -54,7 +54,7 @@ def is_joiner(dns_names: Iterable[str]) -> bool:
 
 
 def token_digest(pem: bytes) -> bytes:
-    """What a token is known by, from its certificate as TLS saw it (PEM)."""
+    """Returns a join token's id: the SHA-256 of its certificate, which TLS gives as PEM."""
     certificate = x509.load_pem_x509_certificate(pem)
     return hashlib.sha256(certificate.public_bytes(serialization.Encoding.DER)).digest()
 
@@ -84,10 +84,9 @@ def make_join_token(
 
 
 def read_join_token(path: Path, now: datetime.datetime) -> Credentials:
-    """What a newcomer shows to members and accepts from them; names no node.
+    """Reads a join token as TLS credentials that name no node.
 
-    Raises:
-        ConfigError: missing, open to others, damaged, or over.
+    Raises ConfigError if it is missing, readable by others, damaged or expired.
     """
     what = f"cluster.join_token_file {str(path)!r}"
     text = read_private(path, "join_token_file", section="cluster").strip()

@@ -218,7 +218,8 @@ class KnownDisks:
         await self._save()
 
     async def _save(self, starts: Mapping[str, _Disk] | None = None) -> None:
-        """With `starts`, which are known once they are durable; only for them room is made."""
+        """Saves the known disks with the peers' new `starts`, which count only once durable. On a
+        full disk, it frees spare space only for new starts."""
         async with self._writing:
             disks = {**self._disks, **(starts or {})}
             if disks == self._saved:
@@ -232,7 +233,7 @@ class KnownDisks:
 
 
 def _write(path: Path, data: bytes, *, needed: bool) -> None:
-    """Raises StorageFull, with the file as it was; FatalError for every other failure."""
+    """Replaces the file durably. Raises StorageFull, with the file unchanged, or FatalError."""
     while True:
         try:
             write_durably(path, data)

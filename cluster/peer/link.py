@@ -152,12 +152,12 @@ class PeerLink:
 
     @property
     def announced_address(self) -> PeerAddress:
-        """Where the peer was heard of last."""
+        """The peer's most recently announced address."""
         return self._announced
 
     @property
     def is_up(self) -> bool:
-        """Whether this node's stream to the peer is."""
+        """Whether this node's stream to the peer is open."""
         return self._outgoing
 
     @property
@@ -166,7 +166,7 @@ class PeerLink:
         return self._outgoing or self._is_undecided
 
     def tell(self, address: str) -> None:
-        """The peer was found to listen at `address`."""
+        """Records the peer's address, and cuts the reconnect backoff short."""
         self._announced = PeerAddress(self.replica.node, address)
         self._hurry.set()
 
@@ -188,20 +188,20 @@ class PeerLink:
             await asyncio.wait([self._task])
 
     def wake(self) -> None:
-        """`push` asked for it."""
+        """Wakes the sender when `push` asks for it; ends the stream if the queue overflowed."""
         self._wakeup.set()
         if self._overflowed and self._call is not None:
             self._call.cancel()  # also ends a write that waits for the peer to read
 
     def incoming_opened(self, announced_address: str = "") -> None:
-        """The peer's stream to us is open: it is up, so skip the backoff. `announced_address`
-        is where it says that it listens."""
+        """Notes that the peer's stream to us is open, and skips the backoff. `announced_address` is
+        where the peer says that it listens."""
         self._incoming = True
         self.tell(announced_address or self.replica.peer_address)
         self._update("")
 
     def incoming_lost(self, cause: str) -> None:
-        """The peer's stream to us ended: answers may be lost."""
+        """Notes that the peer's stream to us ended, so answers may be lost."""
         self._incoming = False
         self._update(cause)
 
@@ -277,7 +277,7 @@ class PeerLink:
         return served
 
     async def _converse(self, call: Any) -> str:
-        """Everything that is said on one stream; returns why it ended."""
+        """Does the handshake, then sends frames until the stream ends; returns why it ended."""
         try:
             if (problem := await self._open(call)) is not None:
                 return problem
@@ -404,7 +404,7 @@ class PeerLink:
         self._update(cause)
 
     async def _explain(self, call: Any) -> str:
-        """Why the call ended, logged when it is news."""
+        """Returns why the call ended, and logs the cause if it has changed."""
         code, details = await call.code(), await call.details()
         if problem := tls_problem(self._called, details or ""):
             self._note("refused", problem)
@@ -432,7 +432,7 @@ class PeerLink:
 
 @functools.lru_cache(maxsize=256)  # messages of heartbeats have few lengths
 def _head(value: int) -> bytes:
-    """What stands before a message of so many bytes: the field, and protobuf's base-128 integer."""
+    """Encodes the protobuf tag and varint length that precede a message of `value` bytes."""
     encoded = bytearray(_MESSAGES_TAG)
     while value > 0x7F:
         encoded.append(value & 0x7F | 0x80)

@@ -136,7 +136,7 @@ class PeerServer:
         snapshots: SnapshotHandler | None = None,
         verify: VerifyHandler | None = None,
     ) -> None:
-        """From now on this node belongs to a cluster and answers for Raft, packs and snapshots."""
+        """Starts answering for Raft, packs and snapshots, once this node belongs to a cluster."""
         self._service.roster = roster
         self._service.transport = transport
         self._service.packs = packs

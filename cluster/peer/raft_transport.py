@@ -228,8 +228,8 @@ class PeerTransport:
         self._on_wrong_disk(reason, detail, replica_id)
 
     def heard(self) -> dict[str, PeerAddress]:
-        """Where those listen whose streams to this node are alive, by replica id: every member that
-        runs and knows this node, whatever this node knows of them."""
+        """Returns the address of each replica with an open stream to this node. That is every
+        running member that knows this node, even if this node does not know it."""
         return {
             replica_id: link.announced_address
             for replica_id, link in self._links.items()
@@ -246,7 +246,7 @@ class PeerTransport:
         return living - self._incoming.keys()
 
     def tell(self, replica_id: str, address: str) -> None:
-        """The replica was found to listen at `address`."""
+        """Gives the replica's link an address at which the replica was found."""
         if (link := self._links.get(replica_id)) is not None:
             link.tell(address)
 
@@ -345,7 +345,7 @@ class PeerTransport:
             await context.abort(grpc.StatusCode.UNAVAILABLE, verdict.problem, trailing)
 
     async def _refuse(self, context: Context, peer: str, problem: str, wrong: str = "") -> NoReturn:
-        """`wrong`: it is the caller's disk that is refused, and why in one word."""
+        """Aborts a peer's stream, and logs it once. `wrong` is why its disk is refused, if so."""
         refusal = (peer, problem)
         if refusal not in self._refusals_logged:  # a peer tries again for ever, every two seconds
             if len(self._refusals_logged) >= _REFUSALS_LOGGED_MAX:
@@ -396,6 +396,6 @@ class PeerTransport:
             self._drop_link(replica_id)
 
     def _guest_problem(self, replica_id: str) -> str:
-        """Whether it was removed while its stream was alive. Thread-safe."""
+        """Returns why a non-member may no longer send, such as its removal, or "". Thread-safe."""
         # Of members there are too many frames to ask.
         return "" if replica_id in self._members else self._roster.replica_problem(replica_id)

@@ -131,7 +131,7 @@ class SnapshotReceiver:
         return group in self._running
 
     def progress(self, group: int) -> core_pb2.CatchUpProgress | None:
-        """How far the snapshot of the group is that is on its way; None without one."""
+        """Returns the progress of the group's incoming snapshot; None without one."""
         return self._progress.get(group)
 
     def wanted(self, group: int) -> frozenset[bytes]:
@@ -152,7 +152,7 @@ class SnapshotReceiver:
             self._running[group] = task
 
     async def _run(self, group: int) -> None:
-        """One attempt; the leader's next offer starts the next one."""
+        """Tries once to fetch and install a snapshot. The leader's next offer starts a retry."""
         started = time.perf_counter()
         outcome = "failed"
         try:
@@ -220,7 +220,7 @@ class SnapshotReceiver:
             await self.await_room(size_bytes)
 
     def _sources(self, offer: _Offer) -> list[PeerAddress]:
-        """The leader first, because it keeps its log for us."""
+        """Returns the peers to fetch from; the leader first, because it keeps its log for us."""
         others = [r for r in offer.configuration.replicas if r.replica_id != self._replica_id]
         others.sort(key=lambda r: r.replica_id != offer.leader)
         if not others or others[0].replica_id != offer.leader:
@@ -395,9 +395,8 @@ class SnapshotReceiver:
         return begun
 
     async def _check_packs(self, host: RaftHost, group: int, packs: Sequence[PackLocation]) -> None:
-        """A last look at the disk: `DurablePacks` does not see what that loses, and a switch that
-        lacks a pack can't go back. Raises Unavailable when one is gone; the next offer fetches it.
-        """
+        """Raises Unavailable if a snapshot's pack is gone from disk; the next offer fetches it.
+        `DurablePacks` does not notice lost files, and an installation cannot be undone."""
         layout, held = self._layouts[group], self._held
 
         def gone() -> list[bytes]:

@@ -82,7 +82,7 @@ class SnapshotSource:
         self.is_cramped: Callable[[], bool] = lambda: False
 
     def pinned_index(self, group: int) -> int | None:
-        """The oldest entry behind which this node's log is still needed by a puller."""
+        """Returns the index of the oldest kept snapshot, whose receiver needs the log after it."""
         self._expire(group)
         return min((copy.manifest.index for copy in self._copies[group]), default=None)
 
@@ -92,7 +92,8 @@ class SnapshotSource:
         return frozenset().union(*(copy.files for copy in self._copies[group]))
 
     async def open(self, request: peer_pb2.OpenSnapshotRequest) -> peer_pb2.SnapshotManifest:
-        """A snapshot at or behind `index_min`. Raises NotFound, StorageFull, Unavailable."""
+        """Returns the manifest of a snapshot at `index_min` or later; makes one if needed. Raises
+        NotFound, StorageFull, Unavailable."""
         group = request.group
         if group not in self._stores:
             raise NotFound(f"group {group} is not on this node")
@@ -177,8 +178,8 @@ class SnapshotSource:
         request: peer_pb2.ReadSnapshotRequest,
         write: Callable[[peer_pb2.ReadSnapshotResponse], Awaitable[None]],
     ) -> None:
-        """Sends a copy's database from an offset on; nothing behind its end, which tells that the
-        puller is still there. Raises NotFound."""
+        """Streams a snapshot's database from an offset. A read at its end sends nothing, and serves
+        as the receiver's keepalive. Raises NotFound."""
         copy = next(
             (
                 copy

@@ -140,7 +140,7 @@ class StagedSnapshot:
 
     @contextlib.contextmanager
     def _reading(self) -> Iterator[sqlite3.Connection]:
-        """A reader of what came, once it is known to be a state that this program knows.
+        """Opens the received database. Raises InvalidArgument if this program cannot use it.
 
         A newer one stays staged, so that it is not fetched again and again while it waits for the
         newer program. Once in force it would keep this node from starting.

@@ -68,16 +68,17 @@ class Stores(Protocol):
         """Gives an empty place a tier's id, and returns the id. A repeat returns the same."""
 
     def store(self, files: Sequence[Unstored], cluster_id: str) -> list[bytes]:
-        """Rules S2 and S3. Returns the stored names; it raises only if it could store none."""
+        """Uploads files to the tier and the archive (rules S2, S3), and returns the stored names.
+        Raises only if it could store none."""
 
     def check(self, tier_id: bytes, cluster_id: str) -> None:
-        """Rule S4."""
+        """Checks the tier's id and keys, and registers this cluster there (rule S4)."""
 
     def note_position(self, cluster_id: str, tier: Tier) -> None:
-        """Rule D5."""
+        """Records the cluster's epoch and number of stored files in the tier (rule D5)."""
 
     def has_copy(self, file: log_pb2.PackAddition, *, read: bool) -> bool:
-        """Rule E4."""
+        """Whether the tier has an unmarked copy; with `read`, also checks its bytes (rule E4)."""
 
     def heal(self, file: log_pb2.PackAddition, paths: Sequence[Path]) -> bool:
         """Gives the tier a sound copy. False: the paths do not have the file either."""
@@ -86,7 +87,7 @@ class Stores(Protocol):
         """Writes the checked file without a sync, and its derived files beside it."""
 
     def download_backup(self, file: log_pb2.PackAddition, targets: Sequence[Path]) -> None:
-        """The same from the archive."""
+        """Like `download`, but reads from the archive."""
 
 
 class Leases:
@@ -122,7 +123,7 @@ class Leases:
         return new
 
     def is_valid(self, unit: Unit, generation: int) -> bool:
-        """A snapshot brings packs without their files, so a lease holds for one generation."""
+        """Whether a lease is unexpired and of this generation: a snapshot adds evicted packs."""
         end, granted_in = self._ends.get(unit, (0.0, 0))
         return end > time.monotonic() and granted_in == generation
 
@@ -130,13 +131,13 @@ class Leases:
         return unit in self._pins or self._ends.get(unit, (0.0, 0))[0] > time.monotonic()
 
     def end(self, unit: Unit, asked_at: float) -> None:
-        """Spares a lease that came after the wish to end it: a new request counts on that one."""
+        """Ends a lease, unless it was granted after `asked_at`: a new request relies on that."""
         if self._granted_at.get(unit, asked_at) <= asked_at:
             self._ends.pop(unit, None)
 
     @contextlib.contextmanager
     def pinned(self, units: Iterable[Unit]) -> Iterator[None]:
-        """A lease for as long as the block takes."""
+        """Protects the units from eviction during the block."""
         pins = collections.Counter(units)
         self._pins.update(pins)
         try:
@@ -182,7 +183,7 @@ class CachedDisk:
         return self._disk.stores[self.group].generation
 
     def sync_state(self) -> None:
-        """Blocks. The caller holds the group's lock."""
+        """Makes the group's state durable. Blocks; the caller holds the group's lock."""
         self._disk.stores[self.group].sync()
 
     async def read(self, function: Callable[[sqlite3.Connection], T]) -> T:

@@ -140,7 +140,7 @@ class Check:
                 self._lost[file.digest] = holders
 
     def _heal(self, file: _File, holder: str, loaded: set[str | bytes]) -> bool:
-        """From this disk, a marked copy, the archive, or a peer's disk."""
+        """Tries to repair the tier's copy from this disk, a marked copy, the archive or a peer."""
         tier, blob = self._stores.tier, Blob.of_pack(file)
         on_disk, failure = places(self._layout, holder, file), None
         with for_everybody():

@@ -71,7 +71,7 @@ class Evictor:
         self._listing_s = 0.0
 
     async def run(self) -> None:
-        """Runs for ever."""
+        """Evicts files whenever the disk is short of room, for ever."""
         disk = self._disk
         # The edge may count on leases of the core before this one.
         patient_until = time.monotonic() + LEASE_S
@@ -121,7 +121,7 @@ class Evictor:
         return answer
 
     async def _round(self, lacking_bytes: int) -> bool:
-        """Returns whether another round may free more."""
+        """Sweeps, or evicts one batch. Returns whether another round may free more."""
         disk, now = self._disk, time.monotonic()
         if not await disk.read(tier_of):
             return False
@@ -190,7 +190,7 @@ class Evictor:
     # ---- the rules
 
     async def _evict(self, units: Mapping[Unit, _Sizes]) -> tuple[int, str]:
-        """Returns the evicted bytes, and why a file stayed."""
+        """Evicts the units' files where that is safe. Returns the bytes, and why a file stayed."""
         disk, why = self._disk, ""
         owners = {name: unit for unit, sizes in units.items() for name in sizes}
         names = set(owners)
@@ -233,7 +233,7 @@ class Evictor:
     async def _seen_in_the_tier(
         self, files: Sequence[log_pb2.PackAddition], owners: Mapping[bytes, Unit]
     ) -> set[bytes]:
-        """Rule E4. A file that the tier has lost or damaged is uploaded again."""
+        """Returns the files that are sound in the tier (rule E4); uploads bad ones again first."""
         disk, stores = self._disk, self._disk.stores
         if (tier := await disk.read(tier_of)) is None:
             raise Unavailable("the tier is not enabled")
@@ -265,7 +265,7 @@ class Evictor:
     def _unlink(
         self, units: Mapping[Unit, _Sizes], names: set[bytes], inodes: Mapping[Path, int]
     ) -> int:
-        """Spares a file that has come again since it was dropped from `DurablePacks`."""
+        """Deletes the files, unless they are back in `DurablePacks`; returns the freed bytes."""
         disk, total = self._disk, 0
         for unit, sizes in units.items():
             with disk.between_batches(unit) if isinstance(unit, str) else contextlib.nullcontext():

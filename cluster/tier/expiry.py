@@ -65,9 +65,10 @@ class Expiry:
         self._silent: set[str] = set()  # for whom a roll call has passed
 
     def plan(self, rows: Iterable[tuple[bytes, bool]]) -> Unneeded:
-        """Changes nothing. `rows` are the cluster's files, each with whether it is needed.
+        """Lists the tier's unneeded files; changes nothing.
 
-        The rows are read after the listing, so a copy that is being written has its row.
+        `rows` are the cluster's files, each with whether it is needed. They are read after the
+        listing, so a copy that is being written has its row.
         """
         self._refuse_company()  # marks alone would stop another cluster's evictions
         files: dict[bytes, dict[str, list[Listed]]] = {}
@@ -88,7 +89,7 @@ class Expiry:
         return Unneeded(files, [*old, *(one.name for one in left if one.modified_ms < before_ms)])
 
     def run(self, plan: Unneeded, release: Release) -> list[bytes]:
-        """Returns the deleted files. The cluster has come to need the others since the plan."""
+        """Deletes the planned files that the cluster still does not need, and returns them."""
         store, names, deleted = self._store, sorted(plan.files), []
         if names:
             self.refuse_running()
@@ -124,7 +125,7 @@ class Expiry:
             )
 
     def forget(self, other: str, release: Release, *, is_forced: bool = False) -> None:
-        """A forgotten cluster deletes nothing, even if it starts and registers again."""
+        """Unregisters another cluster. It then deletes nothing, even if it registers again."""
         store, is_twin = self._store, other == copy_of(self._cluster_id)
         self.check_forgettable(other, is_forced=is_forced)
         self.refuse_running(other)
@@ -155,7 +156,8 @@ class Expiry:
         self._silent.add(other)
 
     def _is_behind(self) -> bool:
-        """Rule D5. The store is read first, because the cluster may go on meanwhile."""
+        """Whether the tier records a later position than this cluster's (rule D5). Reads the store
+        first, because the cluster may advance meanwhile."""
         if not (recorded := self._store.positions(self._cluster_id)):
             return False
         if not (own := self._own.position()).epoch:
@@ -182,7 +184,7 @@ class Expiry:
             )
 
     def _others(self) -> list[str]:
-        """Raises Rejected if this cluster has no say in the tier."""
+        """Lists the tier's other clusters. Raises Rejected if ours is forgotten or unregistered."""
         clusters, own = self._store.clusters(), self._cluster_id
         if self._store.is_marked(f"{CLUSTERS}/{own}"):
             raise Rejected(

@@ -204,7 +204,7 @@ class Loader:
         )
 
     async def _load(self, load: _Load) -> None:
-        """The caller has pinned the units."""
+        """Loads the files that this disk lacks, in parallel. The caller has pinned the units."""
         disk, began = self._disk, time.monotonic()
         files = await self._lacking(load)
         if not files:

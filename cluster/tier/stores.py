@@ -129,7 +129,7 @@ class TierAndArchive:
             self._check_keys()
 
     def _check_keys(self) -> None:
-        """A key that only this process still has would be gone after the next start."""
+        """Raises StoreFails if the key file lacks a key in use, which a restart would lose."""
         if (key_file := self._tier_section.key_file) is not None:
             present = Sealer(read_keys(key_file))
             if not all(present.has_keys_of(store.sealer) for store in (self.tier, self._tier)):
@@ -179,7 +179,7 @@ def position_of(tier: Tier) -> Position:
 
 
 def require_timeline(archive: Archive) -> None:
-    """Raises ArchiveUnusable for an empty mount, which has lost nothing."""
+    """Raises ArchiveUnusable without a timeline: an empty mount does not prove a file lost."""
     if not timeline_numbers(archive):
         raise ArchiveUnusable("there is no archive at backup.url")
 
@@ -192,7 +192,7 @@ def _download(store: Archive, file: log_pb2.PackAddition, targets: Sequence[Path
 
 
 def _is_written_by(archive: Archive, cluster_id: str) -> bool:
-    """False for an empty mount, another cluster's archive, and a superseded cluster."""
+    """Whether the archive has a timeline, and the newest belongs to this cluster."""
     numbers = timeline_numbers(archive)
     return bool(numbers) and owner_of(archive, numbers[-1]) == cluster_id
 

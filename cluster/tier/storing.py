@@ -88,12 +88,12 @@ class Storer:
         self._disk, self._cluster_id = disk, cluster_id
 
     async def claim(self) -> log_pb2.EnableTier:
-        """Raises StoreFails."""
+        """Claims the store, and returns the command that enables the tier. Raises StoreFails."""
         tier_id = await self._disk.store_threads.read(self._disk.stores.claim, self._cluster_id)
         return log_pb2.EnableTier(tier_id=tier_id)
 
     async def store(self, repository_id: str) -> log_pb2.Stored:
-        """The next batch of a repository. Raises StoreFails."""
+        """Uploads a repository's next batch; returns the command to propose. Raises StoreFails."""
         disk = self._disk
         batch = await disk.read(lambda state: next_batch(state, backlog_of(state, repository_id)))
         deadline = time.monotonic() + _CLAIM_WAIT_S

@@ -28,7 +28,7 @@ class TierState:
 
     @contextlib.contextmanager
     def noting_failure(self) -> Iterator[None]:
-        """Health shows a store's failure in the block; the uploader may meet it only in an hour."""
+        """Records a StoreFails in the block for health; the uploader may see it only in an hour."""
         try:
             yield
         except StoreFails as failure:
@@ -41,7 +41,8 @@ class TierState:
         self._called_at = time.monotonic()
 
     def note_failed_load(self, answer: core_pb2.LoadResponse) -> None:
-        """The archiver reports a loss, because it also sees the loss end."""
+        """Records a failed load. Lost files become suspects, which the archiver reports, because it
+        also sees when they are back."""
         status, now_ms = self._status, time.time_ns() // 1_000_000
         if not answer.lost_names:
             status.load_problem, status.load_failed_ms = answer.problem, now_ms

@@ -81,7 +81,8 @@ class TierTasks:
             time.sleep(_TICK_S)
 
     def tick(self) -> None:
-        """An idle node answers one call for it, and no thread reads the state."""
+        """Refreshes this node's role, wakes the threads, and reports to the core if due. On an idle
+        node this costs one call, and no thread reads the state."""
         self.threads.attempt("tier look", self._look)
         self.threads.wake()
         report = self.report()
@@ -104,7 +105,7 @@ class TierTasks:
         self._role = tier and _Role(tier, status.cluster_id, own.term * (own.role == "leader"))
 
     def answer(self) -> bool:
-        """Rule D6, also on a node that has no majority or no word from the archive."""
+        """Answers roll calls (rule D6), even without a majority or an answer from the archive."""
         if (cluster_id := self._answers_for) and time.monotonic() >= self._answer_due_at:
             with for_everybody():
                 self._responder.answer(self._stores.tier, cluster_id)
@@ -112,7 +113,8 @@ class TierTasks:
         return False
 
     def reach(self) -> bool:
-        """Rule S4 on every node: it registers a new cluster, and shows a wrong URL or key early."""
+        """Checks the tier's id and registers the cluster (rule S4). Every node does, so that a
+        wrong URL or key shows early."""
         if (role := self._role) and time.monotonic() >= self._id_due_at:
             try:
                 self._stores.check(role.tier.tier_id, role.cluster_id)
@@ -125,7 +127,7 @@ class TierTasks:
         return False
 
     def _compare_positions(self, role: _Role) -> None:
-        """Rule D5. A later position than the cluster's own is that of another with the same id."""
+        """Records this cluster's position; a later one reveals a copy with its id (rule D5)."""
         store, group, twin = self._stores.tier, self._layout.group, copy_of(role.cluster_id)
         with for_everybody():
             later = store.positions(role.cluster_id, after=position_of(role.tier))
@@ -155,7 +157,9 @@ class TierTasks:
         return self._uploader.step(role.cluster_id, self._lowest_limit)
 
     def check(self) -> bool:
-        """Each day, and in each new term or epoch: a recovery or an expiry may have left gaps."""
+        """Does one step of the leader's check of the tier; returns whether more is left. A check
+        starts each day, and in each new term or epoch: a recovery or an expiry may have left gaps.
+        """
         if role := self._role:
             self._follow_losses(role)
         else:
@@ -179,7 +183,7 @@ class TierTasks:
         return Check(self._node, self._stores, self._layout, role.tier, role.cluster_id, self._lost)
 
     def _follow_losses(self, role: _Role) -> None:
-        """On every node: examines at once the files that a load missed, and later the lost ones."""
+        """Checks the files that a load missed, and the lost ones after a pause, on every node."""
         lost, suspects, began = self._lost, set(self._heard.suspects.items()), time.monotonic()
         new = {bytes.fromhex(name) for name, _ in suspects - self._examined} - lost.keys()
         if shown := list(itertools.islice(lost, _LOST_MAX)):
@@ -221,7 +225,7 @@ class TierTasks:
 
 
 def _index_and_tier(state: sqlite3.Connection) -> tuple[int, Tier | None]:
-    """The index comes first, so that the tier is no older."""
+    """Reads the applied index and then the tier's record, so that the record is no older."""
     return load_position(state).applied_index, tier_of(state)
 
 

@@ -64,7 +64,8 @@ class Uploader:
         return True
 
     def _tell(self) -> None:
-        """After an expiry's Release the command is refused, and the files stay in the backlog."""
+        """Proposes the pending `Stored` command. After an expiry's Release it is refused, and the
+        files stay in the backlog."""
         if self._untold is not None:
             failpoint("tier.store.before_command")
             result = self._node.propose(self._layout.group, log_pb2.Command(stored=self._untold))
@@ -96,7 +97,7 @@ class Uploader:
 
 
 def _due(state: sqlite3.Connection, *, is_urgent: bool) -> Iterator[log_pb2.PackAddition]:
-    """The oldest first. It reads one row while the backlog waits for its hour."""
+    """Yields the backlog's files that are due, oldest first. Reads one row if none is due."""
     # A quiet log's time stands still.
     now_ms = max(load_position(state).log_time_ms, time.time_ns() // 1_000_000)
     page = backlog_after(state, limit=1)

@@ -44,8 +44,8 @@ class Hole(NamedTuple):
 
 
 def segment_digest(segment: archive_pb2.Segment) -> bytes:
-    """Covers the entries, which name their packs by digest. So a purge can take the bytes of a pack
-    out of a segment without breaking the chain."""
+    """Hashes a segment's entries, chained to the previous digest. Entries name their packs by
+    digest, so a purge can take a pack's bytes out of a segment without breaking the chain."""
     digest = hashlib.sha256(b"%d %d" % (segment.first_index, segment.last_index))
     for entry in segment.entries:
         head = b"\n%d %d %s %d " % (entry.term, entry.time_ms, entry.kind.encode(), len(entry.data))
@@ -70,7 +70,7 @@ class ArchivedLog:
 
     @property
     def cut_name(self) -> str:
-        """This object says that the log's beginning has expired, even if segments of it remain."""
+        """Names the marker that the log's beginning has expired, even if segments of it remain."""
         return f"{self.folder}/cut"
 
     def segment_name(self, first_index: int) -> str:
@@ -86,11 +86,11 @@ class ArchivedLog:
         return f"{self.folder}/floors/{stamp}"
 
     def segment(self, first_index: int) -> archive_pb2.Segment | None:
-        """Raises ArchiveDamaged."""
+        """Reads the segment that begins at this index; None if absent. Raises ArchiveDamaged."""
         return self.archive.record(self.segment_name(first_index), archive_pb2.Segment)
 
     def base(self, stamp: Stamp) -> archive_pb2.Base:
-        """Raises ArchiveDamaged."""
+        """Reads a base's record. Raises ArchiveDamaged, also if it is missing."""
         base = self.archive.record(self.base_name(stamp), archive_pb2.Base)
         if base is None:
             raise ArchiveDamaged(f"{self.base_name(stamp)} is missing")
@@ -110,15 +110,15 @@ class ArchivedLog:
                 yield from sorted(int(name) for name in names if name.isdecimal())
 
     def bases(self) -> list[Stamp]:
-        """Oldest first."""
+        """Lists the log's bases, oldest first."""
         return self._stamps("bases", 0)
 
     def receipts(self, from_index: int = 0) -> list[Stamp]:
-        """Oldest first. They show how far the log went, even if its last segments are gone."""
+        """Lists the receipts, oldest first. They show the log's end even if segments are lost."""
         return self._stamps("receipts", from_index)
 
     def floors(self) -> list[Stamp]:
-        """The last is the oldest base that an expiry left. It reveals the loss of that base."""
+        """Lists the notes of which base an expiry left as the oldest; the last reveals its loss."""
         return self._stamps("floors", 0)
 
     def _stamps(self, kind: str, from_index: int) -> list[Stamp]:

@@ -125,7 +125,7 @@ def write_base(
 
 
 def _known(log: ArchivedLog, path: Path, base: archive_pb2.Base) -> Catalog:
-    """The newest catalog with the segments since. Also sets `base.segment`.
+    """Fetches the newest catalog, and adds the later segments' packs. Also sets `base.segment`.
 
     The first base of a timeline starts from the timeline before, which has nearly all its packs.
     """

@@ -60,7 +60,7 @@ class Blob:
         return sum(size for _, size in self.files)
 
     def copy_names(self) -> Iterator[str]:
-        """The names that its copies get, without end. A mark names a copy."""
+        """Yields the names of the blob's copies 0, 1, 2 and so on. A mark applies to one copy."""
         return (f"{self.name}.{number}" for number in itertools.count())
 
     def current_copy(self, marks: Container[str]) -> str:
@@ -71,7 +71,7 @@ class Blob:
         return [f"{copy}.{number}" for number in range(-(-self.size_bytes // PIECE_BYTES))]
 
     def derived_piece(self, copy: str) -> str:
-        """The piece behind the others. Only a large pack has it, and no copy needs it."""
+        """Names a copy's optional last piece, which holds the derived files of a large pack."""
         return f"{copy}.{len(self.pieces(copy))}"
 
 

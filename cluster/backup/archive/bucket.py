@@ -254,8 +254,8 @@ class Bucket:
             fsync_dir(root / parent)
 
     def _send(self, name: str, data: bytes, mode: Any) -> None:
-        """An upload shows no progress, so it must end within the timeout. After a timeout, large
-        objects get more time and go one by one, until one shows that the link is fast again."""
+        """Uploads an object. An upload shows no progress, so it must end within the timeout. After
+        a timeout, large objects get more time and go one by one, until the link is fast again."""
         put = functools.partial(obstore.put, path=name, file=data, mode=mode, use_multipart=False)
         is_large, started = len(data) >= _LARGE_BYTES, time.monotonic()
         if not (is_large and self._is_link_slow):
@@ -358,7 +358,7 @@ class SharedFolder:
             )
 
     def _owner_of_new_files(self) -> int | None:
-        """A file server may map all users to one."""
+        """Returns the uid that new files get, or None. A file server may map all users to one."""
         try:
             with tempfile.TemporaryFile(dir=self.root) as file:
                 return os.fstat(file.fileno()).st_uid

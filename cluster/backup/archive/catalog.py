@@ -67,7 +67,7 @@ class Catalog:
                 self.add(Source(archived.pack, timeline, segment.first_index))
 
     def add(self, source: Source) -> None:
-        """The newest source of a pack counts."""
+        """Records where the archive holds a pack, replacing any earlier source."""
         pack = log_pb2.PackAddition()
         pack.CopyFrom(source.pack)
         pack.encoding, pack.pack, pack.index = log_pb2.PACK_ENCODING_FILE, b"", b""
@@ -77,7 +77,7 @@ class Catalog:
         )
 
     def add_merge(self, digest: bytes, parts: Sequence[bytes]) -> None:
-        """Takes only a new pack with known parts, so no pack can be a part of itself."""
+        """Records a new merged pack if its parts are known, so no pack can be a part of itself."""
         if not self._knows(digest) and all(map(self._knows, parts)):
             self._connection.execute("INSERT INTO merges VALUES (?, ?)", (digest, b"".join(parts)))
 

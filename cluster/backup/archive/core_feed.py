@@ -139,7 +139,7 @@ class ArchiveFeed:
         return 0 if progress.writes_base else max(progress.index, gap_index)
 
     def wish(self, wish: archiver_pb2.BackupWish) -> None:
-        """Passes a caller's wish on to the archiver."""
+        """Passes a caller's backup request on to the archiver."""
         if wish.id not in self._wishes:
             self._news.set()
         self._wishes[wish.id] = wish, time.monotonic() + _WISH_LIFE_S
@@ -161,7 +161,7 @@ class ArchiveFeed:
     # ---- the archiver's calls
 
     async def wait(self, timeout_s: float) -> archiver_pb2.CoreBackup:
-        """Answers early when a new wish arrives."""
+        """Returns the backup's status after `timeout_s`, or as soon as a new request arrives."""
         self._called_at = time.monotonic()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
@@ -184,7 +184,7 @@ class ArchiveFeed:
     async def read(
         self, request: archiver_pb2.ReadAppliedRequest
     ) -> archiver_pb2.ReadAppliedResponse:
-        """Reads in small errands, so that the Raft thread has its turns in between."""
+        """Reads applied entries for one segment, in small steps that do not hold up Raft."""
         answer, size_bytes = archiver_pb2.ReadAppliedResponse(), 0
         start = request.first_index
         while start <= request.last_index and size_bytes < _SEGMENT_BYTES:

@@ -40,7 +40,7 @@ class Moment:
 
     @classmethod
     def at(cls, time: datetime) -> Moment:
-        """Rounds down, so that no later entry is included."""
+        """Converts a time to a moment. Rounds down, so that no later entry is included."""
         return cls((time - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1))
 
     def includes(self, index: int, time_ms: int) -> bool:
@@ -111,7 +111,8 @@ def _first_ms(log: ArchivedLog) -> int:
 
 
 def refuse_too_old(archive: Archive, timeline: int, moment: Moment) -> None:
-    """Raises NotFound. A log that begins at its first entry would give an empty state instead."""
+    """Raises NotFound for a moment before the archive's oldest. Otherwise a log that begins at its
+    first entry would give an empty state."""
     oldest = oldest_moment(archive, timeline) if moment.time_ms != _NEVER else None
     if oldest and moment.time_ms < oldest[1]:
         when = time_text(oldest[1])

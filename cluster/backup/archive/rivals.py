@@ -27,13 +27,13 @@ class OtherHistory(ArchiveUnusable):
 
 
 def leave_sign(archive: Archive) -> None:
-    """Creates at most one object in five minutes."""
+    """Records that two clusters with one id use the archive, at most once in five minutes."""
     if not archive.bucket.exists(name := f"{_RIVALS}/{now_ms() // _SIGN_INTERVAL_MS}"):
         archive.create(name)
 
 
 def refuse_rivals(archive: Archive) -> list[str]:
-    """Raises ArchiveUnusable for a recent sign. Returns the names of the others."""
+    """Raises ArchiveUnusable if a rival cluster was noted recently. Returns older notes' names."""
     signs = list(archive.bucket.listing(_RIVALS))
     if any(one.modified_ms > now_ms() - _SIGN_VALID_MS for one in signs):
         raise ArchiveUnusable(
@@ -46,7 +46,7 @@ def refuse_rivals(archive: Archive) -> list[str]:
 
 
 def watch_for_rivals(archive: Archive) -> None:
-    """`refuse_rivals` until a rival has had the time to notice the archive's last entry."""
+    """Repeats `refuse_rivals` until a rival has had time to notice the archive's last entry."""
     deadline = time.monotonic() + NOTICE_S
     while time.monotonic() < deadline:
         time.sleep(1)

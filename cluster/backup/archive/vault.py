@@ -51,7 +51,7 @@ class Archive:
         return cls(bucket, Sealer(read_keys(key_file) if key_file else ()))
 
     def create(self, name: str, body: bytes = b"", *, compress: bool = True) -> bool:
-        """Returns False if the name is taken."""
+        """Seals and writes a new object. Returns False if the name is taken."""
         sealed = self.sealer.seal(name, body, compress=compress)
         created = self.bucket.create(name, sealed)
         with self._counting:
@@ -59,7 +59,7 @@ class Archive:
         return created
 
     def read(self, name: str) -> bytes | None:
-        """None if the object does not exist."""
+        """Returns an object's unsealed body; None if it does not exist."""
         body = self.view(name)
         return None if body is None else bytes(body)
 
@@ -69,7 +69,7 @@ class Archive:
         return None if stored is None else self.sealer.open(name, stored)
 
     def record(self, name: str, kind: type[M]) -> M | None:
-        """None if the object does not exist."""
+        """Reads an object as a protobuf message; None if it does not exist."""
         body = self.read(name)
         try:
             return None if body is None else kind.FromString(body)
@@ -77,7 +77,7 @@ class Archive:
             raise ArchiveDamaged(f"{name} is damaged: {error}") from error
 
     def objects(self) -> Iterator[Listed]:
-        """Leaves foreign folders alone, such as the unreadable `lost+found` of a volume."""
+        """Lists the archive's objects. Skips foreign folders, such as an unreadable lost+found."""
         for folder in (*_FOLDERS, INCOMING):
             yield from self.bucket.listing(folder)
 

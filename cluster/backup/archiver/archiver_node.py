@@ -57,7 +57,7 @@ class OwnNode:
         self._scratch = data_dir / "backup-bases"
 
     def wait(self, timeout_s: float) -> archiver_pb2.CoreBackup:
-        """What the core knows, after `timeout_s` or a new wish."""
+        """Returns the core's backup status after `timeout_s`, or sooner for a new request."""
         request = archiver_pb2.AwaitBackupRequest(timeout_ms=int(timeout_s * 1000))
         return _call(self._stub.AwaitBackup, request)
 
@@ -134,7 +134,8 @@ class OwnNode:
             shutil.rmtree(folder)
 
     def copy_state(self, group: int, target: Path) -> int:
-        """Returns the copy's index. Raises StorageFull rather than use the disk's reserve."""
+        """Copies the group's state to `target`, and returns the copy's applied index. Raises
+        StorageFull rather than use the disk's reserve."""
 
         def copy(state: sqlite3.Connection) -> None:
             query = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"

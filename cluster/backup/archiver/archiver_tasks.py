@@ -143,7 +143,7 @@ class Archiver:
                 leave_sign(self.archive())
 
     def _check_shared(self, group: int, base_name: str) -> None:
-        """A follower reads the leader's base: that proves its folder, credentials and key."""
+        """Reads the leader's base, to prove this follower's folder, credentials and key."""
         archive = self.archive()
         seen, seen_at = self._shared.get(group, ("", -math.inf))
         if not base_name or (
@@ -169,7 +169,7 @@ class Archiver:
     # ---- failures and reports
 
     def _urges(self) -> set[object]:
-        """What ends the pause after a failure when it is new."""
+        """Returns the events that cancel the backoff when new: terms, peers' bases and requests."""
         groups = self.view.groups.items()
         return {
             *((number, one.leading_term) for number, one in groups),
@@ -240,7 +240,8 @@ class Surveyor:
         self._pause_s = 0.0
 
     def look(self, wishes: Sequence[archiver_pb2.BackupWish]) -> archiver_pb2.ArchiveSurvey:
-        """Asks the store only for a new wish, or when the last answer is old."""
+        """Returns the archive's size, oldest moment and last verification. Asks the store only for
+        a new request, or when the last answer is old."""
         now, last = time.monotonic(), self._survey
         is_asked = not {wish.id for wish in wishes}.issubset(last.granted)
         if not is_asked and now - self._looked_at < _INTERVAL_S:

@@ -103,7 +103,7 @@ class LedGroup:
         self._upload.step(self.view.applied_index, interval_s)
 
     def keep_restorable(self, wishes: Sequence[archiver_pb2.BackupWish]) -> None:
-        """Checks the archive and writes a base, if either is due. Then grants the wishes."""
+        """Checks the archive and writes a base, if due. Then marks the backup requests as done."""
         if self._lost_stored:
             self._node.read(self._log.group, self._forget_unneeded)
         waiting = [wish for wish in wishes if wish.archive and wish.id not in self._granted]
@@ -149,7 +149,8 @@ class LedGroup:
         self._lost = {key: files for key, files in self._lost.items() if key[1] not in gone}
 
     def _load_lost(self) -> None:
-        """A peer may have a stored file. If none has, the load makes the tier report the loss."""
+        """Asks the core to load the stored files that the archive lacks. A peer may have them; if
+        none has, the load makes the tier report the loss."""
         group, known = self._log.group, self._lost_stored
         holders = {digest: holder for holder, digest in self._lost if self._open_tier}
         stored = self._node.read(group, lambda state: stored_among(state, holders))

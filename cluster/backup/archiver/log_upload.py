@@ -70,7 +70,7 @@ class LogUpload:
         self._round_at = now
 
     def _look_for_rival(self) -> None:
-        """A quiet cluster appends nothing, and so would not notice that another has."""
+        """Checks if another cluster wrote the next segment, which an idle cluster would miss."""
         with self._lock:
             if self.log.archive.bucket.exists(self.log.segment_name(self.index + 1)):
                 self._chain = None
@@ -95,7 +95,8 @@ class LogUpload:
             self._receipt_at, self._receipt_index = time.monotonic(), stamp.log_index
 
     def archive_up_to(self, index: int) -> None:
-        """`index` is applied. Raises ArchiveUnusable if the archive has another history."""
+        """Archives the log up to the applied entry `index`. Raises ArchiveUnusable if the archive
+        has another history."""
         with self._lock:
             self._note_purges()
             with self._open_chain() as chain:
@@ -154,7 +155,8 @@ class LogUpload:
         self._compare_end(chain)
 
     def _compare_end(self, chain: Chain) -> None:
-        """Disks that were all restored from copies repeat indexes and terms, but not times."""
+        """Checks that the archive's last entry is this cluster's, by term and time. Disks that were
+        all restored from copies repeat indexes and terms, but not times."""
         index = chain.last_index
         self._refuse_ahead(index)
         own = self._node.entries(self.log.group, index, index) if chain.last_entry else None
@@ -178,8 +180,8 @@ class LogUpload:
         )
 
     def _note_purges(self) -> None:
-        """A note binds every restore. So it first makes sure that no cluster from copies of the
-        disks has continued the archive's log."""
+        """Records new purges in the archive. Every restore obeys these notes, so it first checks
+        that no cluster from copies of the disks has continued the archive's log."""
         purged = self._node.read(self.log.group, purged_repositories)
         if unnoted := [one for one in purged if one not in self._purged]:
             self._chain = None

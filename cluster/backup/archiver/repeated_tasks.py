@@ -40,8 +40,8 @@ class RepeatedTasks:
         urges: Callable[[], Set[object]] = frozenset,
         after_step: Callable[[], None] = lambda: None,
     ) -> None:
-        """A new member of `urges()` ends the pause after a failure. `problem_of` gets the error,
-        and the urges from before the step."""
+        """A new event in `urges()` cancels the backoff after a failure. `problem_of` gets the
+        error, and the events from before the step."""
         self._subject, self._problem_of, self._retry_s_max = subject, problem_of, retry_s_max
         self._urges, self._after_step = urges, after_step
         self._problems: dict[str, ArchiverProblem] = {}

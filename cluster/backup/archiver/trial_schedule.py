@@ -38,7 +38,7 @@ class TrialProcess:
         self._clear()  # after a kill
 
     def run(self) -> None:
-        """Blocks. Raises NoVerdict."""
+        """Runs a trial restore in a child process. Blocks; raises NoVerdict."""
         module = "quorepo.rpc.node.trial_main"
         try:
             ended = subprocess.run(
@@ -69,7 +69,8 @@ class TrialSchedule:
         self._failure, self._retry_at = "", 0.0
 
     def step(self, archive: Archive) -> None:
-        """Raises NoVerdict from a trial without a verdict until some trial has a verdict."""
+        """Runs a trial if one is due. After one without a verdict, raises NoVerdict until a trial
+        has a verdict."""
         if self._interval_s and self._clock() >= self._look_at:
             self._look(archive)
         if self._failure:
@@ -94,6 +95,6 @@ class TrialSchedule:
 
 
 def _has_bases(archive: Archive) -> bool:
-    """Until then the backup is behind, and health says so."""
+    """Whether each log of the newest timeline has a base. Until then health reports a lag."""
     logs = [log for number in timeline_numbers(archive)[-1:] for log in logs_of(archive, number)]
     return bool(logs) and all(log.bases() for log in logs)

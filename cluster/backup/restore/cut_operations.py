@@ -41,7 +41,8 @@ class _Import(NamedTuple):
 
 
 def mend_cut_operations(draft: Draft, later: Connection | None = None) -> list[Mended]:
-    """`later` is a newer state of the directory, which may know the path of a new repository."""
+    """Repairs the operations that are half done at the restored moment. `later` is a newer state of
+    the directory, which may know the path of a new repository."""
     return list(_Mender(draft, later).run())
 
 

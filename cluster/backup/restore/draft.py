@@ -61,7 +61,8 @@ class Draft:
             raise Rejected(f"group {group} refuses {kind}: {result.rejection.message}")
 
     def begin_timeline(self, number: int, cause: str, former_cluster_id: str) -> None:
-        """Log time jumps to the present. A deleted repository keeps the time that it had left."""
+        """Begins the timeline in every group, and moves log time to the present. A deleted
+        repository keeps the retention time that it had left."""
         body = log_pb2.BeginTimeline(
             number=number, cause=cause, former_cluster_id=former_cluster_id
         )

@@ -60,7 +60,7 @@ class OwnArchive:
             )
 
     def opened(self) -> Archive | None:
-        """None without a backup.url. It makes a missing folder."""
+        """Opens the archive, and creates a missing folder. Returns None without a backup.url."""
         return Archive.open(self._url, self._key_file, create=True) if self._url else None
 
     def claim(self, plan: Plan, number: int, cluster_id: str, say: Callable[[str], None]) -> None:
@@ -89,7 +89,7 @@ class OwnArchive:
 
 
 def _traces(archive: Archive) -> set[object]:
-    """Contents that no other cluster's archive has. Many URLs can lead to one archive."""
+    """Returns contents that identify an archive, because many URLs can lead to the same one."""
     traces: set[object] = set()
     for number in timeline_numbers(archive):
         traces.add(bytes(archive.bucket.get(timeline_name(number)) or b""))

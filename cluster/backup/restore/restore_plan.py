@@ -90,7 +90,7 @@ class Plan:
         self._plan_sources()
 
     def fetch_too(self, names: Collection[bytes]) -> None:
-        """These files count as stored no longer."""
+        """Plans to fetch these files from the archive, instead of relying on the tier."""
         for stored in self.stored.values():
             for name in names:
                 stored.pop(name, None)
@@ -126,7 +126,7 @@ class Plan:
 
     @property
     def known_until_ms(self) -> int | None:
-        """The archive cannot know what was pushed later. None: it goes past the moment.
+        """Returns the time after which pushes may be missing; None if the logs pass the moment.
 
         The directory does not count: it holds no pushes, and its log may have been idle for long.
         """

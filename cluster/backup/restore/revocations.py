@@ -36,7 +36,8 @@ class Narrowing(NamedTuple):
 
 
 def carry_revocations(draft: Draft, later: Connection, narrowing: Narrowing) -> list[str]:
-    """`later` is a newer scratch state of the directory, of any timeline. Returns the changes."""
+    """Applies later revocations to the restored directory, and returns their descriptions. `later`
+    is a newer scratch state of the directory, of any timeline."""
     migrate(later, RECOVERY_FORMAT)
     descriptions = []
     for text, body in _Comparison(draft.directory, later, narrowing).changes():
@@ -82,8 +83,8 @@ class _Comparison:
         yield from self._webhooks_and_mirrors()
 
     def _happened(self, *event: str) -> bool:
-        """A timeline that branched off before the moment lacks rows that nobody removed. There a
-        difference counts only if the history names its cause."""
+        """Whether `event` explains a difference in the later state. A timeline that branched off
+        before the moment lacks rows that nobody removed, so its history must name the event."""
         return self._descends or event in self._events
 
     def _lacking(self, query: str) -> list[Any]:
@@ -128,7 +129,7 @@ class _Comparison:
                 yield f"{subject} has the role {role} on {path}", grant
 
     def _later_grants(self) -> defaultdict[str, dict[str, str]]:
-        """As they would be if no repository had been deleted since."""
+        """Returns the later roles by subject and scope, as if no repository had been deleted."""
         grants = _grants_in(self._own)
         if self._descends:  # the tables also know what was cut from the history
             grants = self._grants_by_tables(grants)
@@ -147,7 +148,8 @@ class _Comparison:
     def _revoked_below(
         self, subject: str, top: str, roles: Mapping[str, str], paths: Mapping[str, str]
     ) -> list[str]:
-        """The history does not name these scopes. A grant that the later state has was spared."""
+        """Infers the scopes that a "revoke below" removed, since the history does not name them. A
+        grant that the later state has was spared."""
         query = "SELECT scope FROM grants WHERE subject = ?1 UNION"
         query += " SELECT scope FROM ended_grants WHERE subject = ?1"
         spared = {scope for (scope,) in self._later.execute(query, (subject,))}
@@ -176,7 +178,7 @@ class _Comparison:
         return scope if is_folder else min(access_lookups.paths_of(self._own, scope), default="")
 
     def _bindings(self) -> _Changes:
-        """A binding that has changed since goes too, because the change may have narrowed it."""
+        """Yields removals of the bindings removed or changed since: a change may narrow one."""
         for name, _ in self._lacking("SELECT name, record FROM policies WHERE kind = 'binding'"):
             issuer = name.partition("/")[0]
             causes = (("binding set", name), ("binding remove", name), ("issuer remove", issuer))
@@ -232,8 +234,9 @@ class _Comparison:
                 yield f"the past of {self._path(scope) or scope} is closed to its readers", None
 
     def _webhooks_and_mirrors(self) -> _Changes:
-        """A replaced webhook gets its later record: its old URL or secret may have been given up.
-        A changed mirror stays, because it waits for an admin, and its refs must stay shut."""
+        """Removes the webhooks and mirrors that were removed later, and updates changed webhooks,
+        whose old URL or secret may have been given up. A changed mirror stays, because it waits for
+        an admin, and its refs must stay shut."""
         query = "SELECT kind, scope, name, record FROM policies WHERE kind IN ('webhook', 'mirror')"
         there = {row[:3]: row[3] for row in self._later.execute(query)}
         for kind, scope, name, _ in self._lacking(query):
@@ -271,7 +274,7 @@ def _grants_in(state: Connection) -> defaultdict[str, dict[str, str]]:
 
 
 def _folders_above(path: str) -> list[str]:
-    """The narrowest first."""
+    """Returns the folders that contain a path, the innermost first."""
     folders = [path[: at + 1] for at, character in enumerate(path[:-1]) if character == "/"]
     return [] if path == "/" else [*reversed(folders), "/"]
 

@@ -71,7 +71,7 @@ class TargetDisk:
 
     @contextlib.contextmanager
     def locked(self, *, create: bool) -> Iterator[None]:
-        """Raises Rejected if a node or another restore runs here."""
+        """Locks the data directory. Raises Rejected if a node or another restore runs there."""
         with contextlib.ExitStack() as stack:
             if create:
                 self.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)

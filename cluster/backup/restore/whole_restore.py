@@ -117,7 +117,7 @@ def refuse_hopeless(order: Order, report: Report) -> None:
 
 @contextlib.contextmanager
 def _after_superseding() -> Iterator[None]:
-    """From here on, a failure must not say that nothing was changed."""
+    """Turns failures into OutcomeUnknown, because the old cluster is already superseded."""
     try:
         yield
     except (QuorepoError, FatalError, OSError, sqlite3.Error) as error:
@@ -174,7 +174,7 @@ class _Run:
             return report
 
     def tier_of(self, plan: Plan) -> OwnTier | None:
-        """None if the restored cluster has no tier. Raises Rejected."""
+        """Returns the tier that the restored cluster will use, or None. Raises Rejected."""
         return self._tier if self._tier and self._tier.is_used_by(plan) else None
 
     def _scratch(self, group: int) -> GroupLayout:

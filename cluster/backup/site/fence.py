@@ -31,7 +31,7 @@ _POLL_S = 0.02
 
 
 def _boot_time_s() -> float:
-    """On Linux, the monotonic clock stands still while the machine is suspended."""
+    """Reads a clock that also runs during a suspend, which Linux's monotonic clock does not."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
@@ -98,7 +98,7 @@ class Fence:
         return None
 
     async def admit(self, timeout_s: float) -> Unavailable | None:
-        """`obstacle`, but right after a start it waits for the first answer."""
+        """Returns why no write may begin, or None. After a start, awaits the archive's answer."""
         deadline = self._clock() + timeout_s
         while self._is_starting():
             if self._clock() >= deadline:

@@ -33,7 +33,7 @@ class FenceRecord:
 
     @classmethod
     def read(cls, data_dir: Path, cluster_id: str) -> FenceRecord:
-        """Raises FatalError (EXIT_CONFIG)."""
+        """Reads this cluster's record, or a blank one. Raises FatalError (EXIT_CONFIG)."""
         try:
             stored = json.loads((data_dir / _FILE).read_bytes())
             found = cls(*(stored[field.name] for field in dataclasses.fields(cls)))

@@ -28,7 +28,8 @@ _LISTING_INTERVAL_S = 60.0
 
 
 def renewed_fence_record(archive: Archive, known: FenceRecord) -> FenceRecord:
-    """Raises ArchiveUnavailable also for an empty folder and for another cluster's archive."""
+    """Reads from the archive which timeline is this cluster's, and whether it is superseded. Raises
+    ArchiveUnavailable also for an empty folder and for another cluster's archive."""
     location, numbers = archive.bucket.url.location, timeline_numbers(archive)
     for number in reversed(numbers):
         owner = owner_of(archive, number)
@@ -72,7 +73,8 @@ class Inquiry:
         return renewed_fence_record(archive, found)
 
     def _ask_cheaply(self, archive: Archive, known: FenceRecord) -> FenceRecord:
-        """Stores charge ten times more for a listing, which only a skipped number needs."""
+        """Renews the fence record, usually by probing only for the next timeline. Stores charge ten
+        times more for a listing, which only a skipped number needs."""
         if (
             time.monotonic() < self._listed_at + _LISTING_INTERVAL_S
             and owner_of(archive, known.timeline) == known.cluster_id

@@ -174,7 +174,7 @@ class LongestLog(ScratchState):
         return {pack.digest for _, pack in needed_files(self.state)} - have
 
     def _fetch(self, catalog: Catalog, have: set[bytes], folder: Path) -> bool:
-        """Adds to `have`. Returns whether every pack came."""
+        """Fetches the packs that `have` lacks, and adds them to it. Returns whether all came."""
         assert self._log is not None
         view = Rebuilt(self._log, self.path, self.state, catalog)
         fetched = list(fetch_packs(self._log, plan_packs(view, is_held=have.__contains__), folder))

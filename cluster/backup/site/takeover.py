@@ -211,7 +211,8 @@ class Takeover:
         }
 
     def _alone(self, log: LongestLog, actor: str) -> log_pb2.Configuration:
-        """Every other replica is on record as removed, so that it is refused if it returns."""
+        """Returns a configuration of this replica alone. It lists all others as removed, so that
+        they are refused if they return."""
         before = log_pb2.Configuration.FromString(log.position.configuration or b"")
         gone = {one.replica_id for one in before.replicas}.union(before.removed_replica_ids)
         gone.update(replica_id for replica_id, _ in self._survivor.others)

@@ -62,7 +62,8 @@ class Expiry:
 def plan_expiry(
     archive: Archive, scratch: Path, *, now_ms: int, keep_ms: int, wait_ms: int = WAIT_MS
 ) -> Expiry:
-    """Changes nothing. Raises ArchiveDamaged if it cannot read what the kept moments need."""
+    """Plans what an expiry marks and deletes; changes nothing. Raises ArchiveDamaged if it cannot
+    read what the kept moments need."""
     archive.refuse_tier()
     old_signs = refuse_rivals(archive)
     planner = _Planner(archive, scratch, now_ms - keep_ms, now_ms - wait_ms)
@@ -89,7 +90,7 @@ def plan_expiry(
 
 
 def expire(archive: Archive, plan: Expiry) -> None:
-    """May be interrupted at any point."""
+    """Marks and deletes the objects that the plan names. May be interrupted at any point."""
 
     def delete(name: str) -> None:
         # Another run may have deleted it since the plan, and a writer may have made it again.
@@ -201,7 +202,7 @@ class _Planner:
         plan.records += [f"{MARKS}/{name}" for name in marked - set(map(log.base_name, old))]
 
     def _need_base(self, log: ArchivedLog, stamp: Stamp, *, is_kept: bool) -> int:
-        """Returns the base's first segment."""
+        """Records a base's files and packs as needed. Returns the base's first segment."""
         if stamp == EMPTY:
             return 1
         base, path = log.base(stamp), self._files[1]
@@ -233,7 +234,8 @@ class _Planner:
                 raise ArchiveDamaged(segment.why)
 
     def _check_packs(self, log: ArchivedLog, stamp: Stamp) -> None:
-        """If the newest base lacks a pack, an old moment may be the last that has its objects."""
+        """Raises ArchiveDamaged if the archive lacks a pack of this base, the newest. An old moment
+        may then be the last that has the pack's objects."""
         purged = self._archive.purged()
         fetch_base(log, stamp, *self._files)
         with (

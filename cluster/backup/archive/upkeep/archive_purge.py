@@ -72,7 +72,7 @@ class Purge:
 
 
 def known_repositories(archive: Archive, scratch: Path) -> Known:
-    """Raises NotFound for an empty archive."""
+    """Replays all logs to list the repositories. Raises NotFound for an empty archive."""
     archive.refuse_tier()
     refuse_rivals(archive)
     newest = timeline_at(archive)
@@ -97,7 +97,7 @@ def known_repositories(archive: Archive, scratch: Path) -> Known:
 
 
 def plan_purge(archive: Archive, repository_id: str, scratch: Path) -> Purge:
-    """Changes nothing."""
+    """Returns what a purge of the repository would remove; changes nothing."""
     with read_once(archive, scratch) as once:
         return _plan(once, repository_id)
 
@@ -129,7 +129,8 @@ def _plan(archive: ReadOnce, repository_id: str) -> Purge:
 
 
 def purge(archive: Archive, repository_id: str, scratch: Path) -> Purge:
-    """May be interrupted and repeated. The marks stay until an expiry removes them."""
+    """Removes a repository's data from the archive. May be interrupted and repeated. The marks stay
+    until an expiry removes them."""
     archive.note_purge(repository_id)
     marked: set[str] = set()
     # Until the mark, another repository's push of the same pack counts on the stored pack.

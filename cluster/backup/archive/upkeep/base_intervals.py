@@ -64,7 +64,7 @@ def logs_of(archive: Archive, timeline: int) -> list[ArchivedLog]:
 
 
 def all_logs(archive: Archive) -> list[ArchivedLog]:
-    """Oldest timeline first."""
+    """Returns the logs of all groups in all timelines, the oldest timeline first."""
     return [log for number in timeline_numbers(archive) for log in logs_of(archive, number)]
 
 

@@ -62,7 +62,7 @@ class Overview:
 
 
 def overview(archive: Archive) -> Overview:
-    """Raises NotFound for an empty archive."""
+    """Summarizes the archive's size and restorable periods. Raises NotFound if it is empty."""
     timeline_at(archive)
     marks, small = set(archive.marks()), set()
     found = Overview(marked=len(marks))

@@ -67,7 +67,7 @@ class ReadOnce(Archive):
 
 @contextlib.contextmanager
 def read_once(archive: Archive, scratch: Path) -> Iterator[ReadOnce]:
-    """An archive that already reads once keeps what it has read."""
+    """Wraps the archive in the cache `ReadOnce`, unless it is wrapped already."""
     if isinstance(archive, ReadOnce):
         yield archive
         return

@@ -94,6 +94,6 @@ def verification_times(archive: Archive) -> list[tuple[int, str]]:
 
 
 def last_verification(archive: Archive) -> tuple[int, bool]:
-    """Its Unix time in ms, or 0, and whether it passed."""
+    """Returns the last verification's Unix time in ms, or 0, and whether it passed."""
     time_ms, name = max(verification_times(archive), default=(0, ""))
     return time_ms, name.endswith("passed")

@@ -72,7 +72,7 @@ class Scope:
 def verify(
     archive: Archive, scope: Scope, scratch: Path, room: SpaceCheck = lambda size_bytes: None
 ) -> Report:
-    """Any exception means that there is no verdict, as when the store does not answer."""
+    """Runs a trial restore. Any exception, such as a store outage, means there is no verdict."""
     trial = _Trial(archive, scope, scratch, room)
     newest = logs_of(archive, trial.report.timeline)
     has_begun = any(log.bases() or log.receipts() for log in newest)
@@ -149,7 +149,8 @@ class _Trial:
         return [one for (one,) in rows if one not in self._purged]
 
     def _check_purged(self, rebuilt: Rebuilt) -> None:
-        """A cluster that a purge left out can undelete the repository, and no restore has it."""
+        """Reports live repositories that were purged from the archive. A cluster that missed the
+        purge can undelete such a repository, and no restore has it."""
         query = "SELECT repository_id FROM repositories WHERE deleted_ms IS NULL"
         # The note of a purge may reach the archive before the deletion does.
         before_ms = (rebuilt.known_until_ms or 0) - _CLOCK_SKEW_MS
@@ -176,14 +177,14 @@ class _Trial:
         self.report.repositories += not faults
 
     def _read(self, log: ArchivedLog, sources: list[Source]) -> list[str]:
-        """Returns the faults. It keeps no file, and reads none that this trial has read."""
+        """Checks the packs that this trial has not read, keeping no file. Returns all faults."""
         for batch in batches_of(one for one in sources if _key(log, one) not in self._faults):
             with self._folder() as folder:
                 self._fetch(log, batch, folder)
         return [fault for one in sources if (fault := self._faults[_key(log, one)])]
 
     def _fetch(self, log: ArchivedLog, sources: list[Source], folder: Path) -> list[str]:
-        """Returns the faults."""
+        """Downloads packs into `folder`, updates the report, and returns the faults."""
         self._room(sum(map(disk_bytes, sources)))
         faults = []
         for source, fault in fetch_packs(log, sources, folder):
@@ -218,7 +219,7 @@ class _Trial:
                 self._check_uses(log, interval)
 
     def _check_beginning(self, log: ArchivedLog, known: list[Stamp]) -> None:
-        """`starts` passes over a lost first segment."""
+        """Reports an empty log, or a lost or damaged first segment, which `starts` would skip."""
         if not known and not log.segment_indexes():  # its cluster may never have started
             self._add(Finding(f"{log.folder} is empty", False, log.timeline, 0))
         elif fault := self._fault_of(name := log.segment_name(1)):
@@ -282,8 +283,8 @@ class _Trial:
                 self.report.damaged.add(marked_as[name])
 
     def check_records(self) -> None:
-        """A restore does without the content of these objects, and nothing writes them anew. So
-        each fails only the trial that finds it first."""
+        """Reports damaged records, such as timelines and receipts. No restore needs their content
+        and nothing rewrites them, so each fails only the first trial that finds it."""
         archive = self._archive
         names = [timeline_name(number) for number in timeline_numbers(archive)]
         if self._scope.everything:
@@ -322,7 +323,7 @@ class _Trial:
                 self.report.damaged.add(copy)
 
     def _add(self, new: Finding) -> None:
-        """One finding for each fault, however many repositories and moments meet it."""
+        """Adds a finding, or merges it into an earlier finding of the same fault."""
         old = self._findings.setdefault((new.timeline, new.text), new)
         if old is new:
             self.report.findings.append(new)
