@@ -81,11 +81,21 @@ _COMMANDS = {
     ),
     "version": ("quorepo.rpc.cli.version", "Print the version, level and formats of this program."),
 }
+_HEADINGS = {
+    "Set up and run a node": ("demo", "init", "serve", "config", "certificate"),
+    "Work with repositories": ("repo", "ref", "file", "log", "diff", "merge", "lfs"),
+    "Control access": ("user", "access", "audit"),
+    "Connect other programs": ("mirror", "webhook", "api", "mcp", "transfer"),
+    "Watch and diagnose": ("status", "top", "profile", "doctor"),
+    "Manage the cluster and its data": ("cluster", "node", "backup", "restore", "tier"),
+    "Set up this command": ("context", "completion", "version"),
+}
 
 
 @click.group(
     cls=LazyGroup,
     lazy=_COMMANDS,
+    headings=_HEADINGS,
     epilog=EPILOG,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )

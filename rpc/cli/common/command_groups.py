@@ -57,10 +57,20 @@ class LazyGroup(CommandGroup):
     It holds the commands' one-line help, so listing them imports nothing.
     """
 
-    def __init__(self, *args: object, lazy: dict[str, tuple[str, str]], **kwargs: object) -> None:
-        """`lazy` maps a command's name to (module, one line of help); the function is `command`."""
+    def __init__(
+        self,
+        *args: object,
+        lazy: dict[str, tuple[str, str]],
+        headings: dict[str, tuple[str, ...]] | None = None,
+        **kwargs: object,
+    ) -> None:
+        """`lazy` maps a command's name to (module, one line of help); the function is `command`.
+
+        `headings` maps each heading of the help to the names of its commands.
+        """
         super().__init__(*args, **kwargs)  # type: ignore[arg-type]
         self._lazy = lazy
+        self._headings = headings or {"Commands": tuple(lazy)}
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(self._lazy)
@@ -73,6 +83,7 @@ class LazyGroup(CommandGroup):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        rows = [(name, text) for name, (_module, text) in self._lazy.items()]
-        with formatter.section("Commands"):
-            formatter.write_dl(rows)
+        width = max(map(len, self._lazy))  # click would align each section by itself
+        for heading, names in self._headings.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), self._lazy[name][1]) for name in names])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import stat
 import subprocess
 import sys
@@ -114,6 +115,13 @@ def test_the_verbs_of_other_tools_are_understood_and_not_listed(
     assert helped.exit_code == 0
     assert f"{meant} " in helped.stdout.replace("root", "quorepo")
     assert f"\n  {typed[-1]} " not in run(*typed[:-1], "--help").stdout
+
+
+def test_the_help_lists_every_command_under_one_heading(run: Run) -> None:
+    sections = dict(re.findall(r"^(\w.*):\n((?:  .+\n)+)", run("--help").stdout, re.MULTILINE))
+    assert "Commands" not in sections
+    listed = re.findall(r"^  (\w\S*)", "".join(sections.values()), re.MULTILINE)
+    assert sorted(listed) == sorted(root.list_commands(click.Context(root)))
 
 
 def test_the_help_names_every_exit_code(run: Run) -> None:
