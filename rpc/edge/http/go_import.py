@@ -26,7 +26,7 @@ _PARTS_MAX = 32  # looked up, each alone
 
 
 def asks_for_go_import(request: web.Request) -> bool:
-    """Whether this is the go command's question."""
+    """Returns whether this is a GET with `?go-get=1`, as the go command sends it."""
     return request.method == "GET" and request.query.get("go-get") == "1"
 
 

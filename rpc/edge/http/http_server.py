@@ -126,8 +126,11 @@ def git_application(
 
 
 def _level(request: web.Request, status: str) -> int:
-    """A push has a line of its own, and so has a refused login; every git begins with a 401.
-    A good answer to a probe, which may come every two seconds, tells nothing."""
+    """Returns the log level of a request's line.
+
+    Pushes and refused logins are logged elsewhere, every git begins with a 401, and successful
+    probes may come every two seconds, so these get DEBUG.
+    """
     if status == "200" and request.path in ("/healthz", "/readyz"):
         return logging.DEBUG
     change = request.get(RECORD)

@@ -70,8 +70,9 @@ class LfsDoor:
     async def admitted(
         self, request: web.Request, operation: Operation, action: str, *, is_change: bool = False
     ) -> AsyncIterator[tuple[str, Identity]]:
-        """The visit of a caller that may read, or for an upload write; gives path and caller.
+        """Authenticates and authorizes the caller, and yields path and caller inside a visit.
 
+        An upload needs the right to write, a download the right to read.
         `action` names the request in the audit and the record.
         Raises: what `Logins` and `Guard.authorize` raise, also in the middle of the block.
         """
@@ -127,7 +128,10 @@ def answer(body: object, status: int = 200) -> web.Response:
 
 
 def _error_answer(error: QuorepoError) -> web.Response:
-    """git-lfs repeats a batch after 429, and gives up at once after 503."""
+    """Returns the JSON response for an error.
+
+    Unavailable becomes 429, because git-lfs retries a batch after 429 but not after 503.
+    """
     message = str(error).encode("utf-8", "backslashreplace").decode()
     may_pass = isinstance(error, Unavailable)
     response = answer({"message": message}, 429 if may_pass else error.http_status)

@@ -69,7 +69,10 @@ class LfsTransfers:
     advertise: AdvertiseSection
 
     def routes(self) -> list[web.RouteDef]:
-        """An upload's link holds the size, because a proxy may send the body without a length."""
+        """Returns the routes for batches, downloads and uploads.
+
+        An upload's link holds the size, because a proxy may send the body without a length.
+        """
         route = self.door.route
         return [
             route("POST", "objects/batch", self.batch),
@@ -106,7 +109,10 @@ class LfsTransfers:
     async def _ticket(
         self, request: web.Request, identity: Identity, resource: Resource, operation: Operation
     ) -> Ticket | None:
-        """None: git-lfs must send its user's credential, as no key can be made now."""
+        """Returns the transfer token for a batch's links.
+
+        Returns None if no signing key can be made now; git-lfs then sends its user's credential.
+        """
         header = request.headers.get("Authorization", "")
         if header.startswith(SCHEME):
             return self.tokens.rest_of(header)

@@ -26,7 +26,9 @@ async def send_file(
     part: range,
     on_bytes: Callable[[int], None],
 ) -> None:
-    """`response` is prepared, and has a length. May close the file.
+    """Sends a file range, by sendfile where possible.
+
+    `response` must be prepared, and have a length. May close the file.
 
     Raises: ConnectionError, DamagedPack.
     """

@@ -166,7 +166,7 @@ class SmartHttp:
         return _text(404, "not found: repositories are served at /<path>.git")
 
     async def info_refs(self, request: web.Request) -> web.StreamResponse:
-        """GET info/refs: what is there, and what this server can do."""
+        """Serves GET info/refs, the advertisement of refs and capabilities."""
         service = request.query.get("service")
         if service is None:
             return _text(403, "the dumb HTTP protocol is not served; use git 1.6.6 or newer")
@@ -309,7 +309,7 @@ class SmartHttp:
     async def _admitted(
         self, request: web.Request, service: str
     ) -> AsyncIterator[tuple[str, Identity]]:
-        """The visit of a caller that may use this service; gives the path and the caller.
+        """Authenticates and authorizes the caller, and yields path and caller inside a visit.
 
         Raises: what `Logins` and `Guard.authorize` raise, also in the middle of the block.
         """
@@ -413,7 +413,7 @@ class HttpReply(FileReply):
         self._left = 0  # of what was announced
 
     def announce(self, size: int) -> None:
-        """Without a length aiohttp sends chunks, and copies all bytes for that."""
+        """Sets Content-Length. Without it aiohttp copies all bytes to send them in chunks."""
         if not self._response.prepared:
             self._response.content_length = self._left = size
 
@@ -502,7 +502,7 @@ class Body(AsyncIterator[bytes]):
         self._inflater = zlib.decompressobj(wbits=31) if is_old_gzip else None
 
     def at_hand(self) -> bytes | None:
-        """The rest, when all of it has arrived: a small request is here with its headers."""
+        """Returns the rest of an uncompressed body if all of it has arrived; else None."""
         if self._inflater is not None or not self._content.is_eof():
             return None
         try:

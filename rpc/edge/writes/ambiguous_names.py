@@ -55,7 +55,10 @@ def ambiguous(
 
 
 def _rivals(name: bytes) -> Iterator[tuple[bytes, bool]]:
-    """Each with whether the shared name spells out the rival's kind, as `heads/main` does."""
+    """Yields the refs that share a short name with `name`.
+
+    Each comes with whether that short name spells out the ref's kind, as `heads/main` does.
+    """
     for start, end in _AFFIXES:
         if not (name.startswith(start) and name.endswith(end)):
             continue

@@ -23,7 +23,7 @@ class BacklogLimit:
         self._is_exceeded = False
 
     def check(self, refusal: type[QuorepoError] = StorageFull) -> None:
-        """Raises `refusal`. It reads one row, and nothing without a tier."""
+        """Raises `refusal` if the tier's backlog is over its limit. Reads at most one row."""
         if not self._reads.loads.is_on:
             return
         limit = self._config.backlog_limit(self._disk.total_bytes())

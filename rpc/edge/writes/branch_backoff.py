@@ -62,7 +62,7 @@ class BranchBackoff:
         self._own_losses: collections.deque[bytes] = collections.deque(maxlen=_OWN_LOSSES_MAX)
 
     def won(self, branch: Branch, tip: bytes | None) -> None:
-        """This node moved the branch; None: deleted it."""
+        """Records that this node moved the branch to `tip`, or deleted it (None)."""
         now_s = asyncio.get_running_loop().time()
         winner = self._winners.setdefault(branch, _Winner())
         if now_s - winner.won_s > _LATELY_S:
@@ -70,7 +70,7 @@ class BranchBackoff:
         winner.won_s, winner.tip = now_s, tip
 
     def lost(self, request_id: bytes) -> None:
-        """An attempt of this node came too late."""
+        """Records that a request of this node lost the race for a branch."""
         self._own_losses.append(request_id)
 
     async def before(self, branch: Branch, at_most_s: float) -> None:

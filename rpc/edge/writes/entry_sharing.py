@@ -93,8 +93,10 @@ class EntrySharing:
         raise kind(answer.message, next_step=answer.next_step)  # a copy: callers add to an error
 
     def chain(self, commands: Sequence[log_pb2.Command]) -> tuple[log_pb2.Command, int]:
-        """One entry for the first of some transactions that each build on the one before, and how
-        many it has. They are all in the joined pack, so that pack lacks no object that it needs."""
+        """Joins as many leading transactions as fit one entry; returns it and their number.
+
+        Each builds on the one before, so all their packs must go into the joined pack.
+        """
         object_format = object_format_of(commands[0].transaction.object_format)
         assert object_format is not None
         joined, entry_limit, members = JoinedPack(object_format), self._bytes_max, []
@@ -120,7 +122,10 @@ class EntrySharing:
         return False
 
     def _in_entries(self, waiting: Sequence[_Waiting]) -> list[list[int]]:
-        """A joined pack is smaller than its parts together, so their sizes bound the entry."""
+        """Groups the positions of the waiting transactions so that each group fits one entry.
+
+        A joined pack is smaller than its parts together, so their sizes bound the entry.
+        """
         entries: list[list[int]] = []
         entry_limit = 0
         for position, one in enumerate(waiting):
@@ -145,8 +150,11 @@ class EntrySharing:
 
 
 def _shared_entry(commands: Sequence[log_pb2.Command]) -> log_pb2.Command:
-    """A member keeps its own pack if that does not fit into the joined pack, or if an earlier
-    member changes one of its refs: it will probably turn stale, and then leaves no object."""
+    """Builds one log entry from several transactions, and joins their packs.
+
+    A transaction keeps its own pack if that does not fit, or if an earlier one changes one of its
+    refs: it will probably turn stale, and then leaves no object.
+    """
     object_format = object_format_of(commands[0].transaction.object_format)
     assert object_format is not None
     joined = JoinedPack(object_format)

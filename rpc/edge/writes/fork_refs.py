@@ -28,7 +28,7 @@ class ForkRefs:
     def choose(
         cls, view: RepositoryView, patterns: Sequence[str], hidden: tuple[bytes, ...]
     ) -> tuple[ForkRefs, dict[bytes, bytes]]:
-        """The choice, and the refs that it takes from `view`. Blocks.
+        """Returns the selection that the patterns make, and its refs in `view`. Blocks.
 
         Raises NotFound for a name that the source lacks, or if no ref is left. As in `git fetch`,
         one wildcard among others may match nothing.
@@ -54,6 +54,6 @@ class ForkRefs:
         return {n: oid for n, oid in refs.items() if matches(n) and not is_hidden(n, self.hidden)}
 
     def message(self) -> log_pb2.SomeRefs:
-        """The same choice in the words of the log."""
+        """Converts the selection to its message in the Raft log."""
         globs = [glob for pattern in self.patterns for glob in globs_of(pattern, with_tags=True)]
         return log_pb2.SomeRefs(globs=globs, hidden=self.hidden, head=self.head)

@@ -69,7 +69,7 @@ class ForkSpace:
             self._bytes -= own
 
     async def _lack(self, copied: int) -> str:
-        """What is missing on this node, or on half of the nodes; empty if the forks fit."""
+        """Describes the disk space that this node, or half of all, lack; empty if forks fit."""
         disk = os.statvfs(self._node.data_dir)
         inodes = _NODES * self._forks * _FOLDER_INODES
         if disk.f_files and disk.f_favail < inodes + self._storage_config.reserve_inodes:

@@ -81,7 +81,7 @@ class LandingRefused(Rejected):
 
 
 def no_branch(branch: bytes) -> LandingRefused:
-    """A typing error must not create a branch."""
+    """Returns the refusal to land on a missing branch, which a typo must not create."""
     name = branch.decode("utf-8", "replace")
     is_full = name.startswith("refs/heads/refs/heads/")
     advice = "leave out 'refs/heads/'" if is_full else "push to that name to create it"
@@ -130,7 +130,7 @@ class _Waiting:
             self.answer.set_exception(outcome)
 
     def take(self, result: log_pb2.Result) -> None:
-        """Apply's verdict on this attempt."""
+        """Settles the push with apply's result, unless the branch had moved; counts the attempt."""
         try:
             if receipt := _receipt(result):
                 self.settle(receipt)
@@ -220,7 +220,7 @@ class Landings:
                 raise
 
     async def kept(self, view: RepositoryView, change: RefChange, origin: Origin) -> Receipt | None:
-        """The first answer to a request that has landed, through whichever node."""
+        """Returns the stored receipt if this request has landed before, through any node."""
         return (await self._first_open(view, _step(origin, change), 0))[1]
 
     async def _first_open(
@@ -237,7 +237,7 @@ class Landings:
             attempt += 1
 
     async def _recall(self, one: _Waiting, view: RepositoryView) -> None:
-        """Takes the verdicts on the attempts that a repeated request has made."""
+        """Skips the attempts that a retried request has made, and settles it if one landed."""
         one.attempt, receipt = await self._first_open(view, one.origin, one.attempt)
         if receipt is not None:
             one.settle(receipt)
@@ -295,7 +295,10 @@ class Landings:
     async def _chain(
         self, view: RepositoryView, branch: bytes, batch: Sequence[_Waiting]
     ) -> list[Landed | NotLanded]:
-        """The results for the first pushes; none if the branch has moved meanwhile."""
+        """Has a worker stack the first pushes on the branch, and returns their results.
+
+        Returns an empty list if the branch has moved meanwhile.
+        """
         tip, pushes = view.refs[branch], [one.pushed for one in batch]
         objects, timeout_s = view.describe(), self.limits.worker_timeout_s
         commits_max = self.api.rebase_commits_max
@@ -322,8 +325,10 @@ class Landings:
     def _landed(
         self, view: RepositoryView, branch: bytes, oids: set[bytes], state: Connection
     ) -> dict[bytes, bytes] | None:
-        """`landed_among`, and each former tip of the branch as itself: a clone from before a force
-        push has such a commit. Blocks."""
+        """Maps those of `oids` that landed before to their ids on the branch. Blocks.
+
+        A former tip maps to itself: a clone from before a force push has such a commit.
+        """
         landed = landed_among(state, view.repository_id, branch, view.refs[branch], oids)
         if landed is None:
             return None
@@ -353,7 +358,7 @@ class Landings:
         batch: Sequence[_Waiting],
         chain: Sequence[Landed | NotLanded],
     ) -> list[_Step]:
-        """Judges side by side. The steps end with the first push that does not pass the gate."""
+        """Runs the gate on the pushes concurrently; returns the steps up to its first refusal."""
         reservation = Reservation(view.path, view.repository_id, view.group)
         target = Target(view.path, view, view.object_format)
         pending: list[_Step | asyncio.Task[_Step]] = []
@@ -457,7 +462,7 @@ class Landings:
 
 @contextlib.contextmanager
 def _shared_by(pushes: Sequence[_Waiting], phase: str) -> Iterator[None]:
-    """This phase, and the phases within it, are phases of each of the pushes."""
+    """Times the block, and the phases within it, as a phase of each of the pushes."""
     reset = current_phases.set([p for one in pushes for p in one.context.get(current_phases, ())])
     try:
         with Phase(phase):
@@ -478,7 +483,7 @@ def _step(origin: Origin, change: RefChange) -> Origin:
 
 
 def _receipt(result: log_pb2.Result) -> Receipt | None:
-    """None: the branch had moved. Raises the rejection of the whole transaction."""
+    """Returns a result's receipt; None if the branch had moved. Raises as `check_result`."""
     applied = check_result(result).transaction
     if applied.refs[0].status != log_pb2.REF_STATUS_OK:
         return None
@@ -486,7 +491,7 @@ def _receipt(result: log_pb2.Result) -> Receipt | None:
 
 
 def _answer(made: Landed) -> dict[str, Any]:
-    """The log stores it as JSON for repeated requests, so the keys must not change."""
+    """Returns a receipt's fields. The log stores them as JSON for retries, so keep the keys."""
     return {
         "old": made.onto.hex(),
         "new": made.tip.hex(),

@@ -75,7 +75,7 @@ class Turns:
         return turns_of(connection, self.reservation.repository_id, self.branch)
 
     async def _tell(self, landing: log_pb2.Landing) -> None:
-        """A transaction whose ref is refused changes only the line."""
+        """Updates the branch's queue of nodes through a transaction that moves no ref."""
         command = self.origins.new(self.node).command()
         command.level = WORK_LEVEL
         command.transaction.repository_id = self.reservation.repository_id

@@ -82,8 +82,9 @@ class LfsChecker:
         packs: Sequence[log_pb2.PackAddition],
         lost: frozenset[bytes],
     ) -> dict[bytes, str]:
-        """Reasons by ref name. The files `lost` may be missing.
+        """Returns, by ref name, why changes violate LFS locks or point to missing LFS files.
 
+        The files in `lost` may be missing.
         Raises Unavailable and LimitExceeded, as workers do.
         """
         new = [NewPack(pack.digest, pack.pack, pack.index) for pack in packs]
@@ -115,7 +116,11 @@ class LfsChecker:
     async def _reasons(
         self, view: RepositoryView, check: _Check, changes: Sequence[RefChange]
     ) -> list[str]:
-        """There may be very many refs, so the old values and the default branch are tried first."""
+        """Runs `check` on each change's new commits; returns a reason for each, empty if none.
+
+        There may be very many refs, so the first pass excludes only the history of the old values
+        and of the default branch.
+        """
         refs, tips = view.refs, [change.new or b"" for change in changes]
         near = {refs[name] for name in (view.head, *(c.name for c in changes)) if name in refs}
         reasons = await check(tips, [*near])
@@ -149,7 +154,10 @@ class LfsChecker:
         owners: dict[bytes, str],
         changes: Sequence[RefChange],
     ) -> list[str]:
-        """A stale change is left to apply, whose answer tells the caller to fetch and repeat."""
+        """Returns a reason for each change that would discard work on another user's locked file.
+
+        A stale change is left to apply, whose answer tells the caller to fetch and repeat.
+        """
         moves = {
             change.name: (old, change.new)
             for change in changes

@@ -137,7 +137,7 @@ class LfsUploads:
             self._expected = len(uploads) + len(self._waiting)
 
     async def _copy(self, uploads: Sequence[_Upload]) -> Sequence[_Upload]:
-        """Returns the uploads if a majority has them now, else none."""
+        """Replicates small files to a majority, and returns their uploads; empty on failure."""
         files = [upload.content for upload in uploads if upload.content is not None]
         request = core_pb2.ReplicateLfsFilesRequest(group=uploads[0].group, files=files)
         with _failing_together(uploads):

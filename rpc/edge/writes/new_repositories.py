@@ -88,10 +88,10 @@ class MoreFiles(Protocol):
     """The interface that adds LFS files to a new repository before it becomes visible."""
 
     async def are_needed(self, verified: Verified, tips: Sequence[bytes]) -> bool:
-        """Looks at the history."""
+        """Returns whether the history of `tips` refers to files that must be added."""
 
     async def add_to(self, view: RepositoryView) -> None:
-        """May take hours. If it raises or is cancelled, the repository is not made."""
+        """Adds the files, which may take hours. A failure or a cancel aborts the creation."""
 
 
 class NewRepositories:
@@ -136,7 +136,7 @@ class NewRepositories:
         self._storage = reads.states.reader(GROUP_STORAGE)
 
     async def made_before(self, path: str, origin: Origin) -> Made | None:
-        """What this same request made already; None when it may still make it.
+        """Returns the repository that this request created earlier; None if the path is free.
 
         Raises:
             AlreadyExists: another request made a repository at the path.
@@ -160,7 +160,7 @@ class NewRepositories:
         self._transactions.backlog.check()
 
     async def made(self, origin: Origin) -> Made | None:
-        """What this request made, as far as the log still keeps it.
+        """Returns the repository that this request created, if its result is still stored.
 
         Raises:
             Unavailable: that can't be told now.
@@ -338,7 +338,10 @@ class NewRepositories:
         origin: Origin,
         tell: Callable[[str], None],
     ) -> Origin:
-        """Gives the origin of the later commands, which the log would otherwise find too old."""
+        """Adds the files to a staged repository, and deletes that repository on failure.
+
+        Returns the origin with a later time, or the log would refuse the next commands as too old.
+        """
         began = time.monotonic()
 
         def later() -> Origin:
@@ -361,7 +364,7 @@ class NewRepositories:
         return later()
 
     async def _repeated(self, made: Made, origin: Origin) -> Made:
-        """The first attempt may have ended between the repository and its creator's grant."""
+        """Checks that a retry may see `made`, and makes the creator's grant if that is missing."""
         await self._repeats.check_answer(origin, made.repository_id)
         await self._access_changes.make_creator_admin(
             origin, Resource(made.path, made.repository_id)
@@ -395,9 +398,9 @@ class NewRepositories:
 
     @contextlib.contextmanager
     def telling_the_end(self, source: str, path: str) -> Iterator[dict[str, object]]:
-        """Counts how a creation ended and adds it to the record of the request, with what is put
-        into the dictionary.
+        """Records the outcome of the block's creation in the metrics and the request's record.
 
+        Yields a dictionary for further details of the record.
         `source` is "bundle" or "url".
         """
         result, also = "failed", dict[str, object](source=source)
@@ -424,7 +427,10 @@ class NewRepositories:
 
 @contextlib.contextmanager
 def _naming_shallow_sources() -> Iterator[None]:
-    """Only a missing commit shows it: a bundle has no mark, and a shallow clone may be complete."""
+    """Rewords the error for a missing commit to say that the source is shallow.
+
+    Nothing else shows that: a bundle has no mark, and a shallow clone may be complete.
+    """
     try:
         yield
     except CorruptPack as error:
@@ -439,7 +445,7 @@ def _naming_shallow_sources() -> Iterator[None]:
 
 
 def _made(answer: Mapping[str, Any], revision: log_pb2.Revision, repository_id: str) -> Made:
-    """`answer`: the answer that the log keeps for the request."""
+    """Builds a `Made` from the answer that the log stores for the request."""
     return Made(answer["path"], revision, repository_id, bool(answer.get("lfs")), _source(answer))
 
 

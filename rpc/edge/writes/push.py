@@ -172,8 +172,10 @@ class Pushes:
         return Advertisement(preamble + advertise_unborn(spoken, client), None)
 
     async def _former_tips(self, view: RepositoryView) -> list[bytes]:
-        """A client that lands lacks the branch's tip. If it knew no other commit of this
-        repository, it would send its whole history."""
+        """Returns former branch tips to advertise, so that a client finds a common commit.
+
+        A client that lands lacks the current tip, and might otherwise send its whole history.
+        """
         states = self.reads.states
         found = await states.quickly(
             view.group, lambda db: former_tips(db, view.repository_id, view.row.counter)
@@ -239,7 +241,10 @@ class Pushes:
 
 
 async def _is_probe(incoming: Incoming) -> bool:
-    """git sends a lone flush first when the push is large (remote-curl.c, probe_rpc())."""
+    """Returns whether the body is empty or a lone flush, without consuming it.
+
+    git sends such a probe before a large push (remote-curl.c, probe_rpc()).
+    """
     start = b""
     while len(start) < 5 and (piece := await incoming.read()):
         start += piece
@@ -331,8 +336,11 @@ class _Push:
                 self._outcome.explanation += timing_table(visit.phases, self._origin.request_id)
 
     async def _wait_for_slot(self) -> QuorepoError | None:
-        """Comes first, so that a waiting push holds no commands, view or file, and no check is
-        outdated by the wait. Returns the refusal of a caller that lost its right meanwhile."""
+        """Waits for a push slot; returns the error if the caller lost its right meanwhile.
+
+        It comes first, so that a waiting push holds no commands, view or file, and no check is
+        outdated by the wait.
+        """
         try:
             await self._slot.enter_async_context(self._pushes.push_slots.take())
         except Unavailable as error:
@@ -464,7 +472,10 @@ class _Push:
             self._failed(error)
 
     async def _lost_its_base(self, target: Target, error: QuorepoError) -> bool:
-        """The client leaves out what the advertisement had, and a deletion may have come since."""
+        """Returns whether a recent deletion of the repository may explain missing objects.
+
+        The client leaves out what the advertisement had, and the deletion may have come since.
+        """
         if not error.metadata.keys() & {"missing", "unresolved_deltas"}:
             return False
         since_ms = self._origin.first_seen_ms - _PACKING_MS_MAX
@@ -494,7 +505,7 @@ class _Push:
             self._outcome.settle(Ok())
 
     async def _refuse_by_rules(self, target: Target, push_bytes: int = 0) -> None:
-        """Saves the work on a pack that the gate would refuse without reading it."""
+        """Refuses the refs that break a rule whatever the pack holds, to save work on the pack."""
         resource = Resource(self._path, "" if target.view is None else target.view.repository_id)
         if rules := rules_for(self._pushes.directory, self._identity, resource):
             changes = [self._changes[i] for i in self._outcome.open()]
@@ -610,7 +621,7 @@ class _Push:
             self._tell_record()  # of all parts, whether or not the client waits for it
 
     async def _check_repeat(self, target: Target) -> None:
-        """Keeps another caller's report back, and finishes the grant of a push that created."""
+        """Refuses another caller's request id, and completes the creator's grant on a retry."""
         if self._identity.reads_all:
             return
         kept = await self._transactions.kept(self._path, target.view, self._origin)
@@ -704,7 +715,10 @@ class _Push:
 
 
 def _advise_on_format(error: InvalidArgument, target: Target) -> None:
-    """An upload of git-lfs creates the repository before git names its object format."""
+    """Adds advice to the error for a SHA-256 push into an empty SHA-1 repository.
+
+    An upload of git-lfs creates the repository before git names its object format.
+    """
     is_empty = target.view is not None and not target.view.refs
     if is_empty and error.metadata.get("client_format") == ObjectFormat.SHA256.value:
         path = shlex.quote(target.path)

@@ -58,7 +58,7 @@ def early_refusals(
 
 
 def stale_reason(change: RefChange, actual: bytes | None, object_format: ObjectFormat) -> str:
-    """A compare-and-swap missed; the zero id stands for "does not exist", as in git's protocol.
+    """Returns the refusal for a stale old value. The zero id means absent, as in git.
 
     Tools such as Kargo retry a push only if the reason begins with these words of git.
     """

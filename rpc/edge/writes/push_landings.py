@@ -64,7 +64,7 @@ class PushLandings:
         return [i for i in self._positions if i not in self._outcome.statuses]
 
     async def tell_again(self, target: Target, origin: Origin) -> None:
-        """Repeats the first answers. Those to the other refs say nothing of a landing."""
+        """Gives a retry's landings their stored receipts, and reopens those without one."""
         for position in self._positions:
             self._outcome.statuses.pop(position, None)
             change, view = self._changes[position], target.view
@@ -72,7 +72,7 @@ class PushLandings:
                 self._take(position, receipt)
 
     def refusals(self, directory: Directory, *, atomic: bool) -> dict[bytes, str]:
-        """Reasons by branch that need no pack."""
+        """Returns, by branch, why landings are refused before the pack is read."""
         refused = {}
         for change in (self._changes[position] for position in self.open()):
             if directory.level < WORK_LEVEL:

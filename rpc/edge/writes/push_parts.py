@@ -65,7 +65,7 @@ class PushParts:
         self.revision: log_pb2.Revision | None = None  # after the last part that is known
 
     def check_atomic(self) -> None:
-        """Raises LimitExceeded: one entry does not take all refs, so it can't be all or none."""
+        """Raises LimitExceeded if the refs do not fit one log entry, as an atomic push must."""
         entry_limit = self._entry_limit
         if not entry_limit.fits(self._changes):
             many = len(self._changes) > entry_limit.refs_max
@@ -131,10 +131,9 @@ class PushParts:
         atomic: bool,
         may_be_repeated: bool,
     ) -> None:
-        """Proposes what is open, part by part, each once the one before it is decided.
+        """Proposes the refs that have no status yet, in parts, one after another.
 
-        Raises:
-            QuorepoError: of the part that it ended with. What is open then has that outcome.
+        Raises the QuorepoError of a part that fails. It holds for all refs still without a status.
         """
         todo = self._outcome.open()
         total = len(todo)
@@ -207,7 +206,7 @@ class PushParts:
             )
 
     def _refuse(self, positions: Iterable[int], reason: str) -> None:
-        """Those of them that are still open."""
+        """Rejects the refs at these positions that have no status yet."""
         for position in positions:
             self._outcome.statuses.setdefault(position, Ng(reason))
 

@@ -103,15 +103,19 @@ class Quotas:
         return self._directory.remembered(self._stored, path)
 
     async def admit(self, path: str, repository_id: str, files: Mapping[bytes, int]) -> None:
-        """Lets a repository at `path` have these files too. The repository may be new there, and
-        its id may be empty. Raises QuotaExceeded."""
+        """Reserves quota for these files in the repository at `path`. Raises QuotaExceeded.
+
+        The repository may be new there, and its id may be empty.
+        """
         for refusal in await self.refusals(path, repository_id, [files]):
             if refusal is not None:
                 raise refusal
 
     async def admit_arrival(self, path: str, repository_id: str, source_id: str) -> None:
-        """`admit` for a repository that comes to a free path with the files that `source_id` has.
-        Apply answers a request for a taken path, which may be a repeat."""
+        """Reserves quota for a repository that comes to a free path with `source_id`'s files.
+
+        A request for a taken path may be a retry, so it is left to apply.
+        """
         if self.on(path) and await self._reads.find(path) is None:
             files = await self._reads.states.in_group(
                 GROUP_STORAGE, lambda c: files_of(c, [source_id])

@@ -63,7 +63,7 @@ class EntryLimit:
         return self._count(changes, self.refs_max) == len(changes)
 
     def parts(self, changes: Sequence[RefChange]) -> Iterator[Sequence[RefChange]]:
-        """All changes as one entry takes them, or in parts, in their order."""
+        """Yields the changes in order: all at once if they fit one log entry, else in parts."""
         if self.fits(changes):
             yield changes
             return
@@ -74,7 +74,7 @@ class EntryLimit:
             start = end
 
     def next_part(self, changes: Sequence[RefChange]) -> int:
-        """How many of the first changes go together where not all fit one entry."""
+        """Returns how many of the first changes form the next part of a split transaction."""
         return self._count(changes, min(PART_REFS_MAX, self.refs_max))
 
     def _count(self, changes: Sequence[RefChange], refs_max: int) -> int:

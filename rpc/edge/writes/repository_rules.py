@@ -65,8 +65,9 @@ class RepositoryRules:
         self._metrics = metrics
 
     def check_head(self, view: RepositoryView, command: log_pb2.SetHead) -> None:
-        """HEAD is under its own rules, and under those of the branch that it leaves. Pins the old
-        value in `command` where the verdict depends on it.
+        """Checks a change of HEAD against the rules on HEAD and on the branch that it leaves.
+
+        Pins the old value in `command` where the verdict depends on it.
 
         Raises: RefsRefused, and what `Visit.require` raises.
         """
@@ -90,7 +91,7 @@ class RepositoryRules:
     async def ask_about_head(
         self, origin: Origin, view: RepositoryView, change: log_pb2.SetHead
     ) -> None:
-        """Makes `change` expect the HEAD that the callbacks were told of.
+        """Asks the callbacks about a change of HEAD, and pins the old value that they saw.
 
         Raises: RefsRefused, Unavailable.
         """
@@ -131,7 +132,9 @@ class RepositoryRules:
         self._check_vacating(path, f"give {path!r} an expiry")
 
     def check_undeletion(self, row: RepositoryRow, new_path: str) -> None:
-        """A deleted repository cannot be examined, so it enters rules only as it leaves them.
+        """Checks that the caller may restore a deleted repository at `new_path`.
+
+        Its refs cannot be examined, so entering a rule's scope needs the same right as leaving it.
 
         Raises: PermissionDenied.
         """
@@ -150,7 +153,10 @@ class RepositoryRules:
                 self._require_admin(callback.scope, f"the callback on {callback.scope!r}", what)
 
     async def check_rename(self, origin: Origin, view: RepositoryView, new_path: str) -> None:
-        """Raises PermissionDenied, and what `Visit.require` and workers raise."""
+        """Checks a rename against the rules and callbacks of both paths.
+
+        Raises PermissionDenied, and what `Visit.require` and workers raise.
+        """
         if view.path == new_path:  # a repeat, or there is nothing to rename: apply tells which
             return
         source = Resource(view.path, view.repository_id)
@@ -175,11 +181,12 @@ class RepositoryRules:
     async def check_fork(
         self, origin: Origin, view: RepositoryView, new_path: str, patterns: Sequence[str]
     ) -> Callable[[log_pb2.ForkRepository], None]:
-        """Raises as `check_rename` and `ForkRefs.choose`. Returns a last check of the fork's
-        command, which also names the chosen refs and pins the revision that was judged.
+        """Checks a fork against the rules and callbacks, and returns a last check of its command.
 
-        If the path is taken, the request may be a repeat, which apply must answer. So the refusal
-        waits, and spares that one id: apply makes no fork with an id that exists.
+        That check also fills in the chosen refs and pins the revision that was judged. If the path
+        is taken, the request may be a retry, which apply must answer. A refusal is then left to the
+        last check, which passes only the id at that path: apply makes no fork with an existing id.
+        Raises as `check_rename` and `ForkRefs.choose`.
         """
         self.check_publicity(view, new_path)
         try:
@@ -280,7 +287,10 @@ class RepositoryRules:
         self._guard.require_no_more_public(_visit().identity, old, new, what)
 
     def _check_vacating(self, path: str, what: str) -> None:
-        """A free path can get another repository, whose protected refs have another history."""
+        """Requires an admin of each folder rule that protects refs at a path about to be freed.
+
+        A free path can get another repository, whose protected refs have another history.
+        """
         for rule in rules_for(self._directory, _visit().identity, Resource(path)):
             if rule.scope and rule.protects:
                 self._require_admin(rule.scope, rule.name, what)
@@ -303,7 +313,7 @@ class RepositoryRules:
     def _callbacks_at_arrival(
         self, source: Resource, new_path: str, is_fork: bool
     ) -> list[Callback]:
-        """A fork's refs are new to all callbacks of its path; after a rename, only to some."""
+        """Returns the callbacks of `new_path`: all for a fork, only the new ones for a rename."""
         found = callbacks_on(self._directory, Resource(new_path).scopes)
         return [callback for callback in found if is_fork or callback.scope not in source.scopes]
 
@@ -342,7 +352,7 @@ class RepositoryRules:
     async def _ask_about_rename(
         self, callbacks: list[Callback], origin: Origin, source: Resource, new_path: str
     ) -> None:
-        """Raises PermissionDenied, Unavailable."""
+        """Asks the callbacks to allow a rename. Raises PermissionDenied, Unavailable."""
         payload = {"repository_id": source.repository_id, "source": source.path}
         verdicts = (
             self._callbacks.verdict_of(each, "rename", origin, new_path, payload)
@@ -361,5 +371,5 @@ def _visit() -> Visit:
 
 
 def _head_value(branch: bytes, detached: bytes) -> str:
-    """As git's file HEAD has it."""
+    """Formats HEAD as git's file does: an object id, or `ref: BRANCH`."""
     return detached.hex() or f"ref: {branch.decode('utf-8', 'backslashreplace')}"

@@ -245,7 +245,7 @@ class Reservations:
         raise _busy(reservation.path)
 
     async def _bury(self, reservation: Reservation, origin: Origin, timeout_s: float) -> int:
-        """The revision of the newest tombstone. Raises AlreadyExists: the repository lives."""
+        """Proposes a tombstone; returns its counter. Raises AlreadyExists for a live repository."""
         command = origin.another().command()
         command.bury_repository.repository_id = reservation.repository_id
         result = await self._settle(reservation.group, command, timeout_s)

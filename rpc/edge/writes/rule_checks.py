@@ -74,7 +74,7 @@ class RuleChecker:
         changes: Sequence[RefChange],
         packs: Sequence[log_pb2.PackAddition],
     ) -> set[bytes]:
-        """The names of the refs that move as only `git push --force` moves them."""
+        """Returns the names of the refs whose update is forced: a moved tag, or no fast-forward."""
         moved = [change for change in changes if _moves(change)]
         forced = {change.name for change in moved if change.name.startswith(b"refs/tags/")}
         walked = [change for change in moved if change.name not in forced]
@@ -126,7 +126,10 @@ class RuleChecks:
         self.refused: dict[bytes, str] = {}
 
     def without_objects(self, push_bytes: int = 0, repository_bytes: int = 0) -> dict[bytes, str]:
-        """Checks what names, ids and these sizes show; 0: not known, or nothing is added."""
+        """Runs the checks that read no objects, and returns the refusals by ref name.
+
+        A size of 0 means that it is unknown, or that nothing is added.
+        """
         for rule, changes in self._matched:
             for change in changes:
                 old, new = change.expected, change.new
@@ -226,8 +229,11 @@ class RuleChecks:
         check: str,
         find: Callable[[RefRule, list[bytes], list[bytes]], Awaitable[list[str]]],
     ) -> None:
-        """History that any ref under the rule has already is accepted. There may be very many such
-        refs, so the old values and the default branch are tried first."""
+        """Refuses the changes in whose new commits `find` reports a fault.
+
+        History that any ref under the rule has already is accepted. There may be very many such
+        refs, so the old values and the default branch are tried first.
+        """
         changes = [c for c in changes if c.new and c.new != c.expected]
         changes = [c for c in changes if c.name not in self.refused]
         if not changes:
@@ -277,8 +283,9 @@ class RuleChecks:
 
 
 def _against_replacements(rules: Sequence[RefRule], is_new: bool) -> RefRule | None:
-    """The replaced object does not matter, because a protected branch may gain any object later.
+    """Returns the first rule that forbids this caller to set `refs/replace/*`, or None.
 
+    The replaced object does not matter, because a protected branch may gain any object later.
     `no_force` spares only the pushers of its own path: a creator can set rules below that path.
     """
     spared = {

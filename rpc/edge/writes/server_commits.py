@@ -138,7 +138,7 @@ def _copied(operation: Operation) -> list[ListSigners]:
 
 
 async def _succeeded(confirmed: asyncio.Task[None]) -> bool:
-    """Whether it did; a leader that was not there then may be there now."""
+    """Awaits a read index; returns False if it was unavailable, so the caller can ask again."""
     try:
         await confirmed
     except Unavailable:
@@ -358,7 +358,7 @@ class Operations:
     def _make_at_once(
         self, view: RepositoryView, ref: bytes, operation: CommitFiles | MakeTag
     ) -> Made:
-        """On the event loop: it takes half of what a worker's turns cost. Raises TooMuchWork."""
+        """Makes small objects on the event loop, at half a worker's cost. Raises TooMuchWork."""
         if isinstance(operation, CommitFiles) and (
             operation.content_file
             or len(operation.small_content) > _MADE_AT_ONCE_BYTES_MAX

@@ -54,7 +54,7 @@ class StagedRepositories:
         self._directory = reads.states.reader(GROUP_DIRECTORY)
 
     async def reserve_path(self, target: Target, origin: Origin) -> tuple[Target, Reservation]:
-        """Where the repository of this request is filled; what an earlier attempt left is deleted.
+        """Reserves a staging path for this request, and deletes what earlier attempts left.
 
         Raises:
             Unavailable: not known; nothing happened.
@@ -86,7 +86,7 @@ class StagedRepositories:
         verification: Verification,
         head: bytes,
     ) -> log_pb2.TransactionResult:
-        """Makes the repository and sets all its refs. `finished` gives `answer` back.
+        """Creates the staged repository, sets all its refs, and stores `answer` for `finished`.
 
         Raises:
             NotFound: it was deleted meanwhile, maybe by another attempt at the same request.
@@ -141,7 +141,7 @@ class StagedRepositories:
             raise
 
     async def drop(self, reservation: Reservation, origin: Origin) -> None:
-        """Deletes what is there, as far as that can be done now."""
+        """Tries to delete a staged repository, or to free its path. Raises no QuorepoError."""
         try:
             await self._reservations.delete(reservation, 0, origin.another(), PROPOSE_TIMEOUT_S)
         except NotFound:  # not made yet, or deleted already
@@ -186,4 +186,4 @@ class StagedRepositories:
 
 
 def _nobody_listens(_text: str) -> None:
-    """A part is verified again only where objects were pruned meanwhile."""
+    """Discards progress: a part is verified again only if objects were pruned meanwhile."""

@@ -167,7 +167,10 @@ class Gate:
         return visit is None or verdict.terms == await self._terms(visit, proposal)
 
     async def _terms(self, visit: Visit, proposal: Proposal) -> Terms:
-        """Raises unless the caller has the right, now and on the repository's present path."""
+        """Returns the rules, callbacks and quotas that apply to a proposal.
+
+        Raises unless the caller has the right, now and on the repository's present path.
+        """
         directory, reservation, paths = self._directory, proposal.reservation, []
         # An import copies a history as it is, also if its source has lost files.
         uses_lfs = not proposal.final_path and await self._lfs_checker.concerns(reservation)
@@ -219,7 +222,10 @@ class Gate:
         view: RepositoryView | None,
         changes: Sequence[RefChange],
     ) -> dict[bytes, str]:
-        """The slow steps. Each change expects the value that `view` has. Returns the refusals."""
+        """Runs the slow checks of rules and LFS, and returns the refusals by ref name.
+
+        Each change must expect the value that `view` has.
+        """
         target, packs = proposal.verified.target, proposal.verified.packs
         walked = proposal.changes if terms.uses_lfs else changes
         if view and view.row.prune_epoch != target.prune_epoch and any(c.new for c in walked):
@@ -259,7 +265,10 @@ class Gate:
         view: RepositoryView | None,
         refused: Mapping[bytes, str],
     ) -> dict[bytes, str]:
-        """Any ref that is set stores all packs, so a quota refuses all refs but the deletions."""
+        """Returns refusals for all refs but the deletions if the proposal exceeds a quota.
+
+        Setting any one ref would store all packs.
+        """
         names = [c.name for c in proposal.changes if c.new and c.name not in refused]
         packs = {pack.digest: pack.pack_bytes for pack in proposal.verified.packs}
         if names and not proposal.is_begun and (packs or view is None):
@@ -278,7 +287,7 @@ class Gate:
         view: RepositoryView | None,
         changes: Sequence[RefChange],
     ) -> dict[bytes, str]:
-        """A no refuses all of these changes."""
+        """Asks the callbacks, and returns a refusal for every change if a callback says no."""
         verified, new = proposal.verified, {change.name: change.new for change in changes}
         packs = () if proposal.is_begun else (*(proposal.ahead or ()), *verified.packs)
         async with _turn(proposal.walks):
@@ -300,7 +309,7 @@ class Gate:
 
 @contextlib.asynccontextmanager
 async def _turn(walks: asyncio.Semaphore | None) -> AsyncIterator[None]:
-    """`walks` has one slot for each worker, so the wait for it is a wait for a worker."""
+    """Holds a slot of `walks`, which has one per worker, and times a wait as phase `queue`."""
     if walks is None:
         yield
         return
@@ -326,7 +335,7 @@ def _hex(oid: bytes | None) -> str | None:
 def _pin(
     proposal: Proposal, terms: Terms, view: RepositoryView | None
 ) -> tuple[list[RefChange], list[RefChange]]:
-    """All changes as they are proposed, and those among them that must be examined."""
+    """Pins the old values that checks depend on; returns all changes, and those to examine."""
     pinned, examined = [], []
     for change in proposal.changes:
         old = view.refs.get(change.name) if view else None

@@ -107,11 +107,10 @@ class Transactions:
     async def kept(
         self, path: str, view: RepositoryView | None, origin: Origin
     ) -> log_pb2.TransactionResult | None:
-        """What apply said to this request before, if it was applied with `first_answer(path)`.
+        """Returns this request's stored result, if it was applied with `first_answer(path)`.
 
-        Args:
-            view: what is at the path; of a view that was taken before this question, so that
-                a caller that finds nothing here can't be refused for the request's own effect.
+        `view` is the repository at the path. Take it before this call, so that a caller that finds
+        no result can't be refused for the request's own effect.
         """
         group = GROUP_STORAGE if view is None else view.group
         scope = None if view is None else view.repository_id
@@ -135,7 +134,7 @@ class Transactions:
         return cls.first_answer(path), cls.first_answer(path, more=True)
 
     async def reserve_path(self, target: Target, origin: Origin, attempt: int = 0) -> Reservation:
-        """Where a target's objects go; reserves the path of a repository that is not there yet.
+        """Returns the target's reservation, and reserves the path if the repository is new.
 
         Raises:
             Unavailable: not known; nothing happened.
@@ -349,7 +348,7 @@ def _sets_a_ref(changes: Sequence[RefChange], result: log_pb2.TransactionResult)
 
 
 def _missed_a_pin(changes: Sequence[RefChange], result: log_pb2.TransactionResult) -> bool:
-    """Whether nothing changed, and a ref was stale of which the caller expected no value."""
+    """Returns whether nothing changed, and an old value that only the gate set was stale."""
     return all(ref.status != log_pb2.REF_STATUS_OK for ref in result.refs) and any(
         change.any_old and ref.status == log_pb2.REF_STATUS_STALE
         for change, ref in zip(changes, result.refs, strict=False)

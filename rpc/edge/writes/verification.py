@@ -46,7 +46,7 @@ class Target:
 
     @property
     def prune_epoch(self) -> int:
-        """What the objects were checked under."""
+        """The repository's prune epoch when the objects were verified."""
         return 0 if self.view is None else self.view.row.prune_epoch
 
     @property
@@ -56,7 +56,7 @@ class Target:
 
     @property
     def checksum(self) -> bytes:
-        """What this node's replica has at that revision."""
+        """This replica's checksum of the repository at `revision`."""
         return b"" if self.view is None else self.view.row.checksum
 
     @property
@@ -201,7 +201,7 @@ class Verification:
         return Verified(target)
 
     async def _verify_staged(self, target: Target, ingested: IngestResult) -> Verified:
-        """The pack is complete, in quarantine or here: it goes through all checks a second time."""
+        """Runs all checks again on a pack that was ingested, into quarantine or into memory."""
         layout = self._verifier.reads.states.layout(target.group)
         staged, _index = layout.quarantine_paths(ingested.digest)
         upload = layout.new_upload()
@@ -218,7 +218,7 @@ class Verification:
 
 
 def pack_addition(result: IngestResult) -> log_pb2.PackAddition:
-    """A verified pack in the words of the log."""
+    """Converts a verified pack to its message in the Raft log."""
     return log_pb2.PackAddition(
         digest=result.digest,
         index_digest=result.index_digest,
