@@ -466,7 +466,10 @@ class _Fetch:
             await loads.need(repository, lambda text: alive.say(progress_frames(request, text)))
 
     async def _send(self, seen: bytes, negotiation: Negotiation) -> int:
-        """Raises DamagedPack when nothing but the preamble was written yet, if that."""
+        """Sends the pack, from the cache or newly built, and returns its size in bytes.
+
+        Raises DamagedPack only while at most the preamble has been written.
+        """
         await self._load()
         request, view, cache = self._request, self._view, self._fetches.fetch_cache
         key = await self._off_loop(
@@ -526,7 +529,7 @@ class _Fetch:
         return reply
 
     def _pack_at_once(self, negotiation: Negotiation) -> bytes | None:
-        """The pack of a fetch that brings little; None: it takes longer, and a worker."""
+        """Builds a small fetch's pack on the event loop; returns None if it needs a worker."""
         request, view = self._request, self._view
         is_plain = not (request.filter or request.deepens or request.client_shallow)
         if not (is_plain and negotiation.common and is_at_hand(view, request)):
@@ -623,7 +626,7 @@ class _Fetch:
     async def _negotiate_with(
         self, view: RepositoryView, former: Sequence[bytes] = ()
     ) -> tuple[bytes, Negotiation]:
-        """`former`: former branch tips, which are still served."""
+        """Returns the view's digest and the negotiation. The `former` tips may be wanted too."""
         request = self._request
         if former := former or await self._tips_for_checkout(view):
             self._asked = None  # another caller, or a later one, may not get these tips
@@ -674,7 +677,10 @@ class _Fetch:
                 return await self._fetches.fetch_cache.within_reserve(self._fetches.disk, out, work)
 
         async def evict_others() -> None:
-            """An answer leaves twice the reserve free, and is hardly larger than the packs."""
+            """Evicts other files to make room for the answer.
+
+            An answer must leave twice the reserve free, and is hardly larger than the packs.
+            """
             disk = self._fetches.disk
             packs_bytes = sum(row.pack_bytes for row in view.pack_rows)
             async with loads.held(view.describe()):

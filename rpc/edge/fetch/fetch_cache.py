@@ -194,7 +194,7 @@ class FetchCache:
     async def within_reserve(
         self, disk: DiskReserve, file: Path, work: Coroutine[Any, Any, _T]
     ) -> _T:
-        """The result of `work`, which writes an answer's `file`, if it needs one.
+        """Runs `work`, which may write an answer's `file`, and watches the free disk space.
 
         Raises StorageFull, and ends the work, when that file takes room which others need.
         """
@@ -225,7 +225,7 @@ class FetchCache:
 
     @contextlib.contextmanager
     def using(self, answer: Answer) -> Iterator[None]:
-        """While an answer is sent its file stays, even if it is larger than all that is kept."""
+        """Keeps an answer's file until the block ends, even if it exceeds the cache's size."""
         answer.users += 1
         try:
             yield
@@ -276,9 +276,10 @@ class FetchCache:
         return answer
 
     def _check_room(self, disk: DiskReserve, file: Path) -> None:
-        """Reads go on when the disk is full: a quarter of its reserve is available to the files of
-        all answers together. More is taken only while as much again as the reserve is free, so that
-        clients that only read never stop the pushes of others.
+        """Raises StorageFull if an answer's file takes disk space that pushes need.
+
+        All answers together may always use a quarter of the reserve, so reads go on with a full
+        disk. They may use more only while twice the reserve is free.
         """
         try:
             size = file.stat().st_size
@@ -329,7 +330,7 @@ def _has_failed(task: asyncio.Future[bytes]) -> bool:
 
 
 def _ids(negotiation: Negotiation) -> int:
-    """Returns its share of the cache. A small one counts for more, which bounds their number."""
+    """Returns a negotiation's cache weight in ids. A minimum bounds the number of entries."""
     ids = 1 + len(negotiation.common) + len(negotiation.shallow) + len(negotiation.unshallow)
     return max(ids, _NEGOTIATED_IDS_MAX // _NEGOTIATIONS_MAX)
 

@@ -48,9 +48,7 @@ def has_digest(view: RepositoryView) -> bool:
 
 
 def is_at_hand(view: RepositoryView, request: FetchRequest) -> bool:
-    """Whether keys and job arguments of this request are a matter of microseconds, so that a thread
-    would cost more than it saves.
-    """
+    """Returns whether the request's keys and job arguments are too cheap to need a thread."""
     lines = len(request.wants) + len(request.haves) + len(request.client_shallow)
     lines += _NAME_LINES * (len(request.deepen_not) + len(request.wanted_refs))
     return has_digest(view) and len(view.refs) <= _REFS_AT_HAND_MAX and lines <= _LINES_AT_HAND_MAX
@@ -93,7 +91,7 @@ def answer_key(source: bytes, request: FetchRequest, negotiation: Negotiation) -
 
 
 def _sorted(oids: Iterable[bytes]) -> list[bytes]:
-    """In order and without repetition, with an end that is no object id."""
+    """Returns the distinct ids in order, followed by an empty terminator."""
     return [*sorted(set(oids)), b""]
 
 

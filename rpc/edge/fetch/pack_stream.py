@@ -33,9 +33,9 @@ _spare: list[bytearray] = []  # quick writes that have left; of the event loop a
 
 
 def small_reply(request: FetchRequest, answer: Answer, before: bytes) -> bytes | None:
-    """All that `send_pack` would write, if that is little: one write saves more than the copies of
-    its bytes cost. None when it is not.
+    """Returns all that `send_pack` would write, if the pack is small and sealed; else None.
 
+    A single write saves more than copying the bytes costs.
     Raises DamagedPack: a file is not there any more, or too short.
     """
     if not answer.is_sealed or answer.pack_bytes > _BATCH_BYTES:
@@ -96,7 +96,7 @@ async def send_pack(reply: Reply, request: FetchRequest, answer: Answer, before:
 
 
 async def _write(reply: Reply, data: Bytes) -> bool:
-    """Whether all of it has left."""
+    """Writes `data` and recycles its buffer if possible. Returns as `Reply.write` does."""
     has_left = await reply.write(data)
     if has_left and isinstance(data, bytearray) and len(data) == _QUICK_FRAMES * PACKET_BYTES_MAX:
         _spare.append(data)

@@ -57,7 +57,7 @@ def _windows(parts: Iterable[FilePart], piece_bytes: int) -> Iterator[list[FileP
 
 
 def _load(window: list[FilePart]) -> None:
-    """Waits for the disk, which `posix_fadvise` would not, and copies nothing."""
+    """Reads the parts into the page cache, without a copy. Unlike `posix_fadvise`, it waits."""
     # The sender meets an I/O error again and reports it. ValueError: it has closed the file.
     with contextlib.suppress(OSError, ValueError), open(os.devnull, "wb", buffering=0) as nowhere:
         for piece in window:

@@ -41,7 +41,7 @@ async def encoded_refs(
 
 
 def push_client(user_agent: str) -> PushClient:
-    """Which client it is that names itself so over HTTP."""
+    """Classifies a client by its User-Agent, for the object formats that it can be offered."""
     found = _GIT.match(user_agent)
     version = (int(found[1][:9]), int(found[2][:9])) if found else (0, 0)
     if version < _KNOWS_FORMATS:

@@ -148,11 +148,11 @@ class Directory:
 
     @property
     def timeline(self) -> int:
-        """Every restore and recovery raises this number."""
+        """The number of the cluster's timeline, which each restore and recovery increases."""
         return self.remembered(self._timeline)
 
     def now_ms(self) -> int:
-        """The time by which tokens end: a clock that is behind must not keep them alive."""
+        """Returns the later of clock and log time, so that a slow clock keeps no token alive."""
         return max(self._clock.now_ms(), self._log_time_ms)
 
     @property
@@ -191,7 +191,10 @@ class Directory:
             await self._noted.write(self._seen_ms)
 
     async def _is_in_use_by_now(self) -> bool:
-        """Reads in a thread: on a disk that hangs, the event loop must still answer for health."""
+        """Returns whether the directory has access settings, or had them at an earlier check.
+
+        Reads in a thread, so that the event loop answers health checks even if the disk hangs.
+        """
         number = None if self._changes is None else self._changes.number
         if not self._was_in_use and (number is None or number != self._watched_number):
             with contextlib.suppress(Unavailable):  # no state yet
@@ -269,7 +272,10 @@ class Directory:
 
 
 def _text_bytes(values: tuple[object, ...]) -> int:
-    """Callers choose the texts: the scopes of one deep path take hundreds of kilobytes."""
+    """Returns the memory that the strings in nested tuples take, in bytes.
+
+    Callers choose the texts: the scopes of one deep path take hundreds of kilobytes.
+    """
     size = 0
     for value in values:
         if isinstance(value, tuple):

@@ -84,7 +84,7 @@ class FolderTallies:
     def _follow(
         self, directory: Connection, storage: Connection, index: int, then: Position, now: Position
     ) -> bool:
-        """False if the states no longer tell what changed."""
+        """Applies the changes since `then` to the tallies; returns False if they are unknown."""
         moved = lookups.moved_since(directory, index)
         changed = lookups.changed_since(storage, then, now)
         if moved is None or changed is None or retention_ended_at(storage, then.applied_index):

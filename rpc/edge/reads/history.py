@@ -154,7 +154,7 @@ class HistoryReads:
         return History(view.packs, caches, budget, reached if view.hides_unreached else None)
 
     def _nameable(self, foreign: Foreign, oids: Collection[bytes]) -> set[bytes]:
-        """An id names a commit of the target, or the one commit that was checked in the source."""
+        """Returns the `oids` that a caller may name: the target's, and the checked foreign one."""
         own, source, named = foreign
         checked = {named, revisions.peel(History(source.packs), named)[0]}.intersection(oids)
         stored = {oid for oid in oids if oid in own.packs} - checked
@@ -244,7 +244,10 @@ class HistoryReads:
         begun: BlameState | None = None
 
         def attempt(history: History, stream: Stream) -> list[Part] | None:
-            """None: it is too much work here. The next attempt resumes an interrupted blame."""
+            """Computes a small diff or blame in this process; returns None for anything else.
+
+            The next attempt resumes an interrupted blame.
+            """
             nonlocal begun
             if not isinstance(stream, Diff | Blame):
                 return None

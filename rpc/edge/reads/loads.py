@@ -114,7 +114,7 @@ class Loads:
         return True
 
     def is_here(self, repository: PackSetDescription) -> bool:
-        """Whether no pack is evicted. Looks at the disk, and is no use."""
+        """Returns whether all packs are on this disk. Does not count as a use of their lease."""
         return not self.is_on or _exist(_pack_files(repository, repository.packs))
 
     async def need(self, repository: PackSetDescription, tell: Tell = _ignore_progress) -> None:
@@ -192,7 +192,7 @@ class Loads:
         await self._core.load(core_pb2.LoadRequest(room_bytes=size_bytes or 1), _ROOM_TIMEOUT_S)
 
     def give_up(self, group: int, repository_id: str) -> None:
-        """The next reader asks the core again."""
+        """Expires a repository's lease in the edge, so that the next reader asks the core again."""
         if (lease := self._leases.get((group, repository_id))) is not None:
             lease.until = 0.0
 
@@ -294,7 +294,7 @@ class Loads:
 
 
 def _failure(response: core_pb2.LoadResponse) -> Unavailable:
-    """The metadata makes the client ask each node only once."""
+    """Returns the error for a failed load. Its metadata makes a client ask each node only once."""
     what, step = "cold storage is unavailable", _NEXT_STEP
     if response.lost_names:
         what, step = "files of this repository are lost", "tell the operator: quorepo tier status"

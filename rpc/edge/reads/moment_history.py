@@ -54,7 +54,7 @@ class MomentHistory:
         self._first = undo_lookups.first_counter(state, self._id)
 
     def then(self) -> Then:
-        """Raises MomentNotKept, NotYet."""
+        """Returns the repository as of the moment. Raises MomentNotKept, NotYet."""
         state, present = self._state, self._present
         incarnation, counter = self._revision()
         if counter < self._first:
@@ -75,7 +75,7 @@ class MomentHistory:
         return present.then(incarnation, counter, head, former)
 
     def _revision(self) -> tuple[int, int]:
-        """A counter below the first: the history does not go back so far."""
+        """Returns the moment's (incarnation, counter); the counter may precede the kept history."""
         if (revision := self._moment.revision) is not None:
             self._check_ancestor(*revision)
             return revision
@@ -121,7 +121,7 @@ class MomentHistory:
         return Step(counter, self._cut.time_ms, "delete" if was_deleted else "")
 
     def _oldest(self, counter: int) -> Step:
-        """The first step from `counter` on, since which nothing is missing."""
+        """Returns the oldest step from `counter` on that can still be reconstructed."""
         state, span = self._state, (self._id, counter, self._now)
         with contextlib.closing(moment_lookups.left_values(state, *span)) as values:
             pruned = next((at for at, oid in values if oid not in self._present.packs), counter)

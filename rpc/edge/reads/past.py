@@ -77,7 +77,7 @@ class Past:
         raise Unavailable(f"the cluster's time has not passed {moment}", next_step="try again")
 
     async def _then(self, present: RepositoryView, moment: Moment) -> Then:
-        """Pushes change no past, so the requests of one clone find it once."""
+        """Returns the repository as of a moment. It is cached, since pushes change no past."""
         row = present.row
         key = (present.path, row.repository_id, row.incarnation, row.prune_epoch, moment)
         if (known := self._cached.get(key)) is not None:

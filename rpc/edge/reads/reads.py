@@ -147,9 +147,10 @@ class Reads:
         return [oid for oid in oids if oid in packs]
 
     def look(self, path: str) -> RepositoryView | None:
-        """What a change of refs has to know of the repository at a normalized path: its row and
-        its objects. The refs, which may be many and change with every call, are not read: `refs`
-        is empty. Blocks; this node's state, so `confirm` first.
+        """Returns a view without refs of the repository at a normalized path, or None. Blocks.
+
+        A ref update needs only its row and objects; refs may be many and change with every call. It
+        reads this node's state, so `confirm` first.
         """
         path_row = self._directory.path(path)
         reader = None if path_row is None else self._readers.get(path_row.group)
@@ -234,8 +235,10 @@ class Reads:
             finding.exception()  # all who waited for it may have left
 
     def at_hand(self, path: str) -> RepositoryView | None:
-        """The view that is remembered, if it is what this node's state shows now. After a small
-        change it is renewed here: a thread would take three times as long."""
+        """Returns a current view from the cache without blocking; None if that is not possible.
+
+        After a small change it updates the view here: a thread would take three times as long.
+        """
         found = self._nonblocking.look(path)
         view = None if found is None else self._views.get(found.row.repository_id)
         if found is None or view is None:
@@ -260,7 +263,7 @@ class Reads:
         return None if snapshot is None else self._made(found.path, snapshot)
 
     async def kept(self, group: int, request_id: bytes, scope: str | None) -> log_pb2.Result | None:
-        """What apply said to a request, as far as this node's state keeps it.
+        """Returns the stored result of a request, if this node's state still has it.
 
         Args:
             scope: the repository id; None: of any.

@@ -95,7 +95,7 @@ class RefTables:
         return found.repository, found.packs, self.saved(known.patched(found, peeled))
 
     def _peel_new(self, found: RepositoryChanges) -> Peeled | None:
-        """None: that needs a load, and the caller is not authorized yet."""
+        """Peels the new values; None if that needs a load, as the caller is not authorized yet."""
         if not (oids := to_peel(found)):
             return {}
         row, digests = found.repository, [pack.digest for pack in found.packs]

@@ -329,7 +329,7 @@ class PastView(RepositoryView):
 
     @property
     def packs(self) -> PackSet:
-        """Those of the present view, which the cache of views opens and closes."""
+        """The packs of the present view, which the cache of views opens and closes."""
         return self._present.packs
 
 

@@ -100,7 +100,7 @@ class StaleReads:
 
     @property
     def age_ms(self) -> int | None:
-        """How old what is served may be; None: it is as new as can be."""
+        """The time since a majority was last seen, while reads are stale; else None."""
         return max(0, self._clock.now_ms() - self._seen_ms) if self._is_old else None
 
     @property
@@ -180,6 +180,5 @@ class StaleReads:
         return True
 
     def _read(self) -> int:
-        """What is known from before this process: when a majority was seen, or what the newest
-        entries say that it gave this node."""
+        """Returns when a majority was last seen (Unix ms), from the saved time or the log time."""
         return max(self._noted.read(), self._reads.states.log_time_ms())

@@ -65,7 +65,7 @@ class States:
 
     @property
     def change_number(self) -> int | None:
-        """Stays the same only while this node's states do. None: that is not known."""
+        """A counter that changes whenever one of this node's states does; None if unknown."""
         return None if self.changes is None else self.changes.number
 
     def layout(self, group: int) -> GroupLayout:
