@@ -33,7 +33,7 @@ class Rounds(Generic[_Item, _Answer]):
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def ask(self, item: _Item, timeout_s: float) -> _Answer:
-        """The answer of a question that was asked after this call.
+        """Returns the item's answer from a round that starts after this call.
 
         Raises:
             TimeoutError: not within `timeout_s`.

@@ -511,7 +511,7 @@ class CoreClient:
 
 
 def _asked_as() -> bytes:
-    """The id of this task's request, for the log lines of other processes and nodes."""
+    """Returns the id of this task's request, for the logs of other processes and nodes."""
     work = current_work()
     return b"" if work is None else work.request_id
 

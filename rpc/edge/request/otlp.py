@@ -112,7 +112,7 @@ class _Problems(logging.Handler):
 
 
 def _without_text(value: object) -> object:
-    """The SDK quotes headers and URLs, which may hold a credential."""
+    """Redacts a log argument, because the SDK quotes headers and URLs that may hold secrets."""
     if isinstance(value, int | float | enum.Enum):
         return value
     return type(value).__name__ if isinstance(value, BaseException) else "…"

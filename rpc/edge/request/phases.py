@@ -53,7 +53,7 @@ class Phases:
         self._open = [OTHER]
 
     def arrived(self, at: float, traceparent: object = None) -> None:
-        """The request arrived earlier, and the time until this object was made was its login."""
+        """Moves the request's start back to `at`, and counts the added time as phase `login`."""
         self.spent["login"] = self.started - at
         self.steps.append(("login", at, self.started))
         self.started, self.traceparent = at, traceparent

@@ -87,7 +87,7 @@ class Refs(list[dict[str, Any]]):
 
 
 def _ref_text(ref: Mapping[str, Any]) -> str:
-    """git allows no space in a name; one that was refused may hold any, and is quoted."""
+    """Formats a ref as `NAME OLD..NEW`. Odd names are quoted: a refused one may hold spaces."""
     name: str = ref["name"]
     if _BARE.fullmatch(name) is None:
         name = '"' + name.replace("\\", "\\\\").replace('"', '\\"') + '"'
@@ -196,11 +196,11 @@ class Change(Work):
                 self.details["request"] = known
 
     def settle(self, outcome: str, reason: str = "", why: str = "") -> None:
-        """How it ended: applied, partial, unchanged, refused, not_applied or unknown."""
+        """Records the outcome: applied, partial, unchanged, refused, not_applied or unknown."""
         self.outcome, self.reason, self.why = outcome, reason, why[:_WHY_CHARACTERS_MAX]
 
     def asked(self, changes: Sequence[RefChange], refused: Collection[int] = ()) -> None:
-        """Which refs a client wants to move, and which of them, by position, it may not."""
+        """Records the requested ref changes, and the positions of those that were refused."""
         self._changes, self._refused, self._results = changes, refused, None
         self.refs_count, self.refs_refused = len(changes), len(refused)
 
@@ -258,7 +258,7 @@ class Change(Work):
     # ---- its end
 
     def hold(self) -> None:
-        """The line waits for one more `end`: work goes on that does not need the client."""
+        """Delays the log line until one more `end`, for work that goes on without the client."""
         self._held += 1
 
     def follow(self, task: asyncio.Task[Any]) -> None:
@@ -276,7 +276,7 @@ class Change(Work):
         self.end()
 
     def end(self) -> None:
-        """Writes the line, once, behind the answer that is on its way."""
+        """Releases one hold on the record. The last release writes the log line."""
         self._held -= 1
         if self._held or self._is_ended:
             return
@@ -334,7 +334,7 @@ def current_change() -> Change | None:
 
 
 def outcome_of(error: QuorepoError) -> str:
-    """What an error says of the request that ended with it."""
+    """Returns the outcome to record for a request that ended with this error."""
     if isinstance(error, AppliedBefore):
         return "applied"
     if isinstance(error, OutcomeUnknown) or not isinstance(error, Rejected):
@@ -343,5 +343,5 @@ def outcome_of(error: QuorepoError) -> str:
 
 
 def _why(error: QuorepoError) -> str:
-    """A message about a credential may quote it."""
+    """Returns the message to log; empty for a refused login, which may quote the credential."""
     return "" if isinstance(error, Unauthenticated) else error.message

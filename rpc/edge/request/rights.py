@@ -102,10 +102,10 @@ class Voucher(Protocol):
     """
 
     def now(self) -> Identity:
-        """The caller by what is known, without waiting."""
+        """Returns the caller's last known identity, without waiting."""
 
     async def renewed(self, path: str = "") -> Identity:
-        """The caller by a fresh answer; with a normalized `path`, for that repository."""
+        """Returns the caller's identity, refreshed; with a normalized `path`, for that path."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -40,11 +40,14 @@ class Timings:
         self._lines = self._left_out = 0
 
     def want(self, phases: Phases) -> bool:
-        """Whether `tell` may have anything to do for a request that ends now."""
+        """Returns whether a request that ends now may need a trace or a slow-request line."""
         return self._traces is not None or phases.age_s() >= self._slow_s
 
     def tell(self, request: Ended, phases: Phases, change: Change | None) -> None:
-        """Takes a request that has ended. The line of its `change` must not be written yet."""
+        """Traces a finished request, and logs its phases if it was slow.
+
+        Call it before the line of its `change` is written.
+        """
         seconds = phases.seconds()
         trace_id = "" if self._traces is None else self._traces.add(request, phases)
         whole_s = counted_s = sum(seconds.values())

@@ -117,14 +117,15 @@ def error_to_tell(caught: QuorepoError | asyncio.CancelledError) -> QuorepoError
 
 
 def note_failure(error: Exception) -> None:
-    """The running task tells its caller of this error in the answer, and does not raise it."""
+    """Records an error that the running task sends in its answer instead of raising it."""
     if (visit := _current.get()) is not None:
         visit.failure = error
 
 
 def note_repository(path: str, repository_id: str, counter: int | None = None) -> None:
-    """The running task is about to use this repository. Raises what `Guard.require` raises.
+    """Records that the task uses a repository, and checks rights again if its id has changed.
 
+    Raises what `Guard.require` raises.
     A rename may have put another repository at the path since the caller was authorized.
     `counter` is the revision whose packs the task may read.
     """
@@ -251,7 +252,7 @@ class Visit:
         self.use(Used(0, seconds))
 
     def name_repository(self, path: str) -> None:
-        """The first repository that a request names gets all that the request uses."""
+        """Charges all of the request's usage to this repository, if it is the first one named."""
         if not self.repository:
             name = path[:_NAME_CHARACTERS_MAX].removesuffix(".git")
             self.repository = name.encode("utf-8", "backslashreplace").decode()
@@ -294,10 +295,10 @@ class Visit:
         return is_foreign(kept, self.identity.user, self.request_digest)
 
     def about_to_propose(self, command: log_pb2.Command) -> None:
-        """From now on the visit is not interrupted: a refusal would claim that nothing happened.
+        """Makes the visit uninterruptible, since a refusal would claim that nothing happened.
 
-        Puts the request's digest into the command, once all members would keep it.
-        Raises the reason of its end, if the caller was told that already.
+        Also puts the request's digest into the command, once all members would keep it. If the
+        visit was ended already, raises the error that ended it.
         """
         if self.ended_by is not None:
             raise self.ended_by
@@ -318,7 +319,7 @@ class Visit:
         return True
 
     def pause_cancel(self) -> CancelledByAdmin | None:
-        """The reason, if only an admin's cancel has just interrupted the running task.
+        """Defers an admin's cancel so that the task can report it; returns its error, or None.
 
         The task is interrupted again soon, because a client may neither send nor read.
         """
