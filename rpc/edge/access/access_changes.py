@@ -197,7 +197,7 @@ def new_key(*, replace: bool) -> ChangeAccess:
 
 
 def _level_of(change: ChangeAccess) -> int:
-    """The level of what an older node cannot apply, or would not act on."""
+    """Returns the cluster level that a change needs so that all nodes apply and enforce it."""
     policy = change.set_policy
     is_for_signatures = policy.kind == RULE and is_about_signatures(Rule.FromString(policy.record))
     if is_for_signatures or change.add_credential.certificate:

@@ -97,7 +97,7 @@ class Cookies:
         raise Unauthenticated("the sign-in has ended", next_step="sign in again")
 
     async def _secret_for(self, identity: Identity) -> bytes:
-        """The first sign-in makes the cluster's key."""
+        """Returns the key for a caller's cookie. The first sign-in creates the cluster's key."""
         if identity.proof is None:
             raise PermissionDenied("this token cannot sign in: it is good for one repository only")
         secret = await self._secret()

@@ -57,7 +57,7 @@ def _without_groups(text: str) -> list[str]:
 
 
 def _unanchored(text: str) -> str:
-    """With only one anchor, the other end is open."""
+    """Strips `^` and `$` from a regex. With only one of them, the other end gets `.*`."""
     start, end = text.startswith("^"), text.endswith("$")
     bare = text.removeprefix("^").removesuffix("$")
     return bare if start == end else f"{bare}.*" if start else f".*{bare}"
@@ -74,7 +74,7 @@ def _glob_of(found: re.Match[str]) -> str:
 
 
 def _without_any_folders(glob: str) -> list[str]:
-    """Elsewhere `**/` also stands for no folder at all."""
+    """Expands `**/`, which in other tools also matches no folder at all, into plain globs."""
     before, found, after = glob.partition("**/")
     if not found:
         return [glob]

@@ -286,7 +286,10 @@ class Guard:
                     log.info("access ended", extra=log_fields)
 
     def _review(self, visit: Visit) -> None:
-        """A write that lost its grant runs on: it is refused with words before it is proposed."""
+        """Raises if a running visit has lost its credential or a right to read.
+
+        A write that lost its grant runs on: it is refused with a message before it is proposed.
+        """
         visit.identity = self._logins.again(visit.identity, visit.overtime_ms)
         for path, actions in visit.allowed.items():
             if (repository_id := actions.get("read")) is not None:

@@ -63,7 +63,7 @@ class _Login(Answer, Reach):
     @model_validator(mode="before")
     @classmethod
     def _plain_no(cls, answer: Any) -> Any:
-        """Go fills the other fields of a no with null, and the no must not become a failure."""
+        """Drops the null fields that Go puts into a refusal, which would fail validation."""
         if isinstance(answer, dict) and answer.get("allow") is False:
             return {name: value for name, value in answer.items() if value is not None}
         return answer
@@ -144,7 +144,10 @@ class _Guest:
         return self._asking is None and monotonic() > self._fresh_until
 
     def now(self) -> Identity:
-        """A running request goes on under the last answer while the next answer is awaited."""
+        """Returns or raises the callback's last verdict, and asks for the next one if it is due.
+
+        A running request so goes on while the next answer is awaited.
+        """
         callback = self._ask_if_due()
         if monotonic() > self._fresh_until + callback.timeout_s + _SLACK_S:
             raise Unavailable(

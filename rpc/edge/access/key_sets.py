@@ -58,7 +58,7 @@ def keys_of(jwks: bytes) -> list[str]:
 
 
 def _pem(jwk: dict[str, Any]) -> str:
-    """Empty for a key of another kind or use, which the RFC tells a reader to pass over."""
+    """Converts a JWK to PEM; empty for another kind or use, which the RFC says to ignore."""
     with contextlib.suppress(jwt.PyJWTError, InvalidArgument, ValueError, TypeError, KeyError):
         if jwk.get("use", "sig") == "sig" and jwk.get("kty") in ("RSA", "EC", "OKP"):
             key = jwt.PyJWK({name: jwk[name] for name in _PUBLIC_MEMBERS if name in jwk}).key
@@ -79,7 +79,7 @@ async def _get(sender: Sender, url: str, what: str) -> bytes:
 
 
 def _object(content: bytes) -> dict[str, Any]:
-    """Empty for anything but a JSON object; the caller then names the member that it misses."""
+    """Parses a JSON object; empty for anything else, so the caller names the missing member."""
     try:
         found = json.loads(content)
     except (ValueError, RecursionError):

@@ -150,7 +150,10 @@ class Logins:
         return await self._guests.identify(presented, path)
 
     def _may_be_guest(self, proof: Proof) -> bool:
-        """A callback must not let in an expired credential, or that of a disabled user."""
+        """Returns whether callbacks may be asked about a credential.
+
+        They get none that the directory knows: it may be expired, or belong to a disabled user.
+        """
         directory = self._directory
         if not (directory.is_in_use and authenticating(directory)):
             return False
@@ -185,8 +188,9 @@ class Logins:
         )
 
     async def _log_in(self, proofs: tuple[Proof, ...], is_ours: bool) -> Identity:
-        """`is_ours`: the credential looks as if it were made for the directory.
+        """Authenticates a caller against the users file, and then against the directory.
 
+        `is_ours`: the credential looks as if it were made for the directory.
         The directory judges only the last proof. Its users can choose their tokens, and a token
         such as `git` would capture every caller that logs in under that name.
         """
@@ -253,7 +257,7 @@ class Logins:
             return _Refused(actor, error.message, error.next_step)
 
     def _stored(self, proof: Proof, user: str = "") -> _Judged:
-        """With `user`, the proof's value may be only the start of a digest."""
+        """Looks up a credential in the directory. With `user`, a digest's prefix is enough."""
         for row in self._directory.rows(access_lookups.usable_credentials, *proof):
             if user in ("", row.user):
                 identity = Identity(row.user, "none", row.user, (), row.expires_ms, True, proof)
@@ -261,7 +265,7 @@ class Logins:
         raise _unknown(proof.kind)
 
     def _issuer(self, iss: str) -> bytes:
-        """An unknown issuer has no keys, so strangers do not learn which issuers exist."""
+        """Returns an issuer's record; empty if unknown, so strangers can't tell which exist."""
         if "://" in iss:
             return issuers_by_url(self._directory).get(iss, b"")
         record = next(iter(self._directory.rows(access_lookups.issuer, iss)), b"")
@@ -357,8 +361,11 @@ def _presented(authorization: str) -> tuple[tuple[Proof, ...], bool]:
 
 
 def _tokens(authorization: str) -> list[str]:
-    """In HTTP Basic the token is the password, or the user name (`https://TOKEN@host`). GitHub's
-    and Gitea's clients send the scheme `token`."""
+    """Returns the possible tokens in an `Authorization` header.
+
+    In HTTP Basic the token is the password, or the user name (`https://TOKEN@host`). GitHub's and
+    Gitea's clients send the scheme `token`.
+    """
     if len(authorization) > HEADER_CHARACTERS_MAX:
         raise Unauthenticated(
             f"the authorization header is too long: it may have {HEADER_CHARACTERS_MAX} characters",

@@ -99,7 +99,10 @@ class Minter:
         options: access_pb2.MintOptions,
         refs: Sequence[str] = (),
     ) -> Minting:
-        """Raises InvalidArgument, MembersTooOld, and what `Guard.require` raises."""
+        """Checks a request to mint a token, and returns the `Minting` that signs it.
+
+        Raises InvalidArgument, MembersTooOld, and what `Guard.require` raises.
+        """
         self._guard.require(maker, "write" if options.write else "read", resource)
         name = options.as_name
         if len(name) > _NAME_CHARACTERS_MAX or not name.isprintable():

@@ -16,8 +16,11 @@ _GRACE_STEP_MS = 300_000
 
 
 def is_past_open(directory: Directory, resource: Resource) -> bool:
-    """A past that was opened in private is closed while the repository is public, however it became
-    so: nobody has decided to publish that past."""
+    """Returns whether all readers of a repository may read its past.
+
+    A past that was opened in private is closed while the repository is public, however it became
+    so: nobody has decided to publish that past.
+    """
     rows = directory.rows(access_lookups.policies_on, _KIND, (resource.repository_id,))
     setting = rows[0].record.decode() if rows and not directory.is_stale else _CLOSED
     is_open = setting == _TO_ANYONE or (

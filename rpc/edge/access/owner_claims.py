@@ -64,7 +64,10 @@ def owner_examples(issuer_url: str) -> tuple[str, str]:
 
 
 def names_an_owner(condition: access_pb2.ClaimCondition, issuer_url: str) -> bool:
-    """Every value and every glob must name one, because a token needs to match only one."""
+    """Returns whether a claim's condition limits tokens to certain accounts at the issuer.
+
+    Every value and every glob must do so, because a token needs to match only one.
+    """
     host, claim = urlsplit(issuer_url).hostname, condition.claim
     is_public = host in _PUBLIC_HOSTS
     wild = [glob for glob in condition.globs if re.search(r"[*?]", glob)]

@@ -55,7 +55,7 @@ class Owners:
         self.stopped_callbacks = 0  # for health
 
     def record(self, identity: Identity, kind: Kind, resource: Resource) -> bytes:
-        """The caller, an admin of the resource, to be stored.
+        """Returns the record that stores the caller, an admin of the resource, as an owner.
 
         Raises: PermissionDenied if it is no user with all rights, or a rule forbids that kind.
         """
@@ -145,7 +145,7 @@ class Owners:
         return None if rows else IDLE  # a token expires without a change of the state
 
     def timeline(self) -> int:
-        """Every restore and recovery raises this number. Raises Unavailable."""
+        """Returns the timeline, which each restore and recovery increases. Raises Unavailable."""
         return self._directory.timeline
 
     def _identity(self, owner: _Owner, kind: Kind) -> Identity:

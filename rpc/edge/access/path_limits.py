@@ -22,7 +22,10 @@ def has_ban(rule: Rule) -> bool:
 
 
 def has_limit(rule: Rule) -> bool:
-    """Whether the rule must be changed from where it was set."""
+    """Returns whether the rule has a size limit, a quota or a ban, or makes the server sign.
+
+    Changing such a rule needs an admin of the path from which it was set.
+    """
     has_size = rule.max_file_bytes or rule.max_push_bytes or rule.max_repository_bytes
     return bool(has_size) or has_quota(rule) or has_ban(rule) or rule.sign_commits
 

@@ -72,7 +72,7 @@ def is_all_hidden(pattern: str, hidden: tuple[bytes, ...]) -> bool:
 
 
 def advice_on(pattern: str) -> str:
-    """`meant_by` in words."""
+    """Suggests our patterns for one in another tool's syntax; empty if there are none."""
     meant = " and ".join(map(repr, meant_by(pattern)))
     return meant and f"if that is another tool's syntax, use {meant}"
 

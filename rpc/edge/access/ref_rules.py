@@ -126,7 +126,7 @@ def rules_for(directory: Directory, identity: Identity, resource: Resource) -> t
 
 
 def _of_mirror(directory: Directory, acting: bytes, repository_id: str) -> list[RefRule]:
-    """A pull mirror shuts its refs to all others. A mirror that is gone may change no ref."""
+    """Returns the rules that reserve a pull mirror's refs for it, or stop a removed mirror."""
     for row in directory.rows(access_lookups.policies_on, MIRROR, (repository_id,)):
         if row.name == PULL and acting == digest_of(row.record):
             return []

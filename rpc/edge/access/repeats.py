@@ -40,8 +40,7 @@ class Repeats:
         self._visible_repositories = visible_repositories
 
     async def own_change(self, origin: Origin, repository_id: str = "") -> log_pb2.Result | None:
-        """The kept answer, if this same actor changed that repository, or anything, with this
-        id."""
+        """Returns the stored result of this actor's request, in that repository or in any."""
         found = await self._kept(origin, repository_id)
         return next((kept.result for kept in found if kept.actor == origin.actor), None)
 
@@ -120,7 +119,7 @@ class Repeats:
     async def _final_error_by_actor(
         self, error: QuorepoError, actor: str, request: object
     ) -> QuorepoError:
-        """For a caller that depends on grants, only its own requests count."""
+        """Does `final_error` for a caller that depends on grants: only its own requests count."""
         given = getattr(request, "request_id", None)
         if not isinstance(error, NotFound | PermissionDenied) or not isinstance(given, str):
             return error

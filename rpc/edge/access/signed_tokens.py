@@ -84,7 +84,7 @@ class Reach(BaseModel):
         return refs
 
     def limit(self) -> Limit:
-        """Writing includes reading, because a push begins with a list of the refs."""
+        """Returns what these claims allow. Write includes read: a push first lists the refs."""
         actions: set[Action] = set(self.operations)
         if "write" in actions:
             actions.add("read")
@@ -140,7 +140,7 @@ class UnknownKey(RefusedToken):
 
 
 def checked_operations(operations: Sequence[str]) -> tuple[str, ...]:
-    """Raises InvalidArgument."""
+    """Returns the operations as a tuple. Raises InvalidArgument for an unknown one."""
     if unknown := sorted(set(operations) - set(OPERATIONS)):
         raise InvalidArgument(f"operation {unknown[0][:80]!r} is none of {', '.join(OPERATIONS)}")
     return tuple(operations)
@@ -156,7 +156,7 @@ class MintedReach(Reach):
     also: Reach | None = None
 
     def limit(self) -> Limit:
-        """One of the two parts must allow the whole action."""
+        """Returns what these claims and `also` allow. One of them must allow the whole action."""
         own = super().limit()
         if self.also is None:
             return own
@@ -273,7 +273,7 @@ def public_key(pem: str) -> tuple[_PublicKey, Sequence[str]]:
 def _verified(
     token: bytes, key: Any, algorithms: Sequence[str], kind: type[_Claims]
 ) -> _Claims | None:
-    """None: this key has not signed the token."""
+    """Verifies a token and returns its claims; None if this key has not signed it."""
     try:
         return kind.model_validate_json(_JWS.decode(token, key, algorithms))
     except jwt.PyJWTError:

@@ -137,7 +137,7 @@ class UsersFile:
 
 
 def load_users(path: Path) -> FileUsers:
-    """Raises ConfigError, as `load_tokens` and `load_ssh_keys` do."""
+    """Loads the tokens and SSH keys of the users file. Raises ConfigError."""
     return FileUsers(load_tokens(path), load_ssh_keys(path))
 
 

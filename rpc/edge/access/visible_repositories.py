@@ -92,7 +92,7 @@ class VisibleRepositories:
             after = rows[-1].path
 
     async def _within_reach(self, identity: Identity, prefix: str) -> Selection:
-        """Contains all that the caller may read, and little else."""
+        """Returns a selection of all repositories that the caller may read, and of few others."""
         directory, starts = self._directory, [prefix]
         subjects: tuple[str, ...] = (ANYONE,)
         for limit in identity.limits:

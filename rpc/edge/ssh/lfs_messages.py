@@ -73,7 +73,7 @@ class Requests:
         raise StopAsyncIteration
 
     async def skip_rest(self) -> None:
-        """git-lfs reads no answer before it has sent the whole request."""
+        """Discards the rest of the request: git-lfs reads no answer before it has sent it all."""
         async for _piece in self:
             pass
 

@@ -158,7 +158,7 @@ class _Transfer:
                 return
 
     async def _answer(self, request: Request) -> bytes:
-        """The answer, or its end."""
+        """Serves one request, and returns the part of its answer that is not sent yet."""
         match request.verb, self._command.operation:
             case "version", _ if request.subject == "1":
                 return answer(200, lines=[])
@@ -282,7 +282,7 @@ def _lock_arguments(lock: LockRow) -> list[str]:
 
 
 def _status_of(error: QuorepoError) -> int:
-    """git-lfs repeats an upload after 429, and expects a lock in each answer of 409."""
+    """Returns an error's status. git-lfs retries an upload on 429, and expects a lock with 409."""
     if isinstance(error, Unavailable):
         return 429
     return 400 if error.http_status == 409 else error.http_status

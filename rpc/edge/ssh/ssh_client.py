@@ -64,11 +64,11 @@ class SshReply:
         await self.write(data)
 
     def close_after(self) -> None:
-        """What the client still sends can't be told from its next request."""
+        """Ends the session after this reply, since unread input would pass for the next request."""
         self.is_last = True
 
     def abort(self) -> None:
-        """The client sees the session end in the middle of a packet."""
+        """Ends the session, which the client sees in the middle of a packet."""
         self.is_last = True
 
 
@@ -117,8 +117,10 @@ class Client:
             await self._incoming.wait()
 
     async def push(self, commands: bytes) -> Incoming:
-        """The push that begins with these commands, once its pack begins to arrive: a client counts
-        and compresses before, and holds no slot here meanwhile."""
+        """Returns the stream of the push with these commands, once its pack begins to arrive.
+
+        So a client holds no slot while it counts and compresses objects.
+        """
         announced = read_commands(commands)
         if announced.has_options:
             commands += await self.section()
@@ -152,7 +154,7 @@ class _PackEnd:
         self._tail = b""  # may be the trailer
 
     def is_behind(self, piece: bytes) -> bool:
-        """Whether the pack ends with this piece."""
+        """Hashes the next piece, and returns whether the pack ends with it."""
         held = self._tail + piece
         size = self._hash.digest_size
         self._hash.update(held[:-size])

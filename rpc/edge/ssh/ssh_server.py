@@ -119,7 +119,7 @@ class SshServer:
         log.info("ssh serving", extra=log_fields)
 
     def stop_listening(self) -> None:
-        """Running commands go on."""
+        """Stops accepting connections. Running commands go on."""
         self.is_listening = False
         if self._acceptor is not None:
             self._acceptor.close()
@@ -160,7 +160,7 @@ class _Streams:
 
 @contextlib.contextmanager
 def _gone() -> Iterator[None]:
-    """asyncssh's errors are no ConnectionError."""
+    """Turns asyncssh's errors into ConnectionResetError."""
     try:
         yield
     except asyncssh.Error as error:
@@ -207,9 +207,10 @@ class _Connection(asyncssh.SSHServer):
         return True
 
     async def validate_public_key(self, username: str, key: asyncssh.SSHKey) -> bool:
-        """The key alone decides who it is: git's users all log in as `git`. Called for each key
-        that a client offers, and again right before its signature is checked.
+        """Returns whether a key may log in.
 
+        The user name is ignored: everyone logs in as `git`. Called for each key that a client
+        offers, and again right before its signature is checked.
         asyncssh goes from the return through that check to `auth_completed` without suspending.
         So nothing here may wait after `_offered` is set, or another key could take its place.
         """
@@ -232,7 +233,7 @@ class _Connection(asyncssh.SSHServer):
         self._count("ok")
 
     def session_requested(self) -> asyncssh.SSHServerSessionFactory | bool:
-        """A stopping node refuses a shared connection's next session; `ssh` then connects anew."""
+        """Accepts a session, but no further one while the node stops; `ssh` then reconnects."""
         if self._had_session and not self._server.is_listening:
             return False
         self._had_session = True
@@ -351,7 +352,7 @@ class _Connection(asyncssh.SSHServer):
 
 
 async def _at_path(identity: Identity, command: str) -> Identity:
-    """A guest's rights depend on the repository."""
+    """Returns the caller's identity for the command's path, on which a guest's rights depend."""
     if identity.voucher is None:
         return identity
     _service, path = parse_command(command, (*TRANSFERS, ARCHIVE))
