@@ -71,7 +71,7 @@ class Cursor(NamedTuple):
     renames: Mark = Mark()
 
     def packed(self) -> bytes:
-        """In the oldest form that holds it, so that nodes of older releases can continue it."""
+        """Encodes the cursor in the oldest form that fits, so that older nodes can read it."""
         if self.renames.log_index:
             return _FORMS[3].pack(3, GROUP_STORAGE, *self.transactions, *self.renames)
         if self.transactions.timeline != FIRST_TIMELINE:

@@ -47,7 +47,10 @@ class Paths(NamedTuple):
 def whereabouts(
     change: TransactionRow | PathChange, storage: Connection, directory: Connection
 ) -> Whereabouts:
-    """Reads the directory first, which a repository enters first and leaves last."""
+    """Looks up where a change's repository is now, and from when its events are shown.
+
+    Reads the directory first, which a repository enters first and leaves last.
+    """
     key = change.repository_id
     path = min(access_lookups.paths_of(directory, key), default="")
     first = first_change(directory, key)
@@ -120,8 +123,10 @@ class EventPaths:
         return paths if any(paths) or may_read(now.resource.path) else None
 
     def _was_reader(self, identity: Identity, path: str, key: str, log_index: int) -> bool:
-        """A right on one repository follows it to every path. It must not uncover the paths that
-        the repository had before the right was given."""
+        """Returns whether the caller may learn that a repository had `path` at `log_index`.
+
+        A right follows a repository through renames, but must not uncover its earlier paths.
+        """
         bare = Resource(path)
         if self._guard.may(identity, "read", bare):
             return True

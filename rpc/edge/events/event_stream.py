@@ -81,7 +81,7 @@ class EventStream:
         self.has_more = False
 
     async def begin(self) -> None:
-        """Raises what `start_of` raises."""
+        """Sets the stream to the start that the request names. Raises as `start_of`."""
         reads = self._reads
         self.cursor = await self.read(partial(start_of, self._request))
         for group in (GROUP_DIRECTORY, GROUP_STORAGE):
@@ -118,7 +118,10 @@ class EventStream:
         self.has_more = len(changes) >= PAGE
 
     def _transactions(self) -> tuple[list[TransactionRow], int, int]:
-        """Blocks. The check comes last, because a cut can overtake a slow watcher at any time."""
+        """Reads the next page of transactions. Blocks.
+
+        It checks for a cut of the history last, as a cut can overtake a slow watcher at any time.
+        """
         done = self.cursor.transactions.done
         page = self._storage.transactions(done, PAGE)
         check_kept(done, self._storage.read(group_cut)[0])
@@ -177,7 +180,7 @@ class EventStream:
     async def _filling(
         self, change: PathChange, paths: Paths
     ) -> AsyncIterator[event_pb2.WatchResponse]:
-        """An import or a restore got its path: it is told like a push that creates a repository."""
+        """Yields a finished import's or restore's events, as if a push had made the repository."""
         refs, request_id = await self._reads.states.in_group(
             GROUP_STORAGE, partial(filled_with, change)
         )
@@ -248,7 +251,7 @@ class EventStream:
                 yield self._message(event, positions.start + handled if more else positions.stop)
 
     async def _add_details(self, event: event_pb2.Event) -> None:
-        """What is no change of a ref, from the repository as it is now."""
+        """Adds a fork's source or HEAD's branch to an event, from the repository as it is now."""
         row = await self._reads.states.in_thread(
             lambda: self._storage.repository(event.repository_id)
         )

@@ -139,8 +139,10 @@ class AccessCalls:
         return answer
 
     def in_place_of_stored(self, kind: str, scope: str, name: str = "") -> entries.SetPolicy:
-        """The change of a policy whose stored record the caller was just judged by. Apply refuses
-        it for another record, which an admin from above may have set meanwhile."""
+        """Returns a policy change that expects the stored record, if the caller needs that check.
+
+        Apply then refuses it if an admin from above has replaced the record that was judged.
+        """
         directory, policy = self._directory, entries.SetPolicy(kind=kind, scope=scope, name=name)
         if directory.level >= TENANT_LEVEL and not may(directory, caller(), "admin"):
             rows = directory.rows(access_lookups.policies_on, kind, (scope,))
@@ -214,7 +216,10 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
     async def RevokeGrantsBelow(
         self, request: access_pb2.RevokeGrantsBelowRequest, context: Context
     ) -> access_pb2.AccessChange:
-        """A call of its own, because an older node would ignore a flag and revoke one grant."""
+        """Revokes a subject's grants on and below a path.
+
+        It is a call of its own, because an older node would ignore a flag and revoke one grant.
+        """
         resource = await self._guard.administered(caller(), request.path)
         subject, folder = checked_subject(request.subject), f"{resource.path}/"
         if resource.repository_id and await self._directory.many_rows(
@@ -241,7 +246,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         )
 
     def _grant(self, subject: str, resource: Resource, role: str) -> entries.SetGrant:
-        """An empty role removes the grant."""
+        """Returns the checked change that sets a grant. An empty role removes the grant."""
         if checked_subject(subject) == ANYONE:
             self._check_public(resource, role)
         return entries.SetGrant(subject=subject, scope=resource.scopes[0], role=role)
@@ -303,7 +308,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
     async def MintToken(
         self, request: access_pb2.MintTokenRequest, context: Context
     ) -> access_pb2.MintedToken:
-        """A token for one repository goes by its id, as a grant does."""
+        """Mints a token. A token for one repository is bound to its id, as a grant is."""
         limited = request.limited
         if request.HasField("limited") and (request.path or not (limited.path and limited.refs)):
             raise InvalidArgument("limited takes the place of path, and needs a path and a pattern")
@@ -398,7 +403,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
     async def ListIssuers(
         self, request: access_pb2.ListIssuersRequest, context: Context
     ) -> access_pb2.ListIssuersResponse:
-        """All in one answer."""
+        """Lists all issuers with their bindings, without paging."""
         await self._guard.authorize("admin")
         await self._states.confirm()
         records = await self._directory.many_rows(access_lookups.issuers)
@@ -410,7 +415,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
     async def RevokeIssued(
         self, request: access_pb2.RevokeIssuedRequest, context: Context
     ) -> access_pb2.AccessChange:
-        """Tokens with a later `iat` stay good."""
+        """Revokes the tokens issued so far. Tokens with a later `iat` stay valid."""
         await self._guard.authorize("admin")
         name = checked_name(request.issuer_name, "an issuer")
         change = ChangeAccess(revoke_issued=entries.RevokeIssued(issuer=name, sub=request.sub))
@@ -429,7 +434,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
     async def RemoveIssuer(
         self, request: access_pb2.RemoveIssuerRequest, context: Context
     ) -> access_pb2.AccessChange:
-        """Its revocations stay."""
+        """Removes an issuer, and keeps its revocations."""
         await self._guard.authorize("admin")
         name = checked_name(request.issuer_name, "an issuer")
         change = ChangeAccess(set_issuer=entries.SetIssuer(name=name))

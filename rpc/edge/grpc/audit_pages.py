@@ -70,7 +70,7 @@ class Page:
             self._stops.append(self._parsed(answer.next_page_token)[0])
 
     def answer(self, size: int) -> ListAuditRecordsResponse:
-        """The page ends where the first source stopped, since that source may have more."""
+        """Merges the sources into a page. It ends where the first stopped, which may have more."""
         answer = ListAuditRecordsResponse(nodes=sorted(self.nodes, key=lambda node: node.name))
         end, size_bytes = min(self._stops, default=None), 0
         for key, found in sorted(self._found, key=lambda item: item[0]):

@@ -131,7 +131,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
     async def BatchGetBlobs(
         self, request: blob_pb2.BatchGetBlobsRequest, context: Context
     ) -> AsyncIterator[blob_pb2.BatchGetBlobsResponse]:
-        """Small blobs are read in groups, a large one by itself; all within one bound."""
+        """Streams blobs, up to api.batch_bytes_max in all. Small ones are read in groups."""
         await self._guard.authorize("read", request.repository)
         api = self._api
         if len(request.items) > api.batch_objects_max:

@@ -80,7 +80,7 @@ class StreamReply:
         self.aborted = False
 
     def announce(self, size: int) -> None:
-        """Messages have lengths of their own."""
+        """Does nothing: gRPC messages carry their own lengths."""
 
     async def write(self, data: Bytes) -> bool:
         """Queues a copy; waits while the client is slow. A client that is gone cancels the work."""

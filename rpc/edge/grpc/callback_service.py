@@ -51,7 +51,7 @@ class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
     async def SetCallback(
         self, request: callback_pb2.SetCallbackRequest, context: Context
     ) -> access_pb2.AccessChange:
-        """Sends no request: the address is judged at each use."""
+        """Stores a callback without calling it. Its address is checked at each use."""
         resource = await self._guard.administered(caller(), request.callback.path)
         policy = self._policy(resource, request.callback.authenticates)
         callback = _checked(request.callback, policy.scope, self._callbacks_config)

@@ -100,7 +100,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def CreateJoinToken(
         self, request: cluster_pb2.CreateJoinTokenRequest, context: Context
     ) -> cluster_pb2.CreateJoinTokenResponse:
-        """The token is in the answer and nowhere else."""
+        """Creates a join token. Only this answer holds the token itself."""
         identity = caller()
         await self._guard.authorize("admin")
         self._origins.new(identity.user)  # a new request in the lines about it
@@ -278,7 +278,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def CutHistory(
         self, request: cluster_pb2.CutHistoryRequest, context: Context
     ) -> cluster_pb2.CutHistoryResponse:
-        """Goes on when the client goes away."""
+        """Deletes the history before a time; goes on when the client goes away."""
         await self._guard.authorize("admin")
         wanted_ms = request.before.seconds * 1000 + request.before.nanos // 1_000_000
         if not 0 < wanted_ms < 2**63:

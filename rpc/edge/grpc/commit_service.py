@@ -109,7 +109,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
     async def GetSignedBytes(
         self, request: commit_pb2.GetSignedBytesRequest, context: Context
     ) -> commit_pb2.GetSignedBytesResponse:
-        """Never truncates: the caller could not verify a part."""
+        """Returns a signature and the signed bytes, never truncated: a part can't be verified."""
         await self._guard.authorize("read", request.repository)
         view = await self._views.open(context, request.repository, request.consistency)
         at_most = self._api.unary_bytes_max

@@ -17,7 +17,7 @@ _CHOICES = {
 
 
 def conflict_message(found: Conflicts, ours: bytes) -> errors_pb2.MergeConflict:
-    """`ours` is the commit that the operation started from."""
+    """Converts conflicts to their message. `ours` is the commit the operation started from."""
     detail = errors_pb2.MergeConflict(
         conflict_count=found.count, commit_oid=found.commit.hex(), our_commit_oid=ours.hex()
     )

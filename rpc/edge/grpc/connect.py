@@ -70,7 +70,7 @@ def connect_routes(methods: Methods | None) -> list[web.RouteDef]:
 
 
 def _refusal(request: web.Request, method: Method) -> web.Response | None:
-    """For a request whose body can't be read at all."""
+    """Returns the error response for an unsupported content type or encoding; else None."""
     types = CONTENT_TYPES[method.descriptor.client_streaming or method.descriptor.server_streaming]
     if request.content_type not in types:  # a form of another site can send none of them
         text = f"the Content-Type must be {' or '.join(types)}\n"

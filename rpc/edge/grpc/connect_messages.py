@@ -156,7 +156,7 @@ class Codec(HttpBody):
         return data
 
     async def _read(self, size: int) -> bytes:
-        """Fewer bytes only at the body's end. aiohttp has undone a Content-Encoding."""
+        """Reads `size` bytes, or fewer at the body's end. aiohttp has undone a Content-Encoding."""
         data = bytearray()
         try:
             while len(data) < size:
@@ -181,7 +181,7 @@ class Codec(HttpBody):
         return LimitExceeded(why, limit="message size", next_step=next_step)
 
     def _parsed(self, document: Any) -> Any:
-        """Both parsers refuse unknown fields: a misspelt condition must not force a write."""
+        """Parses a request. JSON refuses unknown fields: a misspelt one must not force a write."""
         if not self._is_json:
             return self._kind.FromString(document)
         if self._is_text or not isinstance(document, dict):
@@ -211,7 +211,7 @@ class Codec(HttpBody):
 
 
 def _inflated(data: bytes, bytes_max: int) -> bytes:
-    """At most one byte more than `bytes_max`."""
+    """Decompresses gzip data, and stops one byte beyond `bytes_max`."""
     inflater = zlib.decompressobj(16 + zlib.MAX_WBITS)
     try:
         data = inflater.decompress(data, bytes_max + 1)

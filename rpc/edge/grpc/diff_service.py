@@ -128,7 +128,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
     async def ListChangedPaths(
         self, request: diff_pb2.ListChangedPathsRequest, context: Context
     ) -> diff_pb2.ListChangedPathsResponse:
-        """A page. The token holds the trees of the first one."""
+        """Returns a page of changed paths. The token pins the trees of the first page."""
         await self._guard.authorize("read", request.repository)
         api = self._api
         question = request.options.SerializeToString(deterministic=True)
@@ -175,7 +175,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
     async def GetDiffStats(
         self, request: diff_pb2.GetDiffStatsRequest, context: Context
     ) -> diff_pb2.GetDiffStatsResponse:
-        """The numbers alone."""
+        """Counts the changed files and the added and deleted lines."""
         await self._guard.authorize("read", request.repository)
         view, ends, comparison = await self._start(context, request, request.range, request.options)
         applied = comparison.applies_attributes if request.options.apply_attributes else None

@@ -134,7 +134,7 @@ async def abort(context: Context, error: QuorepoError, config: NodeConfig) -> No
 
 
 def _value(config: NodeConfig, limit: str) -> int:
-    """Of a limit by its key, `section.name`; seconds are rounded up."""
+    """Returns the configured value of the limit `section.name`; seconds are rounded up."""
     section, _, name = limit.partition(".")
     return math.ceil(getattr(getattr(config, section, None), name, 0))
 

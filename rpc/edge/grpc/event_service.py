@@ -89,7 +89,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
                 log.info("watch ends", extra={"fields": {**watch["fields"], "events": sent}})
 
     async def _applied(self) -> int:
-        """The entries of both logs count."""
+        """Returns the sum of the applied indexes of both logs."""
         return sum((await self._reads.states.applied()).values())
 
     async def _watch(

@@ -91,7 +91,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
     async def CreateRepositoryFromBundle(
         self, requests: AsyncIterator[PB.CreateRepositoryFromBundleRequest], context: Context
     ) -> PB.CreateRepositoryFromBundleResponse:
-        """Idempotent by request id; goes on without its client once it is proposed."""
+        """Imports a bundle. Idempotent by request id; goes on without its client once proposed."""
         request = ByteRequest(requests, "CreateRepositoryFromBundle")
         header = await request.header()
         identity = caller()
@@ -139,7 +139,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
     async def ImportRepository(
         self, request: PB.ImportRepositoryRequest, context: Context
     ) -> PB.ImportRepositoryResponse:
-        """Begins it; idempotent by request id."""
+        """Starts an import from a URL; idempotent by request id."""
         identity = caller()
         with telling_request_id(request_id := request_uuid(request.request_id)):
             path = normalize_path(request.path)
@@ -159,7 +159,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
     async def GetOperation(
         self, request: PB.GetOperationRequest, context: Context
     ) -> PB.GetOperationResponse:
-        """How far it is."""
+        """Returns an import's progress, from the node that runs it."""
         answer, why = await self._elsewhere(
             "GetOperation", request, PB.GetOperationResponse, context, _ASK_S
         )
@@ -220,8 +220,10 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
     async def _elsewhere(
         self, method: str, request: _OfOperation, kind: Any, context: Context, timeout_s: float
     ) -> tuple[Message | None, str]:
-        """The answer of the node that runs the operation, when that is another one; else why
-        there is none, to go on a sentence."""
+        """Forwards the call if another node runs the operation.
+
+        Returns its answer, or None and a clause for the error message that says why there is none.
+        """
         node = self._imports.node_of(request.name)
         if node == self._node.name or was_passed_on(context):
             return None, ""
@@ -241,7 +243,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
 
 
 def _order(operation: Operation) -> str:
-    """The oldest first, and stable."""
+    """Returns a stable sort key that puts the oldest operation first."""
     return f"{operation.start_ms:016d} {operation.name}"
 
 
@@ -269,9 +271,9 @@ def _message(operation: Operation) -> PB.LongRunningOperation:
 
 
 def _revision(operation: Operation) -> common_pb2.Revision | None:
-    """Of the repository, once it is made."""
+    """Returns the imported repository's revision; None until it is created."""
     return None if operation.revision is None else revision_of(operation.revision)
 
 
 def _nobody_listens(_text: str) -> None:
-    """A unary answer has no room for progress."""
+    """Discards progress, which a unary answer cannot carry."""

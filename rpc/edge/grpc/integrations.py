@@ -34,7 +34,7 @@ class Found(NamedTuple):
 
     @property
     def resource(self) -> Resource:
-        """Only admins of `/` have a right on a deleted repository."""
+        """The resource that decides who may manage it; `/` for a deleted repository."""
         scope = self.row.scope
         return Resource(scope) if scope.endswith("/") else Resource(self.path or "/", scope)
 

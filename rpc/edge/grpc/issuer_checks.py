@@ -16,7 +16,7 @@ _URL_CHARACTERS_MAX = 1000
 
 
 def checked_issuer(request: access_pb2.AddIssuerRequest) -> access_pb2.Issuer:
-    """An issuer that `discovers` has no keys yet. Raises InvalidArgument."""
+    """Validates an issuer and fills in defaults, but discovers no keys. Raises InvalidArgument."""
     given = request.issuer
     if given.bindings:
         raise InvalidArgument("bindings are set one by one, with SetBinding")
@@ -51,7 +51,10 @@ def checked_issuer(request: access_pb2.AddIssuerRequest) -> access_pb2.Issuer:
 def keep_unnamed(
     issuer: access_pb2.Issuer, given: access_pb2.Issuer, old: access_pb2.Issuer
 ) -> None:
-    """An issuer with a URL is replaced for each new key, and keeps what the request leaves out."""
+    """Keeps the old audience and token life of an issuer with a URL, unless they are given.
+
+    Such an issuer is replaced for each new key.
+    """
     if issuer.url:
         issuer.audience = given.audience or old.audience
         issuer.life_max_s = issuer.life_max_s if given.life_max_s else old.life_max_s

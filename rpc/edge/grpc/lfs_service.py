@@ -52,7 +52,7 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
     async def ListLfsFiles(
         self, request: lfs_pb2.ListLfsFilesRequest, context: Context
     ) -> lfs_pb2.ListLfsFilesResponse:
-        """An upload makes no revision, so each page is as fresh as the request asks."""
+        """Returns a page of files. Uploads make no revision, so each page is as fresh as asked."""
         await self.guard.authorize("read", normalize_path(request.repository))  # no past
         key = PageKey("lfs files", request.repository)
         after = key.key(request.page_token)
@@ -103,7 +103,7 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
     async def ListLfsLocks(
         self, request: lfs_pb2.ListLfsLocksRequest, context: Context
     ) -> lfs_pb2.ListLfsLocksResponse:
-        """A lock makes no revision, so each page is as fresh as the request asks."""
+        """Returns a page of locks. Locks make no revision, so each page is as fresh as asked."""
         await self.guard.authorize("read", normalize_path(request.repository))  # no past
         key = PageKey("lfs locks", request.repository)
         first = key.key(request.page_token).decode(errors="replace")
@@ -123,7 +123,7 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
     async def DeleteLfsLock(
         self, request: lfs_pb2.DeleteLfsLockRequest, context: Context
     ) -> lfs_pb2.DeleteLfsLockResponse:
-        """`LfsLocks.unlock` asks the guard."""
+        """Removes a lock. `LfsLocks.unlock` checks the caller's rights."""
         request_id = request_uuid(request.request_id)
         with telling_request_id(request_id):
             lock = await self.lfs_locks.unlock(

@@ -71,7 +71,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
     async def AddMirror(
         self, request: pb.AddMirrorRequest, context: Context
     ) -> access_pb2.AccessChange:
-        """Asks the other server only if it has to create the repository."""
+        """Stores a mirror. Contacts the other server only if it has to create the repository."""
         given, identity = request.mirror, caller()
         direction = _DIRECTIONS.get(given.direction)
         resource = await self.guard.named(given.path)
@@ -135,7 +135,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
     async def RemoveMirror(
         self, request: pb.RemoveMirrorRequest, context: Context
     ) -> access_pb2.AccessChange:
-        """Leaves the refusal of a missing mirror to apply, which recognizes a repeat."""
+        """Removes a mirror. Leaves a missing one to apply, which recognizes a retry."""
         resource, found = await self._chosen(request.path, request.url)
         policy = SetPolicy(kind=MIRROR, scope=resource.scopes[0])
         policy.name = _only(resource, found).name if found else request.url[:200]
@@ -178,7 +178,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
     async def SyncMirrors(
         self, request: pb.SyncMirrorsRequest, context: Context
     ) -> pb.SyncMirrorsResponse:
-        """Asks through the log, so that a node that takes over serves the request too."""
+        """Requests runs and awaits them. It uses the log, so that a failover loses no request."""
         resource, found = await self._chosen(request.path, request.url)
         _require_repository(resource)
         if not found:

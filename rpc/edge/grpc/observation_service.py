@@ -58,7 +58,7 @@ class ObservationService(observation_pb2_grpc.ObservationServiceServicer):
     async def GetActivity(
         self, request: pb.GetActivityRequest, context: Context
     ) -> pb.GetActivityResponse:
-        """A node that does not answer is listed with the reason."""
+        """Returns the activity of all nodes, and for a node that does not answer, the reason."""
         await self._guard.authorize("admin")
         if was_passed_on(context):
             return self._activity.of_node()
@@ -78,7 +78,7 @@ class ObservationService(observation_pb2_grpc.ObservationServiceServicer):
         return self._activity.cancel(request.id, caller().user)
 
     async def Profile(self, request: pb.ProfileRequest, context: Context) -> pb.ProfileResponse:
-        """A failure is never UNAVAILABLE, because another endpoint would fare no better."""
+        """Profiles a node. Never fails as UNAVAILABLE: another endpoint would fare no better."""
         await self._guard.authorize("admin")
         with Phase("idle"):  # a profile is long, and not slow
             return await self._profile(request, context)

@@ -212,7 +212,10 @@ def _raise_refusal(done: Done) -> None:
 
 
 def _as_branch(view: RepositoryView, target: bytes) -> bytes:
-    """Merge reads a name as a branch, but a revision prefers a tag. A whole id stays an id."""
+    """Expands a branch's short name, since Merge means the branch and a revision prefers a tag.
+
+    A full object id stays an id.
+    """
     is_id = re.fullmatch(rb"[0-9a-fA-F]{%d}" % (2 * view.object_format.hash_bytes), target)
     branch = b"refs/heads/" + target
     is_short = not (is_id or target == b"HEAD" or target.startswith(b"refs/"))

@@ -31,7 +31,10 @@ class PathUsage:
     visible_repositories: VisibleRepositories
 
     async def of(self, identity: Identity, path: str) -> GetPathUsageResponse:
-        """`team` stands for `team/` unless the caller may read a repository of that name."""
+        """Sums the usage of the repositories at or below a path that the caller may read.
+
+        `team` stands for `team/` unless the caller may read a repository of that name.
+        """
         resource = self.guard.as_seen(identity, await self.guard.named(path))
         packs, lfs_files = Tally(resource.path), Tally(resource.path)
 

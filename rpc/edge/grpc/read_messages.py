@@ -181,7 +181,7 @@ def commit_message(view: RepositoryView, oid: bytes) -> commit_pb2.Commit:
 
 
 def cut_commit(commit: commit_pb2.Commit, message_bytes_max: int, header_bytes_max: int) -> None:
-    """One absurd commit must not keep a whole log from being listed."""
+    """Truncates a commit's oversized fields, so that one commit cannot break a whole listing."""
     people = [(who, what) for who in (commit.author, commit.committer) for what in _PERSON]
     headers = [(commit, "pgp_signature"), (commit, "encoding"), *people]
     _cut(commit, message_bytes_max, headers, header_bytes_max)
@@ -230,8 +230,7 @@ def _cut(
 
 
 def _plain_message(oid: bytes, content: bytes) -> commit_pb2.Commit | None:
-    """Of a commit that looks as nearly all do, six times as fast as a parser for all of them; None
-    of any other."""
+    """Parses a commit of the usual form, six times as fast as the full parser; else None."""
     found = _PLAIN_COMMIT.match(content)
     if found is None:
         return None

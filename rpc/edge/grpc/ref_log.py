@@ -34,7 +34,7 @@ _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
 
 
 def full_name(limits: StorageLimits, name: bytes) -> bytes:
-    """A short name means a branch. Raises as `ref_name`."""
+    """Returns a ref's full name; a short name means a branch. Raises as `ref_name`."""
     prefix = b"refs/" if name.startswith(b"refs/") else b"refs/heads/"
     return ref_name(name, prefix, limits)
 
@@ -64,7 +64,10 @@ class RefLog:
         self._limits = limits
 
     async def page(self, request: ListRefLogRequest, context: Context) -> ListRefLogResponse:
-        """Needs the right to write: an old value leads to what a force push took back."""
+        """Returns a page of the ref log.
+
+        Needs the right to write: an old value leads to what a force push took back.
+        """
         await self._guard.authorize("write", request.repository)
         wanted = (
             request.name

@@ -234,7 +234,10 @@ def _counter(connection: Connection, view: RepositoryView, request: RestoreRefsR
 
 
 def _check_objects(view: RepositoryView, changes: Sequence[RefChange]) -> None:
-    """A stored object brings all that it refers to (storage/DESIGN.md, invariant 3)."""
+    """Raises Rejected if a prune has removed the new value of a ref.
+
+    No walk is needed: a stored object brings all it refers to (storage/DESIGN.md, invariant 3).
+    """
     lost = [
         f"{shown(c.name)} ({c.new.hex()})" for c in changes if c.new and c.new not in view.packs
     ]

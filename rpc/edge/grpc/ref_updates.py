@@ -196,7 +196,7 @@ class RefUpdates:
     async def _look(
         self, calls: Sequence[Sequence[_Request]], timeout_s: float
     ) -> Sequence[Sequence[_Ready | QuorepoError]]:
-        """The same for all calls that wait: one read index, one visit to the disk."""
+        """Checks the requests of all waiting calls with one read index and one reader job."""
         reads = self._reads
         await reads.states.confirm(timeout_s)
 
@@ -384,7 +384,10 @@ def _refuse_repeated(changes: Sequence[RefChange]) -> None:
 def _check_objects(
     view: RepositoryView, changes: Iterable[RefChange], withheld: Container[bytes]
 ) -> None:
-    """A stored object brings all that it refers to (storage/DESIGN.md, invariant 3)."""
+    """Raises unless each new value is in the repository, and is a commit for a branch.
+
+    No walk is needed: a stored object brings all it refers to (storage/DESIGN.md, invariant 3).
+    """
     for change in changes:
         if change.new is None:
             continue

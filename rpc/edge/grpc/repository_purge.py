@@ -46,7 +46,7 @@ class RepositoryPurges:
     async def run(
         self, request: PurgeRepositoryRequest, context: Context
     ) -> PurgeRepositoryResponse:
-        """Needs an admin of everything, because the answer names forks at any path."""
+        """Purges a repository. Needs an admin of `/`, since the answer names forks at any path."""
         await self._guard.authorize("admin")
         request_id = request_uuid(request.request_id)
         # A step, so that the kept answer to another kind of request cannot pass for a purge.
@@ -67,7 +67,7 @@ class RepositoryPurges:
     async def _tombstone(
         self, request: PurgeRepositoryRequest, origin: Origin
     ) -> tuple[int, RepositoryRow]:
-        """The group and the row. A repeated request never finds a successor at the path."""
+        """Returns the deleted repository's group and row. A retry never finds a successor."""
         path = request.path and normalize_path(request.path)
 
         def look(connection: Connection) -> list[RepositoryRow]:

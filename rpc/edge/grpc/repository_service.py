@@ -151,7 +151,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     async def CreateRepository(
         self, request: repository_pb2.CreateRepositoryRequest, context: Context
     ) -> repository_pb2.CreateRepositoryResponse:
-        """Idempotent by request id."""
+        """Creates an empty repository; idempotent by request id."""
         identity = caller()
         path = _target_path(request, "path", "create_target")
         await self._guard.authorize("create", path)
@@ -251,7 +251,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     async def _open_past(
         self, request: repository_pb2.UpdateRepositoryRequest, request_id: bytes, context: Context
     ) -> repository_pb2.UpdateRepositoryResponse:
-        """A change of access, which makes no revision."""
+        """Opens or closes the repository's past. That changes access, and makes no revision."""
         view = await self._views.open(context, request.path, common_pb2.Consistency())
         resource = Resource(view.path, view.repository_id)
         result = await self._access_changes.propose(
@@ -304,7 +304,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     async def ForkRepository(
         self, request: repository_pb2.ForkRepositoryRequest, context: Context
     ) -> repository_pb2.ForkRepositoryResponse:
-        """A separate fork goes on when its client goes away."""
+        """Forks a repository. A separate fork goes on when its client goes away."""
         identity = caller()
         new_path = _target_path(request, "new_path", "fork_target")
         await self._guard.authorize("read", request.path)
@@ -336,7 +336,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     async def DeleteRepository(
         self, request: repository_pb2.DeleteRepositoryRequest, context: Context
     ) -> repository_pb2.DeleteRepositoryResponse:
-        """Idempotent by request id: a repeated request never deletes a successor at the path."""
+        """Deletes a repository. A retry with its request id never deletes the path's successor."""
         identity = caller()
         if (first := await self._authorize_or_repeat("delete", request)) is not None:
             return _deleted(first.repository)
@@ -369,7 +369,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     async def ExpireRepository(
         self, request: repository_pb2.ExpireRepositoryRequest, context: Context
     ) -> repository_pb2.ExpireRepositoryResponse:
-        """A rule against deletion does not hinder the lifting of an end."""
+        """Sets or removes a repository's expiry. A rule against deletion allows the removal."""
         await self._guard.authorize("delete", request.path)
         request_id = request_uuid(request.request_id)
         origin = self._origins.new(caller().user, request_id.bytes)
@@ -692,7 +692,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         )
 
     async def _described(self, views: Sequence[RepositoryView]) -> list[repository_pb2.Repository]:
-        """A fork names its source only to a caller that may read the source."""
+        """Converts views to messages. A fork names its source only if the caller may read that."""
         messages = [repository_message(view) for view in views]
         ends_ms = await self._expiries.times_ms([view.repository_id for view in views])
         for message in messages:
@@ -760,8 +760,10 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         action: Action,
         request: repository_pb2.RenameRepositoryRequest | repository_pb2.DeleteRepositoryRequest,
     ) -> log_pb2.Result | None:
-        """A rename or a deletion takes the caller's grant away from the path. The caller's own
-        repeat gets the first result instead of the refusal."""
+        """Authorizes a rename or deletion, or returns the stored result of the caller's retry.
+
+        The first attempt takes the caller's grant away from the path, so a retry would be refused.
+        """
         try:
             await self._guard.authorize(action, request.path)
         except (RepositoryNotFound, PermissionDenied):
@@ -906,7 +908,7 @@ def _undeleted(path: str, result: log_pb2.Result) -> repository_pb2.UndeleteRepo
 
 
 def _check_prefix(prefix: bytes) -> None:
-    """A prefix must not lead out of the folder that an archive is unpacked in."""
+    """Raises InvalidArgument for a prefix that is too long or could escape on unpacking."""
     parts = prefix.removesuffix(b"/").split(b"/")
     if len(prefix) > _PREFIX_BYTES_MAX or b"\0" in prefix:
         raise InvalidArgument(f"prefix must have at most {_PREFIX_BYTES_MAX} bytes and no zero")

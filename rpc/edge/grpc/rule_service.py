@@ -122,7 +122,10 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         return answer
 
     def _check_signing(self) -> None:
-        """One key signs for all tenants, so no tenant may decide what it signs."""
+        """Raises unless the caller is an admin of `/` and this node has a signing key.
+
+        One key signs for all tenants, so no tenant may decide what it signs.
+        """
         if not self._guard.administers(caller(), Resource("/")):
             raise PermissionDenied(
                 "only an admin of '/' may let the server sign; nothing was changed"
@@ -197,7 +200,7 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
     async def ListRules(
         self, request: rule_pb2.ListRulesRequest, context: Context
     ) -> rule_pb2.ListRulesResponse:
-        """Only admins list a folder, because its rules name the repositories in it."""
+        """Returns a page of rules. A folder needs an admin, as its rules name its repositories."""
         resource = await self._guard.named(request.path or "/")
         if not self._guard.administers(caller(), resource):
             self._guard.require(
@@ -225,7 +228,7 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
     async def GetCommitKeys(
         self, request: rule_pb2.GetCommitKeysRequest, context: Context
     ) -> rule_pb2.GetCommitKeysResponse:
-        """The keys are the same for all repositories."""
+        """Returns the server's public signing keys, which are the same for all repositories."""
         await self._guard.authorize("read", request.repository)
         await self._reads.open(normalize_path(request.repository))
         return rule_pb2.GetCommitKeysResponse(public_keys=self._server_keys.public_keys)
@@ -233,7 +236,7 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
     async def GetPathUsage(
         self, request: rule_pb2.GetPathUsageRequest, context: Context
     ) -> rule_pb2.GetPathUsageResponse:
-        """Needs no right, like a listing: it counts only what the caller may read."""
+        """Returns a path's usage. Needs no right: it counts only what the caller may read."""
         return await self._path_usage.of(caller(), request.path or "/")
 
 

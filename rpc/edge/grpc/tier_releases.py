@@ -54,7 +54,7 @@ class TierReleases:
     async def release(
         self, request: pb.ReleaseTierFilesRequest, command: log_pb2.Command
     ) -> pb.ReleaseTierFilesResponse:
-        """`command` is empty but for its origin."""
+        """Proposes to release tier files, and returns those released. Fills in `command`."""
         if len(request.files) > _RELEASED_MAX:
             raise InvalidArgument(f"one call releases at most {_RELEASED_MAX} files")
         names, place = [_name(one) for one in request.files], await self._place()

@@ -166,7 +166,10 @@ class TierService(tier_pb2_grpc.TierServiceServicer):
             raise Rejected(f"{self._config.node.name} has no tier.url", next_step=SAME_SECTION)
 
     async def _check_urls(self) -> None:
-        """A node without the right store could never evict, and would soon have a full disk."""
+        """Raises Rejected if the nodes disagree about the tier's location.
+
+        A node without the right store could never evict, and would soon have a full disk.
+        """
         self._require_url()
         status = await self._core.status(CORE_TIMEOUT_S)
         # The core refuses the claim because of an older member, and says so in better words.
@@ -238,7 +241,7 @@ class TierService(tier_pb2_grpc.TierServiceServicer):
     async def _evict_at(
         self, node: NodeRow, request: pb.EvictRepositoryRequest, context: Context, *, is_heard: bool
     ) -> pb.NodeEviction:
-        """A node is not reachable only if neither its core nor its edge answers."""
+        """Asks another node to evict. It is unreachable only if neither core nor edge answers."""
         address = node.grpc_address
         if not is_heard and await self._peers.health(address, _HEALTH_TIMEOUT_S) is None:
             return pb.NodeEviction(node=node.name, problem="is not reachable, and keeps its files")

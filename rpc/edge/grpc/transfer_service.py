@@ -124,7 +124,7 @@ class TransferService(transfer_pb2_grpc.TransferServiceServicer):
     async def _run(
         self, service: str, path: str, request: ByteRequest, reply: StreamReply, serve: _Serve
     ) -> AsyncGenerator[bytes]:
-        """The pieces of the answer, while a task of its own makes them; its end is the task's."""
+        """Runs `serve` in a task and yields what it writes. Closing this cancels the task."""
         metrics = self._metrics
         idle_s = self._limits.request_idle_s
         incoming = Incoming(request.chunks(), idle_s, metrics.bytes_received.labels(service).inc)

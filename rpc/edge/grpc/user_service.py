@@ -70,7 +70,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     async def AddUser(
         self, request: user_pb2.AddUserRequest, context: Context
     ) -> user_pb2.NewCredential:
-        """User, role and first token are one entry."""
+        """Adds a user with its role and first token, in one log entry."""
         await self._guard.authorize("admin")
         token, credential = self._token(request.user, request.token)
         role = role_of(request.role) if request.role else ""
@@ -78,7 +78,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         return await self._add(request, context, change, credential, token)
 
     async def GetUser(self, request: user_pb2.GetUserRequest, context: Context) -> user_pb2.User:
-        """Shows no digest."""
+        """Returns a user with its credentials and integrations, but no digest."""
         await self._authorize_for(request.user)
         await self._states.confirm()
         for row in self._directory.rows(access_lookups.user, request.user):
@@ -99,7 +99,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     async def ListUsers(
         self, request: user_pb2.ListUsersRequest, context: Context
     ) -> user_pb2.ListUsersResponse:
-        """The users of `auth.tokens_file` are not among them."""
+        """Returns a page of the directory's users, without those of `auth.tokens_file`."""
         await self._guard.authorize("admin")
         group = request.group and _group(request.group)
         key = PageKey("users", group)
@@ -128,7 +128,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     async def RemoveUser(
         self, request: user_pb2.RemoveUserRequest, context: Context
     ) -> access_pb2.AccessChange:
-        """A later user of the same name inherits no grant and no token."""
+        """Removes a user. A later user of the same name inherits no grant and no token."""
         await self._guard.authorize("admin")
         name = checked_name(request.user, "a user")
         change = entries.ChangeAccess(remove_user=entries.RemoveUser(user=name))
@@ -151,7 +151,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         self, request: _Removing | user_pb2.DisableUserRequest, context: Context,
         change: entries.ChangeAccess,
     ) -> access_pb2.AccessChange:  # fmt: skip
-        """For a change after which an admin may wrongly think that a thief has nothing left."""
+        """Commits a revocation, and warns of the user's integrations, which a thief may use."""
         answer, _ = await self._access_calls.commit(request, context, change)
         with after_commit(request, "which integrations the user owns"):
             if owned := await self._integrations.of_user(request.user):
@@ -165,7 +165,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     async def CreateToken(
         self, request: user_pb2.CreateTokenRequest, context: Context
     ) -> user_pb2.NewCredential:
-        """The log gets only the digest."""
+        """Adds a token to a user. The log gets only its digest."""
         await self._authorize_for(request.user)
         token, credential = self._token(request.user, request.token)
         return await self._add_another(request, context, credential, token)
@@ -173,7 +173,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     async def AddKey(
         self, request: user_pb2.AddKeyRequest, context: Context
     ) -> user_pb2.NewCredential:
-        """A key belongs to one user, because it alone says who logs in."""
+        """Adds an SSH or OpenPGP key. A key has one user, because it alone says who logs in."""
         await self._authorize_for(request.user)
         if "-----BEGIN PGP " in request.public_key:
             key = await self._states.in_thread(lambda: _openpgp_key(request))
@@ -190,7 +190,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     async def RevokeToken(
         self, request: user_pb2.RevokeTokenRequest, context: Context
     ) -> access_pb2.AccessChange:
-        """A caller may revoke the token that it calls with."""
+        """Revokes a token, which may be the one that the caller is using."""
         return await self._remove(request, context, "token")
 
     async def RemoveKey(
@@ -202,7 +202,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     async def SetGroupMember(
         self, request: user_pb2.SetGroupMemberRequest, context: Context
     ) -> access_pb2.AccessChange:
-        """A group's grants stay when its last member leaves."""
+        """Adds or removes a member. A group's grants stay when its last member leaves."""
         await self._guard.authorize("admin")
         member = entries.SetGroupMember(
             group=_group(request.group),
@@ -218,7 +218,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     async def ListGroups(
         self, request: user_pb2.ListGroupsRequest, context: Context
     ) -> user_pb2.ListGroupsResponse:
-        """`ListUsers` tells the members."""
+        """Returns a page of groups with their sizes. `ListUsers` lists the members."""
         await self._guard.authorize("admin")
         key = PageKey("groups")
         after = key.key(request.page_token).decode(errors="replace")
@@ -233,14 +233,14 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         return answer
 
     async def _authorize_for(self, user: str) -> None:
-        """Users manage themselves, but not through a token that opens less than they may."""
+        """Requires an admin, or the user itself with a credential that has no limits."""
         identity = caller()
         if identity.limits or not identity.is_replicated or identity.account != user:
             await self._guard.authorize("admin")
         checked_name(user, "a user")
 
     async def _refuse_file_user(self, user: str, request_id: str) -> None:
-        """An admin must not believe that a user is shut out while a node's file lets it in."""
+        """Raises Rejected if a node's users file would still let the user in, except on a retry."""
         nodes = await self._node_reports.nodes_with_file_user(user)
         if not nodes:
             return
@@ -373,7 +373,7 @@ def _credential(row: CredentialRow) -> user_pb2.Credential:
 
 
 def _id(text: str, kind: str) -> bytes:
-    """The error does not repeat the text, which may be a token that was pasted by mistake."""
+    """Parses a credential's id or fingerprint. The error omits the text, which may be a token."""
     with contextlib.suppress(ValueError):
         if text.startswith(_FINGERPRINT):
             return base64.b64decode(text.removeprefix(_FINGERPRINT) + "=")[:ID_BYTES]

@@ -140,8 +140,10 @@ class Views:
         return after.decode("utf-8", "replace")
 
     async def spanning_key(self, after: str) -> bytes:
-        """What continues a listing: the last row's key, and what was applied here by now. For a
-        node that knows of no more than keys it is just behind that row."""
+        """Returns a page token's key: the last row's key, and this node's applied indexes.
+
+        A node that reads it as a plain key continues right after that row.
+        """
         applied = await self._reads.states.applied()
         seen = ",".join(f"{group}:{index}" for group, index in sorted(applied.items()))
         return after.encode() + _SEEN + seen.encode("ascii")
@@ -154,7 +156,7 @@ class Views:
             )
 
     def _tell_age(self, context: Context) -> None:
-        """For a read that no leader confirms."""
+        """Puts the age of a learner's state into the trailers of a read that no leader confirms."""
         if (behind_ms := self._stale_reads.behind_ms) is not None:
             context.set_trailing_metadata((("quorepo-state-age-ms", str(behind_ms)),))
 

@@ -60,7 +60,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         self._callbacks_config = callbacks_config
 
     async def AddWebhook(self, request: pb.AddWebhookRequest, context: Context) -> pb.Webhook:
-        """Sends no request: the address is judged at each use."""
+        """Stores a webhook without calling it. Its address is checked at each use."""
         resource = await self._guard.administered(caller(), request.path)
         request.request_id = str(request_uuid(request.request_id))
         if request.replaces:
@@ -96,7 +96,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
     async def RemoveWebhook(
         self, request: pb.RemoveWebhookRequest, context: Context
     ) -> access_pb2.AccessChange:
-        """The log judges whether it exists, so that a repeat gets the first answer."""
+        """Removes a webhook. Apply checks that it exists, so that a retry gets the first answer."""
         resource = await self._guard.administered(caller(), request.path)
         scope, name = await self._key(resource, request.webhook)
         change = ChangeAccess(set_policy=SetPolicy(kind=WEBHOOK, scope=scope, name=name))
@@ -135,7 +135,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         return pb.GetDeliveriesResponse(deliveries=lost + listed)
 
     async def SendDelivery(self, request: pb.SendDeliveryRequest, context: Context) -> pb.Delivery:
-        """A receiver's failure is the answer, not an error."""
+        """Sends a ping or resends a delivery. A receiver's failure is returned, not raised."""
         resource = await self._guard.administered(caller(), request.path)
         webhook, _, state = await self._found(resource, request.webhook)
         due = await self._due(webhook, state, request.delivery) if request.delivery else None
@@ -155,7 +155,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
     async def SkipDelivery(
         self, request: pb.SkipDeliveryRequest, context: Context
     ) -> access_pb2.AccessChange:
-        """The delivering node notices the skip within a second."""
+        """Marks a delivery as skipped. The delivering node notices that within a second."""
         resource = await self._guard.administered(caller(), request.path)
         webhook, _, state = await self._found(resource, request.webhook)
         # A repeat can be failing and finished at once. Then it counts as failing.
@@ -188,7 +188,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         return name
 
     async def _key(self, resource: Resource, name: str) -> tuple[str, str]:
-        """Scope and id. `/` reaches every webhook, because a deleted repository has no path."""
+        """Returns a webhook's scope and id. `/` reaches all: a deleted repository has no path."""
         scope, name = resource.scopes[0], name[:64]
         if name and scope == "/":
             scope = min(await self._directory.many_rows(records.scopes_of, name), default=scope)
