@@ -88,7 +88,10 @@ class AuditedVisit(Visit):
                 self._read(path, repository_id)
 
     def _tell_timing(self, change: Change | None, error: object = None) -> None:
-        """A change ends with its record, which may outlast the visit; a read ends with `error`."""
+        """Reports the finished request for traces and the log of slow requests.
+
+        A change ends with its record, which may outlast the visit; a read ends with `error`.
+        """
         if not self._auditor.timings.want(self.phases):
             return
         if change is None:
@@ -153,7 +156,7 @@ class AuditedVisit(Visit):
         )
 
     def _path_of(self, change: Change) -> str:
-        """Only calls on access mean a folder by a slash at the end."""
+        """Returns the path to audit. A final slash means a folder only in calls on access."""
         path = self._auditor.resource(change.path).path
         bare = path.removesuffix("/")
         return bare if bare in self.used or bare in self.lacked else path

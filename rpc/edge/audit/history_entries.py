@@ -101,7 +101,7 @@ def _purges(storage: Connection, source: str, query: Query) -> Iterator[Step]:
 
 
 def _locks(storage: Connection, source: str, query: Query) -> Iterator[Step]:
-    """A storage group's access history has only the locks of Git LFS, and the erasures."""
+    """Yields the entries of a storage group's access history: LFS locks and erasures."""
     if has_format(storage, ACCESS_FORMAT):
         for key, row in _keyed(storage, "access_history", source, query.after):
             entry = _access_entry(row)

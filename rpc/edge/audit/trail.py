@@ -66,7 +66,7 @@ class Tally:
         return batch
 
     def lost(self, batch: _Batch) -> None:
-        """The next batch begins with the number of requests that this batch had."""
+        """Records, at the start of the next batch, how many requests an unwritten batch had."""
         times, counts = zip(*batch.values(), strict=True)
         gap = Entry(action=_LEFT_OUT, detail="the node could not write its files")
         self._batch = {gap: [times[0], sum(counts)], **self._batch}

@@ -51,7 +51,7 @@ _NOT_CONNECTED = (
 
 
 def _plain(text: str | None) -> str:
-    """Without the characters that a terminal would take for commands."""
+    """Shortens a message, and replaces the control characters that a terminal would obey."""
     lines = (text or "").expandtabs(4)[:_MESSAGE_CHARACTERS_MAX].strip().splitlines()
     return "\n".join(
         "".join("?" if unicodedata.category(each)[0] == "C" else each for each in line)
@@ -134,7 +134,10 @@ class Sender:
         question: Mapping[str, object],
         expected: type[_Answer],
     ) -> _Answer:
-        """Raises CallbackFailed, or plain Unavailable if the callback was not asked at all."""
+        """Posts a question to a callback, and returns its parsed answer.
+
+        Raises CallbackFailed, or plain Unavailable if the callback was not asked at all.
+        """
         metrics, path = self._metrics, callback.path(repository)
         with Phase("callback"):
             async with self._turn(callback, kind, path):
@@ -165,7 +168,10 @@ class Sender:
         return answer
 
     def _require_running(self, callback: Callback, kind: str, repository: str) -> None:
-        """The error leaves out the reason, which names a user: a stranger's login gets it too."""
+        """Raises CallbackStopped if the callback is stopped.
+
+        The error leaves out the reason, which names a user: a stranger's login gets it too.
+        """
         if why := self._why_stopped(callback, repository):
             path = callback.path(repository)
             self._metrics.callbacks.labels(kind, "failed").inc()
@@ -178,7 +184,10 @@ class Sender:
 
     @contextlib.asynccontextmanager
     async def _turn(self, callback: Callback, kind: str, path: str) -> AsyncIterator[None]:
-        """A full queue is no failure of the callback, or a flood would get past `fail_open`."""
+        """Holds one of the callback's slots. Raises Unavailable if none comes free in time.
+
+        That is no failure of the callback, or a flood would get past `fail_open`.
+        """
         new = asyncio.Semaphore(self._config.concurrent_max)
         turns = self._turns.setdefault((callback.scope, kind), new)
         try:
@@ -206,7 +215,7 @@ class Sender:
     async def post(
         self, url: str, headers: Mapping[str, str], body: bytes, timeout_s: float
     ) -> None:
-        """Takes any status 2xx, and reads no answer. Raises NotDelivered."""
+        """Posts a body, and reads no answer. Raises NotDelivered unless the status is 2xx."""
         try:
             async with asyncio.timeout(timeout_s):
                 await self._request(urlsplit(url), headers, body, timeout_s, 0)
@@ -306,7 +315,10 @@ class Sender:
 
 
 def _target(url: SplitResult, address: str) -> URL:
-    """Keeps the query byte for byte, since it may be signed. aiohttp would decode some of it."""
+    """Returns the URL with `address` as its host.
+
+    Keeps the query byte for byte, since it may be signed. aiohttp would decode some of it.
+    """
     base = URL(url._replace(netloc=address, query="", fragment="").geturl())
     return (
         URL(f"{base}?{quote(url.query, string.punctuation)}", encoded=True) if url.query else base
@@ -346,5 +358,5 @@ def _reason(error: Exception, timeout_s: float, expected: type[Answer]) -> str:
 
 
 def _cause(error: Exception) -> str:
-    """The words of the system or of OpenSSL, for the log. Other errors may quote the answer."""
+    """Returns the underlying OS or TLS error for the log. Other errors may quote the answer."""
     return str(error.__cause__) if isinstance(error.__cause__, OSError) else ""

@@ -98,7 +98,7 @@ class Preview:
             del readers[token_digest(token)]
 
     async def view(self) -> RepositoryView:
-        """Raises Unavailable if a pack has left this node."""
+        """Returns the preview's view, built once. Raises Unavailable if a pack left this node."""
         if self._making is None:
             self._making = self._previews.tasks.spawn(
                 self._previews.reads.states.in_thread(self._make), "preview"

@@ -118,7 +118,7 @@ class Callbacks:
 
 
 async def first_refusal(verdicts: Iterable[Awaitable[str]]) -> str:
-    """Awaits all at once. A no counts before an error."""
+    """Awaits all verdicts at once; returns the first refusal, else raises the first error."""
     results = await asyncio.gather(*verdicts, return_exceptions=True)
     for result in results:
         if result and isinstance(result, str):
