@@ -123,8 +123,10 @@ class Activity:
         return pb.CancelRequestResponse(cancelled=request.cancellable, request=request)
 
     def _running(self) -> dict[Visit, Operation | None]:
-        """An import outlasts its call, and goes on using that call's visit. A visit without an
-        action is a connection."""
+        """Maps the visit of each running request to its import, or to None.
+
+        An import outlasts its call, and keeps its visit. A visit without an action is a connection.
+        """
         running: dict[Visit, Operation | None] = {
             visit: None for visit in self._guard.visits if visit.action not in ("", GET_ACTIVITY)
         }

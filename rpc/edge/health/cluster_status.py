@@ -70,17 +70,20 @@ class ClusterStatus:
         self._restored_voters = restored_voters(node.data_dir)
 
     def troubled_mirror_paths(self) -> list[str]:
-        """`take` leaves them out, because they are only for their admins."""
+        """Returns the paths of troubled mirrors.
+
+        They are for their admins, so `take` omits them.
+        """
         return list(dict.fromkeys(self._mirror_runner.troubled_paths))
 
     def stuck_webhooks(self) -> list[str]:
-        """`take` says only that there are some, because the cluster page is for all readers."""
+        """Names the stuck webhooks. `take` does not, as the cluster page is for all readers."""
         return self._node_reports.stuck_webhooks()
 
     async def take(
         self, timeout_s: float = CORE_TIMEOUT_S, *, this_node_only: bool = False
     ) -> cluster_pb2.GetStatusResponse:
-        """Works without a leader, and without a core."""
+        """Collects the cluster's status. Works without a leader, and without a core."""
         own_name = self._node.name
         rows = [] if this_node_only else await self._registered()
         others = [row for row in rows if row.name != own_name]
@@ -127,7 +130,7 @@ class ClusterStatus:
         return tier
 
     def _add_ages(self, others: list[cluster_pb2.NodeStatus], status: core_pb2.CoreStatus) -> None:
-        """A learner that does not answer grows older from its last report."""
+        """Sets how far each learner is behind; for a silent one, counted from its last report."""
         now = time.monotonic()
         for view in status.views:
             self._fresh_at.pop(view.replica_id, None)
@@ -141,9 +144,10 @@ class ClusterStatus:
     async def _find_strangers(
         self, nodes: list[cluster_pb2.NodeStatus], status: core_pb2.CoreStatus
     ) -> None:
-        """A node that serves clients, but whose core does not answer this core, may belong to
-        another cluster. That happens when a node of the old cluster is started after `quorepo
-        cluster recover`."""
+        """Asks the nodes whose edge answers, but not their core, which cluster they belong to.
+
+        It is another one when a node of the old cluster is started after `quorepo cluster recover`.
+        """
         heard = {view.node for view in status.views}
         silent = [node for node in nodes if node.reachable and node.name not in heard]
         if not status.cluster_id or not heard:
@@ -162,7 +166,7 @@ class ClusterStatus:
                 node.phase = WAITS_FOR_ADD
 
     async def _mark_other_site(self, removed: list[cluster_pb2.NodeStatus]) -> None:
-        """The directory's history has the roles from before the last take-over or recovery."""
+        """Marks the other site's removed nodes, by roles before the last take-over or recovery."""
         if not removed:
             return
         with contextlib.suppress(Unavailable):  # no state yet

@@ -74,7 +74,7 @@ class HealthWatch:
         return BackgroundJob("health", self.look, _INTERVAL_S, starts_at_once=True)
 
     async def last_look(self) -> Look:
-        """Asks nobody and waits for nobody, except before the first check has ended."""
+        """Returns the last check's result, and runs a check only if there is none yet."""
         return self._last or await self.look()
 
     async def look(self) -> Look:
@@ -106,7 +106,7 @@ class HealthWatch:
             self._metrics.cluster_info.labels(cluster_id).set(1)
 
     def _mind_the_clock(self, status: cluster_pb2.GetStatusResponse) -> None:
-        """The log refuses what a clock made that is off by hours, so it is not even taken here."""
+        """Records this clock's offset, and refuses pushes if the log would refuse their times."""
         own = self._node.name
         offset_s = clock_offsets_s(status.nodes).get(own, 0.0)
         self._readiness.clock_offset_s = offset_s

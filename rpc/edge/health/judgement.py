@@ -204,7 +204,10 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
 def _of_a_cluster_given_up(
     problems: Sequence[Problem], status: cluster_pb2.GetStatusResponse
 ) -> Sequence[Problem]:
-    """Once another cluster goes on, all repairs here are wrong, and a second take-over harms."""
+    """Replaces the problems' advice if another cluster has taken over.
+
+    All repairs here are wrong then, and a second take-over harms.
+    """
     if not _is_given_up(status):
         return problems
     first = min(problems, key=lambda p: (p.kind != "superseded", p.kind != "second_cluster"))
@@ -226,7 +229,7 @@ def _is_given_up(status: cluster_pb2.GetStatusResponse) -> bool:
 
 
 def _verdict(problems: Iterable[Problem]) -> Verdict:
-    """`degraded`: the cluster serves, but an operator should act."""
+    """Returns the overall health. `degraded`: the cluster serves, but an operator should act."""
     if any(p.severity == "critical" and p.kind in _NOT_SERVED for p in problems):
         return "unavailable"
     return "degraded" if any(p.severity != "info" for p in problems) else "healthy"
@@ -354,15 +357,17 @@ def _of_fences(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
 
 
 def _of_backup(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
-    """cluster/backup/archiver/backup_status.py has these rules, because they need the node's
-    configuration."""
+    """Yields the backup's problems.
+
+    cluster/backup/archiver/backup_status.py finds them, as that needs the node's configuration.
+    """
     for one in status.backup.problems:
         severity: Severity = "info" if one.severity == "info" else "warning"
         yield Problem(one.kind, severity, one.what, one.next_step)
 
 
 def _of_tier(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
-    """tier_status.py has these rules, because `quorepo tier status` shows them too."""
+    """Yields the tier's problems, which tier_status.py finds for `quorepo tier status` too."""
     for one in status.tier.problems:
         severity = next((known for known in _ORDER if known == one.severity), _ORDER[1])
         yield Problem(one.kind, severity, one.what, one.next_step)
@@ -535,7 +540,7 @@ def _for_a_removed_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetSta
 
 
 def _second_cluster(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> Problem:
-    """Two clusters that take pushes to one path: each push is in one of them only."""
+    """Returns the problem that a node serves another cluster, so that a push reaches only one."""
     asked, other = status.answered_by, node.other_cluster_id
     if node.other_cluster_removed_us:
         what = (
@@ -587,7 +592,7 @@ def _of_disk(node: cluster_pb2.NodeStatus, *, is_cache: bool) -> Iterator[Proble
 def _of_part(
     node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse
 ) -> Iterator[Problem]:
-    """Of a node that answers: the first thing that keeps it from its part in the cluster."""
+    """Yields the first problem that keeps a reachable node from its full role, if any."""
     name = node.name
     if node.draining:
         yield Problem(
@@ -683,7 +688,7 @@ def _votes(group: cluster_pb2.GroupStatus, status: cluster_pb2.GetStatusResponse
 
 
 def _answers(replica: cluster_pb2.ReplicaStatus, status: cluster_pb2.GetStatusResponse) -> bool:
-    """Its core is what counts: a node whose edge is down still votes."""
+    """Returns whether a replica's core is reachable. A node whose edge is down still votes."""
     return replica.reachable or replica.node == status.answered_by
 
 
@@ -734,7 +739,7 @@ def _of_group(
 
 
 def _of_a_lone_voter(name: str, status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
-    """A cluster that always had one voter is as its operator wants it."""
+    """Yields the problem of a single voter, but only after a removal or a restore."""
     removed = [node.name for node in status.nodes if not _member(node)]
     if not removed and not status.restored_voters:
         return

@@ -59,7 +59,7 @@ def come_back(node: NodeStatus, status: GetStatusResponse) -> str:
 
 
 def _bring_back(node: NodeStatus, member: NodeStatus, joins_by: str, *, as_learner: bool) -> str:
-    """A node with the disk of an old cluster joins the cluster of `member`."""
+    """Returns the steps by which a node with an old cluster's disk joins that of `member`."""
     return (
         f"{advice_to_empty(node.name)}; "
         f"{_name_member(node.name, node.peer_address, member, joins_by)}; "
@@ -95,7 +95,10 @@ def add_new_node(status: GetStatusResponse) -> str:
 
 
 def _name_member(name: str, address: str, member: NodeStatus, joins_by: str) -> str:
-    """Names no node of the old cluster, which might take the emptied node back."""
+    """Returns the step that points a node's configuration at `member`.
+
+    It names no node of the old cluster, which might take the emptied node back.
+    """
     if joins_by == "peers":
         peers = f'{name} = "{address}", {member.name} = "{member.peer_address}"'
         return f"on {name}: set cluster.peers = {{ {peers} }}"

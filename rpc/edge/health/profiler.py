@@ -65,7 +65,7 @@ class Profiler:
         self._ends_at: float | None = None
 
     async def take(self, duration_s: float) -> ProfileResponse:
-        """Raises Rejected. Cancelling ends the sampling."""
+        """Samples the node's processes for `duration_s`, or until cancelled. Raises Rejected."""
         if self._folder is None:
             raise Rejected(f"node {self._node} was not started by `quorepo serve`")
         if self._ends_at is not None:

@@ -120,7 +120,7 @@ class Readiness:
         return None if is_ready else service.why
 
     async def _ask(self) -> Service:
-        """Answers before the caller gives up."""
+        """Returns what this node serves, within a timeout so that the caller does not give up."""
         name = self._node.name
         if self.is_leaving or self._stopping.is_set():
             return Service(name, clones=False, pushes=False, why="it is stopping")

@@ -71,7 +71,7 @@ class MemberRequest:
     confirm_cluster: str = ""
 
     def __post_init__(self) -> None:
-        """Raises InvalidArgument: the request id is none."""
+        """Raises InvalidArgument for a request id of the wrong length."""
         if self.request_id and len(self.request_id) != _REQUEST_ID_BYTES:
             raise InvalidArgument(
                 f"a request id has {_REQUEST_ID_BYTES} bytes, not {len(self.request_id)}"
@@ -151,7 +151,7 @@ class Members:
     async def add(
         self, node: str, peer_address: str, keep_learner: bool, asked: MemberRequest
     ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
-        """A new node. Raises Rejected when it can't be."""
+        """Plans and begins the addition of a node. Raises Rejected if it is not possible."""
         _check_name(node)
         if (known := await self._repeated(asked)) is not None:
             return cluster_pb2.MembershipPlan(action="add", node=node), known
@@ -218,7 +218,7 @@ class Members:
     async def replace(
         self, node: str, peer_address: str, asked: MemberRequest
     ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
-        """A member that comes back on an empty disk."""
+        """Plans and begins the replacement of a member that comes back on an empty disk."""
         _check_name(node)
         if (known := await self._repeated(asked)) is not None:
             return cluster_pb2.MembershipPlan(action="replace", node=node), known
@@ -372,8 +372,10 @@ class Members:
         await self._core.read_index(GROUPS, _READ_TIMEOUT_S)
 
     async def _confirmed_status(self) -> core_pb2.CoreStatus:
-        """A plan must not rest on the stale state of an isolated node. Without a majority it is
-        made anyway, and says so."""
+        """Returns the status after a read index, so that a plan does not rest on stale state.
+
+        Without a majority the plan is made anyway, and says so.
+        """
         with contextlib.suppress(Unavailable):  # the arithmetic shows it
             await self._confirm()
         return await self.status()

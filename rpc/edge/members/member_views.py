@@ -227,7 +227,7 @@ def change_message(
 
 
 def _waits_for(status: core_pb2.CoreStatus, group: int) -> str:
-    """The word of the node that leads the group."""
+    """Returns what the group's leader says that it waits for; empty without a leader."""
     for view in status.views:
         for found in view.groups:
             if found.group == group and found.role == "leader":

@@ -67,7 +67,7 @@ def members_of(status: core_pb2.CoreStatus, group: core_pb2.CoreGroupStatus) -> 
 def add_plan(
     status: core_pb2.CoreStatus, node: str, replica_id: str, *, keep_learner: bool
 ) -> cluster_pb2.MembershipPlan:
-    """A newcomer: a learner first, which changes no arithmetic, then a voter."""
+    """Plans adding a node. It joins as a learner, which leaves the quorum unchanged at first."""
 
     def come(members: Sequence[MemberOf]) -> list[MemberOf]:
         newcomer = MemberOf(
@@ -94,7 +94,7 @@ def _after_catching_up(node: str, keep_learner: bool) -> str:
 
 
 def vote_plan(status: core_pb2.CoreStatus, node: str, *, votes: bool) -> cluster_pb2.MembershipPlan:
-    """A learner gets the vote, or a voter becomes a learner and stays one."""
+    """Plans promoting a learner, or demoting a voter to a learner that stays one."""
 
     def set_vote(members: Sequence[MemberOf]) -> list[MemberOf]:
         return [
@@ -121,7 +121,7 @@ def vote_plan(status: core_pb2.CoreStatus, node: str, *, votes: bool) -> cluster
 def forget_plan(
     status: core_pb2.CoreStatus, node: str, found: core_pb2.IdentifyNodeResponse
 ) -> cluster_pb2.MembershipPlan:
-    """A node that a recovery removed from every group is no longer listed.
+    """Plans dropping the record of a node that a recovery removed from every group.
 
     Args:
         found: the replica that answers at its address now.
@@ -136,7 +136,7 @@ def forget_plan(
 
 
 def remove_plan(status: core_pb2.CoreStatus, node: str) -> cluster_pb2.MembershipPlan:
-    """A node goes for good."""
+    """Plans removing a node for good."""
 
     def go(members: Sequence[MemberOf]) -> list[MemberOf]:
         return [m for m in members if m.node != node]
@@ -173,7 +173,7 @@ def removal_way_out(status: core_pb2.CoreStatus) -> str:
 def replace_plan(
     status: core_pb2.CoreStatus, node: str, replica_id: str, *, keep_learner: bool = False
 ) -> cluster_pb2.MembershipPlan:
-    """The old replica goes, a new one of the same node comes. Refused by what lies in between."""
+    """Plans replacing a node's replica, and checks the quorum without the old replica."""
 
     def go(members: Sequence[MemberOf]) -> list[MemberOf]:
         return [m for m in members if m.node != node]
@@ -203,7 +203,7 @@ def replace_plan(
 def drain_plan(
     status: core_pb2.CoreStatus, node: str, *, draining: bool
 ) -> cluster_pb2.MembershipPlan:
-    """A node leads nothing and takes no pushes, or does again."""
+    """Plans draining or undraining a node. A drained node leads nothing and takes no pushes."""
 
     def mark(members: Sequence[MemberOf]) -> list[MemberOf]:
         return [

@@ -133,8 +133,11 @@ class PeerChannels:
         await asyncio.gather(*self._replaced)
 
     def _failed(self, address: str, channel: grpc.aio.Channel, error: grpc.aio.AioRpcError) -> None:
-        """A silent node may come back at another IP address. Its channel would keep a dead
-        connection for minutes, and look the name up every 30 to 120 s; a new one does at once."""
+        """Drops the channel to a silent node, which may come back at another IP address.
+
+        The channel would keep a dead connection for minutes, and look the name up only every 30 to
+        120 s; a new one does at once.
+        """
         is_new = time.monotonic() < self._opened_at[address] + _NEW_CHANNEL_S
         if error.code() in _SILENT and self._channels.get(address) is channel and not is_new:
             del self._channels[address]
