@@ -78,7 +78,7 @@ class Source:
 
     @property
     def host(self) -> str:
-        """What may be logged of it."""
+        """The URL's host, which is safe to log."""
         return urlsplit(self.url).hostname or ""
 
     def check(self, config: ImportsSection) -> None:
@@ -210,7 +210,7 @@ class SpareProcesses:
         self._idle: deque[tuple[float, _Process]] = deque()  # since when; the oldest first
 
     def take(self) -> _Process | None:
-        """The newest, so that those which are not needed grow old."""
+        """Takes the most recently used idle process, so that surplus ones expire; else None."""
         while self._idle:
             if (spare := self._idle.pop()[1]).process.returncode is None:
                 return spare

@@ -124,7 +124,10 @@ class LfsImport:
         return frozenset(file.oid for file in self._missing)
 
     async def add_to(self, view: RepositoryView) -> None:
-        """Raises what a repeat may cure; if the files are required, also the other causes."""
+        """Copies the missing LFS files into the repository, and warns of those that fail.
+
+        Raises temporary errors; if the files are required, also the permanent ones.
+        """
         if not self._missing:
             return
         try:
@@ -226,7 +229,10 @@ class LfsImport:
 
 
 def _names_a_server(view: RepositoryView) -> bool:
-    """That server is never asked: any author of the source may have named it."""
+    """Returns whether HEAD's tree names its own LFS server.
+
+    That server is never asked: any author of the source may have named it.
+    """
     head, history = view.refs.get(view.head), History(view.packs)
     return head is not None and bool(named_server(history, history.root_of(head)[1]))
 

@@ -77,7 +77,7 @@ class Operation:
 
     @property
     def over(self) -> bool:
-        """Nothing about it changes any more."""
+        """Whether the operation has ended."""
         return self.state != "running"
 
     def stop(self, reason: QuorepoError | None = None) -> None:
@@ -236,7 +236,10 @@ class Imports:
             await asyncio.wait({operation.task}, timeout=timeout_s)
 
     def _is_shown(self, operation: Operation, identity: Identity) -> bool:
-        """Until it is done, a caller that depends on grants sees only what it may cancel."""
+        """Returns whether the caller may see an import.
+
+        Until it is done, a caller that depends on grants sees only what it may cancel.
+        """
         if identity.reads_all or operation.actor == identity.user:
             return True
         if operation.repository_id:

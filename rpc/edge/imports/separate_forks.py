@@ -60,7 +60,7 @@ class SeparateForks:
         origin: Origin,
         expiry: log_pb2.End | None,
     ) -> log_pb2.RepositoryResult:
-        """Answers as apply does for a fork that shares packs. Must not be cancelled.
+        """Creates a separate fork; the result is like a shared fork's. Must not be cancelled.
 
         Raises: NotFound if no ref matches, and what `NewRepositories.make` raises.
         """
@@ -114,7 +114,7 @@ class _Rest:
     _files: list[LfsFile] = dataclasses.field(default_factory=list)
 
     async def are_needed(self, verified: Verified, tips: Sequence[bytes]) -> bool:
-        """A file that the source lacks is missing from the fork too."""
+        """Returns whether the fork needs an expiry, or LFS files that the source has."""
         parts = self.parts
         if not verified.lacks_lfs_pointers:
             job = FindPointers([], list(dict.fromkeys(tips)), [])
@@ -125,7 +125,7 @@ class _Rest:
         return bool(self._files) or self.expiry is not None
 
     async def add_to(self, view: RepositoryView) -> None:
-        """A file lies once on a node, so the fork needs only its rows."""
+        """Sets the fork's expiry and adds its LFS rows. It shares the files on each node."""
         parts = self.parts
         if self.expiry is not None:  # first, so that the expiry also removes what a kill leaves
             step = self._now(self.origin.step(_END))
@@ -148,5 +148,5 @@ class _Rest:
             await parts.core.propose(view.group, command, PROPOSE_TIMEOUT_S)
 
     def _now(self, step: Origin) -> Origin:
-        """Packing may take longer than the log remembers requests."""
+        """Renews an origin's time, as packing may take longer than the log remembers requests."""
         return dataclasses.replace(step, first_seen_ms=self.parts.clock.now_ms())

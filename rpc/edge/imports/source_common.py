@@ -88,7 +88,7 @@ class Tally:
         self.objects = 0
 
     def add(self, count: int) -> None:
-        """Raises Failed above the limit."""
+        """Counts received bytes and reports progress. Raises Failed above imports.bytes_max."""
         self.received += count
         if self.received > self._bytes_max:
             raise Failed(
@@ -124,7 +124,7 @@ def patient(request: dict[str, Any], statuses: Collection[int]) -> urllib3.Retry
 
 
 def failure_of(error: BaseException, host: str, idle_timeout_s: float) -> Failed:
-    """What urllib3 and dulwich wrapped, in our words."""
+    """Converts an error of urllib3 or dulwich into a Failed that names its cause."""
     for seen in _wrapped(error):
         if isinstance(seen, AddressRefused):
             return Failed("SourceNotAllowed", f"{seen}, which is not public")
@@ -210,7 +210,7 @@ def _wrapped(error: BaseException) -> Iterator[BaseException]:
 
 
 def without_credential(request: dict[str, Any], text: str) -> str:
-    """A server may quote the credential that it refuses, and its words are stored and logged."""
+    """Masks the credential in a server's message, which is stored and logged."""
     for secret in request["authorization"].split()[-1:]:
         text = text.replace(secret, "***")
     return text

@@ -162,7 +162,7 @@ class _Batch:
         return _Reason()
 
     def put(self, found: _Object | None, size: int, path: str) -> _Reason:
-        """An answer without a link means that the server has the file. Raises Failed."""
+        """Uploads a file. No link means that the server has it already. Raises Failed."""
         if found is None or found.error:
             cause = self._describe(found.error) if found and found.error else "(no answer)"
             raise Failed("SourceFailed", f"{self.host} refuses an LFS file {cause}")
@@ -197,7 +197,10 @@ class _Batch:
     def _open(
         self, method: str, url: str, headers: dict[str, str], body: bytes | BinaryIO | None = None
     ) -> contextlib.closing[urllib3.BaseHTTPResponse]:
-        """urllib3 drops `Authorization` when a redirect leaves the origin."""
+        """Sends a request, with the credential only if it goes to the source's origin.
+
+        urllib3 drops `Authorization` when a redirect leaves the origin.
+        """
         credential = self._request["authorization"]
         if credential and origin_of(url) != origin_of(self._url):  # a source may echo it in a link
             headers = {name: value for name, value in headers.items() if credential not in value}

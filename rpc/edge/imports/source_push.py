@@ -69,7 +69,7 @@ def _list(request: dict[str, Any]) -> dict[str, Any]:
 
 
 def _push(request: dict[str, Any]) -> dict[str, Any]:
-    """The answer's `refused` has a reason for each command; an empty one means success."""
+    """Sends the push. The result's `refused` has a reason per command; empty means success."""
     names = [bytes.fromhex(name) for name, _old, _new in request["push"]]
     lines = [f"{old} {new} ".encode() + bytes.fromhex(name) for name, old, new in request["push"]]
     lines[0] += b"\0" + " ".join(request["asks"]).encode()
@@ -112,8 +112,11 @@ def _push(request: dict[str, Any]) -> dict[str, Any]:
 def _open(
     request: dict[str, Any], url: str, headers: dict[str, str], body: Iterator[bytes] | None
 ) -> Iterator[urllib3.BaseHTTPResponse]:
-    """As in git, only the listing follows redirects. urllib3 drops `Authorization` when a redirect
-    leaves the origin."""
+    """Sends a smart HTTP request, and yields its checked response.
+
+    As in git, only the listing follows redirects. urllib3 drops `Authorization` when a redirect
+    leaves the origin.
+    """
     if request["authorization"] and origin_of(url) == origin_of(request["url"]):
         headers = {**headers, "Authorization": request["authorization"]}
     method, host = "GET" if body is None else "POST", origin_of(url)[1]

@@ -70,7 +70,7 @@ class OpenFile:
                 self.held = self._read(0, size)
 
     def close(self) -> None:
-        """Waits for a read that is under way."""
+        """Closes the file, after any read that is under way."""
         with self._lock:
             self._file.close()
 

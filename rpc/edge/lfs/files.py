@@ -189,7 +189,10 @@ class LfsFiles:
     async def _judged_at_the_end(
         self, view: RepositoryView, file: LfsFile, incoming: Incoming
     ) -> AsyncIterator[bytes]:
-        """The bytes may take hours, so right and quota must hold after them, on its path now."""
+        """Yields an upload's bytes, then checks right and quota again on the current path.
+
+        The upload may have taken hours.
+        """
         async for piece in _pieces(incoming):
             yield piece
         if (voucher := caller().voucher) is not None:
@@ -269,7 +272,7 @@ class LfsFiles:
         return [verdicts[file] for file in files]
 
     def _size_rule(self, path: str, view: RepositoryView | None) -> RefRule | None:
-        """An upload names no ref, so the strictest rule holds."""
+        """Returns the strictest rule on the repository's size, since an upload names no ref."""
         resource = Resource(path, "" if view is None else view.repository_id)
         rules = [r for r in rules_for(self.directory, caller(), resource) if r.max_repository_bytes]
         return min(rules, key=lambda rule: rule.max_repository_bytes, default=None)
@@ -290,7 +293,7 @@ class LfsFiles:
         return None
 
     def check_level(self) -> None:
-        """Raises MembersTooOld."""
+        """Raises MembersTooOld unless all members support LFS files."""
         if self.directory.level < SINCE["add_lfs_files"]:
             raise MembersTooOld(
                 "the cluster takes no LFS files while a member runs a quorepo before 0.4.0",
@@ -298,7 +301,10 @@ class LfsFiles:
             )
 
     def _check_backlog(self) -> None:
-        """git-lfs waits and repeats after Unavailable, so its push may exceed the limit."""
+        """Raises Unavailable while the tier's backlog is over its limit.
+
+        git-lfs then waits and retries, so its push may be larger than the limit.
+        """
         self.pushes.transactions.backlog.check(Unavailable)
 
     def _check_open(self, path: str, view: RepositoryView | None) -> None:
@@ -349,5 +355,5 @@ def caller() -> Identity:
 def _if_here(
     layout: GroupLayout, oid: bytes, look: Callable[[], OpenFile | None]
 ) -> OpenFile | None:
-    """None for an absent file, which `look` would report as damage."""
+    """Calls `look` if the file is on disk; else returns None, as `look` would report damage."""
     return look() if layout.lfs_path(oid).exists() else None

@@ -156,7 +156,7 @@ def locked_at(lock: LockRow) -> str:
 
 
 def _check_path(path: str) -> None:
-    """Only a path as git stores it can match a pushed file."""
+    """Raises InvalidArgument unless the path is as git stores it: no other can match a push."""
     if _UNPRINTABLE.search(path) or not {"", ".", ".."}.isdisjoint(path.split("/")):
         raise InvalidArgument(
             f"{path[:200]!a} is no path of a file",

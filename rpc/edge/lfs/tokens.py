@@ -117,7 +117,7 @@ class TransferTokens:
         return await self._logins.by_sealed(presented, path)
 
     def rest_of(self, header: str) -> Ticket:
-        """The ticket of a caller that came with a token: that token, so that none renews itself."""
+        """Returns the caller's own token with its remaining life, so that none renews itself."""
         claims = self._opened(header)
         left_s = 0 if claims is None else claims.ends_s - self._directory.now_ms() // 1000
         return Ticket({"Authorization": header}, max(1, left_s))  # 0 would mean for ever
