@@ -231,7 +231,10 @@ class _Pull:
         return {n for n in self._visible if n not in theirs and self._mirror.matches(n)}
 
     async def _require_same_history(self, changes: Sequence[RefChange], verified: Verified) -> None:
-        """Nothing may come from a stranger: the next run would take that for common history."""
+        """Raises SourceFailed if the source shares no history with the repository.
+
+        No ref may come from such a source: the next run would take it for common history.
+        """
         tips, ours = [one.new for one in changes if one.new], list(set(self._visible.values()))
         checker = self._parts.rule_checker
         if not await checker.shares_history(self._view, tips, ours, verified.packs):
@@ -262,7 +265,7 @@ class _Pull:
         return changes, kept
 
     def _maybe_own(self, names: set[bytes]) -> set[bytes]:
-        """Those that no run has yet found equal to the source's, and that must not be deleted."""
+        """Returns the `names` to keep, because no run has found them equal to the source's."""
         if self._mirror.overwrite:
             return set()
         kept = self._mirror.state.kept
@@ -306,7 +309,7 @@ class _Pull:
     async def _bring_files(
         self, view: RepositoryView, verified: Verified, tips: list[bytes], accepted: list[bytes]
     ) -> LfsImport:
-        """Afterwards only the files are missing that the source lacks."""
+        """Copies the LFS files of the new history, except those that the source lacks."""
         parts = self._parts
         files = LfsImport(
             parts.lfs_imports, view.path, self._identity.user, self._mirror.source, True,

@@ -415,7 +415,7 @@ class MirrorRunner:
         await self._store(mirror, msgspec.structs.replace(self._state(mirror), **loss_fields))
 
     async def _note(self, mirror: Mirror, result: Outcome | str) -> None:
-        """Most runs find nothing new, and cost no entry of the log."""
+        """Stores a run's result if it differs or the stored one is old. Most runs log no entry."""
         old, now_ms = self._state(mirror), self.clock.now_ms()
         new = msgspec.structs.replace(_after(old, result), answered=mirror.asked)
         if mirror.record.inherits and (new.answered != old.answered or not old.read_ms):

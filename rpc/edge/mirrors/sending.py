@@ -160,7 +160,7 @@ class _Transfer:
         return are_commits and is_ancestor(History(packs), old, new)
 
     async def _deletions(self, extra: set[bytes], overwrite: bool) -> list[bytes]:
-        """Only refs that were deleted here. A ref that we never had is the remote's own."""
+        """Returns the refs to delete on the remote. A ref that we never had is the remote's own."""
         if not extra:
             return []
         view, names = self._view, []
@@ -306,4 +306,4 @@ class _Transfer:
 
 
 def _ignore(_received: int, _objects: int) -> None:
-    """Nobody watches a mirror's progress."""
+    """Discards progress, which nobody watches for a mirror."""

@@ -52,7 +52,10 @@ class PushSizes:
         return self._wasted < max(_SEARCH_PACKS * self._largest, _SEARCH_BYTES_MIN)
 
     async def watch(self, size: int, push: Awaitable[list[str]]) -> list[str] | None:
-        """The push's reason for each ref; None if a smaller pack may pass. Raises as the push."""
+        """Awaits a push of `size` bytes, and learns from it how large a pack the remote takes.
+
+        Returns each ref's reason, or None if a smaller pack may pass. Raises as the push does.
+        """
         self._last, self._largest = size, max(self._largest, size)
         try:
             reasons = await push

@@ -88,7 +88,10 @@ class Courier:
             return None
 
     def may_read(self, identity: Identity, resource: Resource) -> bool:
-        """A grant that hid a repository ends with the deletion, and still hides the events."""
+        """Returns whether a user may read a repository's events.
+
+        A grant that hid the repository ends with its deletion, but still hides the events.
+        """
         if not self._guard.may(identity, "read", resource):
             return False
         if identity.role != "none" or self._path(resource.repository_id):
@@ -96,7 +99,10 @@ class Courier:
         return former_role_on(self._directory, identity.account, resource) != "none"
 
     async def send(self, webhook: Webhook, due: Due) -> bool:
-        """False: the owner may not know of the event. Raises a QuorepoError that says why not."""
+        """Posts an event; returns False if it has no message or the owner may not see it.
+
+        Raises a QuorepoError that says why the delivery failed.
+        """
         event, key = Event(), due.event.repository_id
         event.CopyFrom(due.event)
         event.path = self._path(key) or event.path
@@ -125,7 +131,7 @@ class Courier:
         return message is not None
 
     async def ping(self, webhook: Webhook, delivery_id: str) -> None:
-        """Raises as `send`."""
+        """Posts a ping event. Raises as `send`."""
         if self.owner(webhook) is None:
             raise NotFound("the webhook's repository was deleted")
         message = self._bodies.ping(self.path_of(webhook) or "/", webhook.scope)
@@ -136,7 +142,7 @@ class Courier:
         return webhook.scope if webhook.scope.endswith("/") else self._path(webhook.scope)
 
     def _may_hear(self, owner: Identity, resource: Resource) -> bool:
-        """A ban may lie below the webhook's folder."""
+        """Returns whether the owner may read a repository and no rule bans its webhooks there."""
         try:
             self._owners.require_no_ban(owner, "webhook", resource)
         except PermissionDenied:

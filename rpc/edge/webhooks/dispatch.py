@@ -105,7 +105,10 @@ class Dispatch:
         return not await self._outbound_policy.reason()
 
     async def _deliver(self, on_saved: Callable[[], None]) -> None:
-        """Ends with an error, which cancels every request."""
+        """Delivers events while this node should.
+
+        Always ends by raising, to cancel all requests.
+        """
         self._outboxes = {}
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._read(tasks))
@@ -144,7 +147,10 @@ class Dispatch:
                 behind = [box for box in behind if box not in takers]
 
     async def _load(self, tasks: asyncio.TaskGroup, stream: EventStream) -> None:
-        """A replaced webhook has another row, so it begins again at its saved cursor."""
+        """Matches the outboxes to the stored webhooks.
+
+        A replaced one restarts at its saved cursor.
+        """
         directory, outboxes = self._directory, self._outboxes
         rows = set(await directory.many_rows(records.stored_rows))
         self._skips.update(await directory.many_rows(records.skipped))
@@ -199,7 +205,10 @@ class Dispatch:
             on_saved()
 
     def _note(self, box: Outbox, purged: set[str], with_idle: bool) -> NoteDeliveries.Note | None:
-        """Counts as saved: if the entry fails, all outboxes begin again from the directory."""
+        """Returns an outbox's progress to save, if any, and marks it as saved already.
+
+        If the log entry fails, all outboxes begin again from the directory.
+        """
         try:
             self._courier.owner(box.webhook)
             box.stopped = ""
@@ -221,7 +230,7 @@ class Dispatch:
         await self._propose(ChangeAccess(note_deliveries=NoteDeliveries(notes=notes)))
 
     async def _remove(self, webhook: records.Webhook) -> None:
-        """A purge is an entry of the storage group, which cannot change the directory."""
+        """Removes a purged repository's webhook, as a purge cannot change the directory itself."""
         removal = SetPolicy(kind=WEBHOOK, scope=webhook.scope, name=webhook.id)
         with contextlib.suppress(NotFound):  # an admin was quicker
             await self._propose(ChangeAccess(set_policy=removal))

@@ -140,7 +140,7 @@ class GithubEvents:
 
 
 def _text(name: bytes) -> str:
-    """No ref's name has a backslash, so an escaped name cannot be that of another ref."""
+    """Decodes a name with backslash escapes, which is unambiguous: no ref name has a backslash."""
     return name.decode(errors="backslashreplace")
 
 

@@ -33,7 +33,7 @@ class Mistakes:
     async def of(
         self, resource: Resource, stored: StoredWebhook, others: list[Webhook]
     ) -> list[str]:
-        """`others` are the other webhooks of the resource."""
+        """Returns warnings about a webhook. `others` are the resource's other webhooks."""
         found = await self._states.in_thread(
             lambda: list(self._idle(resource, stored.ref_patterns))
         )

@@ -92,7 +92,7 @@ class Outbox:
             task.cancel()
 
     def note_loss(self, cause: str, time_ms: int) -> None:
-        """Each loss has a new id, so that a skip acknowledges no later loss."""
+        """Records lost events under a new id, so that a skip acknowledges no later loss."""
         why = f"{cause} took events that were not delivered"
         if why != self._lost.error or self._lost.id in self._skips:
             log.error("webhook lost events", extra=fields(webhook=self.webhook.id, cause=cause))
@@ -129,7 +129,7 @@ class Outbox:
         del self._lanes[key]
 
     async def _deliver(self, due: Due, entry: WebhookState.Entry) -> bool:
-        """Never gives up by itself. False: there was nothing to send."""
+        """Retries a delivery until it succeeds or is skipped; False if there is nothing to send."""
         delivery, pause_s = entry.delivery, _PAUSE_S
         while due.id not in self._skips:
             delivery.attempts += 1
@@ -164,7 +164,7 @@ class Outbox:
         return True
 
     async def _pause(self, due: Due, left_s: float) -> None:
-        """A skip ends the pause."""
+        """Sleeps for `left_s`, or until the delivery is skipped."""
         while left_s > 0 and due.id not in self._skips:
             await asyncio.sleep(min(left_s, _SKIP_POLL_S))
             left_s -= _SKIP_POLL_S

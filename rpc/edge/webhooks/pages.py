@@ -113,7 +113,7 @@ class Pages:
         return await stream.read(partial(continued, cursor))
 
     async def after(self, stream: EventStream, start: Cursor) -> Page:
-        """Raises CursorOutOfRange, Unavailable."""
+        """Returns the page of events after `start`. Raises CursorOutOfRange, Unavailable."""
         stream.cursor, changes, is_full = start, 0, False
         found: list[tuple[Cursor, Cursor, Event]] = []
         responses = cast(AsyncGenerator[WatchResponse, None], stream.next_page())

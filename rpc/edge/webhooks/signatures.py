@@ -26,7 +26,7 @@ def signing_key(secret: bytes) -> bytes:
 
 
 def signed_headers(message: Message, delivery_id: str, secret: bytes, now_s: int) -> dict[str, str]:
-    """Sign each attempt anew, because receivers refuse an old timestamp."""
+    """Returns signed headers. Call it for each attempt, as receivers refuse an old timestamp."""
     signed = f"{delivery_id}.{now_s}.".encode() + message.body
     signature = base64.b64encode(hmac.digest(signing_key(secret), signed, "sha256")).decode()
     return {
