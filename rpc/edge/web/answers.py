@@ -37,7 +37,7 @@ _ROBOTS = "User-agent: *\nAllow: /*.git/$\nDisallow: /*.git/\nDisallow: /*?\nDis
 
 
 def add_headers(response: web.StreamResponse, *, is_private: bool, is_file: bool) -> None:
-    """A handler may choose how long its answer is kept, but not who may keep it."""
+    """Sets security and cache headers. A handler decides how long to cache, but not who may."""
     headers = response.headers
     headers["Content-Security-Policy"] = _FILE_POLICY if is_file else _PAGE_POLICY
     headers["X-Content-Type-Options"] = "nosniff"
@@ -69,7 +69,7 @@ async def error_answer(page: Page, error: QuorepoError) -> web.Response:
 
 
 async def static_file(page: Page) -> web.Response:
-    """A node of another version may have made the page: its visitor gets our file, but only now."""
+    """Serves a static file. A page from another version gets our file, but may not cache it."""
     name = page.request.path.rpartition("/")[2]
     file = static_files().get("svg" if name == "favicon.ico" else name.rpartition(".")[2])
     if file is None:

@@ -64,7 +64,7 @@ class ClusterPage:
         return response
 
     async def _running(self, page: Page) -> GetActivityResponse:
-        """A user's tabs share one question. Users do not, because each node judges the user."""
+        """Returns the cluster's activity, cached briefly per user: each node checks the user."""
         user = page.identity.user
         if user not in self._asked:
             self._asked[user] = asyncio.create_task(self._ask(page.identity))
@@ -80,7 +80,7 @@ class ClusterPage:
 
 
 def _is_work(request: RunningRequest) -> bool:
-    """The request for this very page would stand in every list."""
+    """Returns whether to list a request. Pages outside repositories, like this one, are not."""
     return request.action != "page" or bool(request.repository)
 
 

@@ -68,7 +68,7 @@ def drawn_nodes(look: Look) -> list[DrawnNode]:
 
 
 def _entries_behind(name: str, status: cluster_pb2.GetStatusResponse) -> int | None:
-    """Without a leader nobody knows how far the log goes."""
+    """Returns a node's largest lag in log entries; None if unreachable, or without a leader."""
     lags = [
         max(0, group.commit_index - replica.applied_index)
         for group in status.groups
@@ -84,7 +84,7 @@ def _disk_percent(condition: cluster_pb2.NodeCondition) -> int | None:
 
 
 def timeline(look: Look) -> Timeline:
-    """Reaches from the oldest election that the nodes remember to the time of the check."""
+    """Places the elections that the nodes remember on a time axis that ends at the check."""
     won = []
     for group in look.status.groups:
         at_s = look.at_s

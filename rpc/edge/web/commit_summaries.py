@@ -39,7 +39,7 @@ class Summary(NamedTuple):
 
 
 def summary_of(history: History, oid: bytes) -> Summary:
-    """Reads packs."""
+    """Returns a commit's message, people and parents, cut for display. Reads packs."""
     content = history.objects.get(oid)[1]
     fields = fields_of(content[:_READ_BYTES_MAX], b"")
 

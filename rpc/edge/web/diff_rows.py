@@ -11,7 +11,10 @@ _CLASSES = {"+": ' class="added"', "-": ' class="removed"', " ": ""}
 
 
 def diff_rows(file: FileDiff) -> Markup:
-    """A row's anchor is `f3-R12` for line 12 of the fourth file; `L` marks a removed line."""
+    """Renders a file's diff as table rows.
+
+    A row's anchor is `f3-R12` for line 12 of the fourth file; `L` marks a removed line.
+    """
     # A file's line ends are shown only where they differ, since they may be the whole change.
     is_crlf = all(text.endswith(b"\r") for sign, _, _, text in file.lines if sign in _CLASSES)
     joined = b"\n".join(line[3].removesuffix(b"\r") if is_crlf else line[3] for line in file.lines)

@@ -151,7 +151,7 @@ class Downloads:
     async def _checked(
         self, page: RepositoryPage, pieces: AsyncIterator[bytes], oid: bytes
     ) -> AsyncIterator[bytes]:
-        """curl checks no digest, unlike git-lfs. So the last piece comes only if all were right."""
+        """Yields an LFS file's pieces, the last only if the digest matches: curl checks none."""
         digest, held = hashlib.sha256(), b""
         async for piece in pieces:
             if held:
@@ -205,7 +205,7 @@ class Downloads:
             return await _sent(page, response, await anext(chunks), chunks)
 
     async def _may_name_refs(self, page: RepositoryPage, commit: bytes) -> bool:
-        """With `export-subst` a new tag can change the archive of an old commit."""
+        """Returns whether a commit may use `export-subst`, so a new tag can change its archive."""
         if (found := self._substituting.get(commit)) is None:
             try:
                 found = await self.history.read(
@@ -220,7 +220,7 @@ class Downloads:
 
 
 def _file_name(words: bytes) -> bytes:
-    """Keeps the letters of all scripts, with their accents."""
+    """Makes a safe file name, keeping the letters of all scripts with their accents."""
     kept = "".join(
         each if each in "_.+" or unicodedata.category(each)[0] in "LMN" else "-"
         for each in words.decode(errors="replace")
@@ -257,7 +257,7 @@ def _text_type(charset: str | None) -> str:
 
 
 def _described(spot: Spot, start: bytes, size: int) -> dict[str, str]:
-    """A browser shows pictures and plain text, so HTML and scripts are plain text."""
+    """Returns a raw file's content headers. HTML and scripts are served as plain text."""
     picture_type = "" if spot.pointer and not _wants_lfs(spot.page) else spot.picture_type
     charset = charset_of(start, is_whole=len(start) == size)
     kind, use = picture_type or _text_type(charset), "inline"
@@ -269,7 +269,7 @@ def _described(spot: Spot, start: bytes, size: int) -> dict[str, str]:
 
 
 def _disposition(use: str, name: bytes) -> str:
-    """RFC 6266: the plain name is for the clients that do not know the encoded one."""
+    """Formats Content-Disposition (RFC 6266), with a plain name as fallback for old clients."""
     plain = re.sub(rb"[^\w.+ -]", b"_", name[:255]).decode()
     encoded = quote_from_bytes(name[:255].decode(errors="replace").encode(), safe="")
     return f'{use}; filename="{plain}"' + f"; filename*=UTF-8''{encoded}" * (encoded != plain)

@@ -99,7 +99,7 @@ class FilePages:
         )
 
     async def _hunks(self, spot: Spot, line_count: int) -> _Hunks:
-        """Raises LimitExceeded, Unavailable."""
+        """Returns a file's blame hunks with their commits. Raises LimitExceeded, Unavailable."""
         view, api, entry = spot.page.view, self.api, spot.entry
         key = view.repository_id, spot.commit, entry.path
         if (kept := self._blames.get(key)) is not None:

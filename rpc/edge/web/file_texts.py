@@ -47,7 +47,7 @@ class Text:
 
     @property
     def has_blame(self) -> bool:
-        """Whether it has lines, and git finds the same ones."""
+        """Whether the file is not empty, and its encoding lets git find the same lines."""
         return bool(self.content) and self.charset in ("utf-8", "")
 
     @property
@@ -66,7 +66,7 @@ class Code:
     def numbered(
         self, first: int = 1, count: int = _SHOWN_LINES_MAX, marked: range = range(0)
     ) -> Markup:
-        """A template would need ten times as long for these rows."""
+        """Renders numbered lines as HTML. A template would take ten times as long."""
         mark = ' class="marked"'
         rows = [
             f'<div id="L{number}"{mark if number in marked else ""}>'
@@ -109,7 +109,7 @@ class FileTexts:
         return _text_of(b"".join(pieces))
 
     async def code(self, spot: Spot, text: Text) -> Code:
-        """Highlighted if a worker manages that in time."""
+        """Returns a file's lines as HTML, highlighted if a worker manages that in time."""
         key = spot.entry.oid, spot.entry.name
         if (kept := self._code.get(key)) is not None:
             return kept

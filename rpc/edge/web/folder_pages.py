@@ -97,7 +97,7 @@ class FolderPages:
 
 
 def _listing(history: History, spot: Spot, start: int) -> _Listing:
-    """Folders come first."""
+    """Returns a page of a folder's entries, folders first, and its README."""
     entries = history.tree(spot.entry.oid)
     names = sorted(entries, key=lambda name: not is_folder(entries[name][0]))
     shown = names[start : start + _PAGE_ENTRIES]
@@ -131,7 +131,7 @@ def _readme_for(history: History, spot: Spot) -> _Readme | None:
 
 
 def _readme_in(history: History, folder: Spot) -> _Readme | None:
-    """Markdown goes first."""
+    """Finds a folder's README, preferring Markdown."""
     names = history.tree(folder.entry.oid)
     candidates = sorted(
         filter(_README.fullmatch, names), key=lambda n: not n.lower().endswith(MARKDOWN_ENDINGS)

@@ -53,7 +53,7 @@ class RefLists:
         self._api = api
 
     def routes(self) -> list[Route]:
-        """The ref log needs `write`: an old value leads to what a force push took back."""
+        """Returns the routes. The ref log needs `write`: it shows what a force push took back."""
         return [
             Route("branches", functools.partial(self.refs, _BRANCHES)),
             Route("tags", functools.partial(self.refs, _TAGS)),

@@ -40,7 +40,7 @@ class SearchPage:
         return [Route("search", self.search)]
 
     async def search(self, page: RepositoryPage) -> web.Response:
-        """A refusal keeps the form, so that the visitor can mend the request."""
+        """Serves the search page. An error keeps the form, so that the visitor can correct it."""
         view = page.view
         choices = await ref_choices(self._reads.states, view)
         rev = page.param_bytes("rev").strip() or default_name(view)
@@ -63,7 +63,7 @@ class SearchPage:
         )
 
     async def _found(self, page: RepositoryPage, rev: bytes) -> Page[Any]:
-        """Items are (path, [(line number, text before, matching text, text after)])."""
+        """Runs the search. Items are (path, [(line number, text before, match, text after)])."""
         view, text, kind = page.view, page.param_bytes("q"), page.param("in", "text")
         if kind not in _KINDS:
             raise InvalidArgument(f"'in' must be one of {', '.join(_KINDS)}")

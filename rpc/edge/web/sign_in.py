@@ -99,8 +99,11 @@ async def _posted_token(request: web.Request) -> str:
 
 
 def _refuse_other_sites(page: Page) -> None:
-    """Browsers send `Sec-Fetch-Site` only over TLS and to loopback, and `Origin` with every form.
-    A client that sends neither is no browser, so no other site steers it."""
+    """Raises PermissionDenied for a form that another site sent (CSRF).
+
+    Browsers send `Sec-Fetch-Site` only over TLS and to loopback, and `Origin` with every form. A
+    client that sends neither is no browser, so no other site steers it.
+    """
     headers = page.request.headers
     if "Sec-Fetch-Site" in headers:
         is_own = headers["Sec-Fetch-Site"] in ("same-origin", "none")

@@ -129,7 +129,7 @@ class Spots:
     history: HistoryReads
 
     async def of(self, page: RepositoryPage) -> Spot:
-        """Raises NotFound, InvalidArgument."""
+        """Resolves a page's `REV/PATH` to a tree entry. Raises NotFound, InvalidArgument."""
         found = await self.commits.locate(page.view, page.rest, may_write=page.may_write)
         return await self.history.read(
             page.view, lambda it: _root(it, page, found).at(it, found.path), small=True

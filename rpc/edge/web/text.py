@@ -87,7 +87,7 @@ def age(unix_s: float) -> Markup:
 
 
 def _moment(unix_s: float) -> datetime.datetime | None:
-    """A commit may hold any number."""
+    """Converts a Unix time; None if it is out of range, as a commit's time may be."""
     try:
         return datetime.datetime.fromtimestamp(unix_s, datetime.UTC)
     except (OverflowError, OSError, ValueError):
