@@ -39,7 +39,7 @@ _CORE = "These metrics are missing while `quorepo_core_up` is 0."
 
 
 def reference() -> str:
-    """The page."""
+    """Returns the reference of all metrics as Markdown."""
     edge = EdgeMetrics()
     edge.registry.unregister(edge.backup)
     group = backup_pb2.BackupGroup()  # with every figure known

@@ -189,7 +189,7 @@ def _standard_value(field: Any, value: Any, json_path: str) -> Any:
 
 
 def _bytes(field: Any, value: Any, json_path: str) -> bytes:
-    """protobuf's own parser skips characters that are not base64, and so would store garbage."""
+    """Decodes a bytes field strictly. protobuf would skip what is not base64, and keep garbage."""
     if not isinstance(value, str):
         raise ValueError(f"{json_path} must be a JSON string")
     if is_text(field):

@@ -69,7 +69,7 @@ def openssh_line(content: str | bytes) -> str:
 
 
 def _from_rfc_4716(block: str) -> str:
-    """Empty if the block is damaged."""
+    """Converts an RFC 4716 key to an OpenSSH line; empty if the block is damaged."""
     lines = block.replace("\\\n", "").split("\n")  # a backslash continues a header
     headers = {tag.lower(): value.strip() for tag, _, value in (x.partition(":") for x in lines)}
     body = "".join(line for line in lines if ":" not in line)

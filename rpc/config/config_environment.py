@@ -103,7 +103,7 @@ def _plain(value: Any) -> Any:
 
 
 def hidden_secrets(key: str, value: Any) -> Any:
-    """The same without what must not be seen: values of secret keys, users in URLs."""
+    """Returns the value with the values of secret keys and the users in URLs masked."""
     if isinstance(value, dict):
         return {name: hidden_secrets(name, inner) for name, inner in value.items()}
     if isinstance(value, list):

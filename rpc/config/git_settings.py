@@ -116,12 +116,12 @@ class GitSection(BaseModel):
 
     @property
     def hidden_prefixes(self) -> tuple[bytes, ...]:
-        """The same as bytes."""
+        """`hidden_refs` as bytes."""
         return tuple(prefix.encode() for prefix in self.hidden_refs)
 
 
 def _patterns_of(path: str) -> list[str]:
-    """What names all below a folder of the path, the shortest first."""
+    """Returns the wildcard pattern of each folder above the path, the shortest first."""
     folders = path.split("/")[:-1]
     return ["/".join(folders[: i + 1]) + _ALL_BELOW for i in range(len(folders))]
 

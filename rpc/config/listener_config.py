@@ -190,7 +190,7 @@ class AdvertiseSection(Section):
         grpc: GrpcSection,
         metrics: MetricsSection,
     ) -> AdvertiseSection:
-        """The same with every missing value derived from `listen`."""
+        """Returns a copy with every missing value derived from `listen`."""
         http_scheme = "http" if http.tls is None else "https"
         metrics_scheme = "http" if metrics.tls is None else "https"
         return AdvertiseSection(

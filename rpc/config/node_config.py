@@ -132,7 +132,7 @@ class NodeConfig(Section):
 
     @model_validator(mode="after")
     def _stores_lie_apart(self) -> NodeConfig:
-        """An expiry of one store would delete files of the other."""
+        """Refuses overlapping tier and backup URLs: expiring one would delete the other's files."""
         if self.tier.url and self.backup.url:
             tier, backup = StoreUrl.parse(self.tier.url), StoreUrl.parse(self.backup.url)
             outer, inner = sorted(f"{one.location}/" for one in (tier, backup))

@@ -46,7 +46,7 @@ class DescribedCertificate:
 
     @property
     def ends_soon(self) -> bool:
-        """Must an operator act?"""
+        """Whether the certificate expires so soon that an operator must act."""
         return self.days_left is not None and self.days_left < EXPIRY_WARNING.days
 
 

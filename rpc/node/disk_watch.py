@@ -48,8 +48,9 @@ _PATIENCE_S = 3.0  # for a note, before the node counts as unable to write it
 
 
 def is_disk_error(cause: str, data_dir: Path, *, was_writable: bool) -> bool:
-    """`cause` is that of `process.report_io_error`. If it leaves doubt, a trial write decides.
+    """Returns whether a reported I/O error means that the disk has failed.
 
+    `cause` is that of `process.report_io_error`. If it leaves doubt, a trial write decides.
     A file system that was read-only from the start is a setting. One that turned read-only failed.
     """
     if cause == DAMAGE or cause in _DISK_ERRORS or cause.startswith(_SQLITE_DISK_ERRORS):

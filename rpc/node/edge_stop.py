@@ -47,7 +47,10 @@ class EdgeStop:
     ssh: SshServer | None
 
     async def finish_writes(self, failed: asyncio.Event) -> None:
-        """Steps 1 and 2. An edge that has `failed` must not go on, so it skips their rest."""
+        """Reports "not ready", hands over leaderships, stops listening and waits for writes.
+
+        These are steps 1 and 2. An edge that has `failed` must not go on, so it skips their rest.
+        """
         node = self.edge.config.node
         self.edge.readiness.is_leaving = True
         end_keep_alive(self.http)
@@ -64,7 +67,7 @@ class EdgeStop:
             handing_over.cancel()
 
     async def close(self) -> None:
-        """Step 3."""
+        """Stops the servers, and gives the remaining requests a short grace time (step 3)."""
         self.edge.job_runner.begin_stop()
         self.edge.stopping.set()
 
@@ -95,7 +98,10 @@ class EdgeStop:
         return running + (0 if self.ssh is None else len(self.ssh.lfs_uploads))
 
     async def _hand_over(self) -> None:
-        """Early, so that an end by SIGKILL costs no election. The core tries again at its end."""
+        """Transfers this node's leaderships early, so that a SIGKILL costs no election.
+
+        The core tries again when it stops.
+        """
         core = self.edge.core
         try:
             status = await core.status(CORE_TIMEOUT_S, this_node_only=True)

@@ -53,7 +53,7 @@ def serves(config: NodeConfig) -> bool:
 
 
 def main() -> int:
-    """The exit code."""
+    """Checks the local node, and returns the exit code: 0 if it serves, else 1."""
     parser = argparse.ArgumentParser(prog="quorepo healthcheck")
     parser.add_argument("--config", type=Path, default=Path(DEFAULT_CONFIG))
     try:

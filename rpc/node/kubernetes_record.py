@@ -63,7 +63,7 @@ class KubernetesRecord:
 
 
 def _founding_in(config_map: dict[str, Any]) -> Founding | None:
-    """Any content counts as filled, so the name of another ConfigMap overwrites nothing."""
+    """Reads the founding record; None only if empty, so a wrong ConfigMap is never overwritten."""
     data = config_map.get("data") or {}
     if not data and not config_map.get("binaryData"):
         return None

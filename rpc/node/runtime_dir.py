@@ -86,7 +86,7 @@ def _owner_is_gone(path: Path) -> bool:
 
 
 def _is_half_made(path: Path) -> bool:
-    """Made by a process that ended before it could name the owner file, and nothing else in it."""
+    """Returns whether a folder was abandoned before its owner file was in place."""
     try:
         names = os.listdir(path)
         age_s = time.time() - path.stat().st_mtime

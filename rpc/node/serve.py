@@ -128,7 +128,7 @@ def _serve(config_argument: str) -> int:
 
 
 def _refuse_noted_disk(name: str, data_dir: Path, config: Path) -> None:
-    """Raises FatalError."""
+    """Raises FatalError if the data directory has a note of a disk error, or can't be checked."""
     try:
         if (note := read_note(data_dir)) is None:
             return

@@ -168,7 +168,7 @@ class Supervisor:
         self._stop_requested.set()
 
     def _give_up(self, watch: ErrorWatch) -> None:
-        """After an I/O error, also during a stop, no process may finish its work on the disk."""
+        """Kills all processes after an I/O error, even during a stop, so that none writes more."""
         asyncio.get_running_loop().remove_reader(watch.reading)
         self._exit_code = FatalError.EXIT_IO_ERROR
         self._stopping.set()
