@@ -145,7 +145,7 @@ def _problems(config: str, files: bool) -> list[str]:
 
 
 def _exists(path: Path | None) -> bool:
-    """What the node makes itself may not be there yet."""
+    """Returns whether a path is set and exists. The node may not have made its own files yet."""
     return path is not None and path.exists()
 
 

@@ -87,7 +87,7 @@ def command(settings: Settings, node: str, duration_s: float, path: Path | None)
 
 
 def _top_functions(taken: Profile) -> list[dict[str, Any]]:
-    """By their own time. All workers count as one process."""
+    """Returns the functions with the most own CPU time. All workers count as one process."""
     own: dict[tuple[str, int], float] = collections.defaultdict(float)
     total: dict[tuple[str, int], float] = collections.defaultdict(float)
     for process in taken.processes:

@@ -318,7 +318,7 @@ def _wrapped(text: str) -> list[str]:
 
 
 def _watch(settings: Settings, interval_s: float) -> None:
-    """Until Ctrl-C, which is a clean end. A node that does not answer is asked again."""
+    """Refreshes the status until Ctrl-C, a clean end. A silent node is asked again."""
     from rich.live import Live
 
     settings.token()  # without one, waiting is no use

@@ -126,7 +126,7 @@ def _watch(measure: str, interval_s: float, settings: Settings) -> None:
 
 
 def _cut(activity: Activity, rows: int) -> Activity:
-    """The requests get half of the rows, or more if the other tables leave them."""
+    """Trims the tables to `rows`. Requests get half, or more if the other tables are short."""
     each = max(2, rows // 4)
     repositories, users = activity.repositories[:each], activity.users[:each]
     requests = activity.requests[: max(2, rows - len(repositories) - len(users))]

@@ -26,7 +26,7 @@ def role_value(role: str) -> access_pb2.Role.ValueType:
 
 
 def lifetime_s(asked_s: float | None) -> float:
-    """None asks for the default. Raises InvalidArgument for 0, which a node would take for that."""
+    """Encodes a lifetime; None becomes 0, the default. Raises InvalidArgument unless positive."""
     if asked_s is not None and not asked_s > 0:
         raise InvalidArgument.unsent(f"a lifetime must be above 0 s, not {asked_s:g} s")
     return asked_s or 0.0
@@ -35,7 +35,7 @@ def lifetime_s(asked_s: float | None) -> float:
 def mint_options(
     write: bool, as_name: str, ttl_s: float | None, also_read: str | Sequence[str]
 ) -> access_pb2.MintOptions:
-    """Raises InvalidArgument."""
+    """Builds the options of a minted token. Raises InvalidArgument for a bad lifetime."""
     paths = [also_read] if isinstance(also_read, str) else also_read
     return access_pb2.MintOptions(
         write=write, as_name=as_name, ttl_s=lifetime_s(ttl_s), also_read=paths
@@ -43,7 +43,10 @@ def mint_options(
 
 
 def ref_patterns(name: str, patterns: str | Sequence[str] | None) -> list[str]:
-    """None means all refs. Raises InvalidArgument for an empty list, which must not mean all."""
+    """Encodes ref patterns; None means all refs.
+
+    Raises InvalidArgument for an empty list, which must not mean all.
+    """
     if patterns is None:
         return []
     if not (listed := [patterns] if isinstance(patterns, str) else list(patterns)):

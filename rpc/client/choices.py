@@ -40,7 +40,7 @@ def check_not_emptied(what: str, values: object, default: str) -> None:
 
 
 def check_pushers(pushers: object) -> None:
-    """An empty list only warns, because a listing in JSON writes "all writers" that way."""
+    """Warns of an empty list. It is no error, as a JSON listing writes "all writers" that way."""
     if pushers == []:
         _warn("pushers is empty, so all writers may push: leave it out if you mean that")
 

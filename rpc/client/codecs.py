@@ -114,7 +114,7 @@ def blame_hunk(message: commit_pb2.BlameResponse.Hunk, of: types.Commit) -> type
 
 
 def batch_item(wanted: str | bytes) -> blob_pb2.BatchGetBlobsRequest.Item:
-    """An object id is text, a path bytes."""
+    """Builds an item of BatchGetBlobs: text is an object id, and bytes are a path."""
     if isinstance(wanted, str):
         return blob_pb2.BatchGetBlobsRequest.Item(oid=wanted)
     return blob_pb2.BatchGetBlobsRequest.Item(path=wanted)
@@ -186,7 +186,7 @@ def file_patch(message: diff_pb2.FileChange, patch: bytes) -> types.FilePatch:
 
 
 def expectation(oid: str | None) -> operation_pb2.BranchExpectation | None:
-    """How a branch is expected to be: None as it is, empty not there."""
+    """Encodes a branch's expected value: None accepts any, and empty means no such branch."""
     return None if oid is None else operation_pb2.BranchExpectation(oid=oid)
 
 

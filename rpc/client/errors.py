@@ -209,7 +209,7 @@ class NameConflict(ApiError):
 
 
 def conflict_of(message: errors_pb2.MergeConflict.Conflict) -> Conflict:
-    """An enumeration that is not set becomes empty."""
+    """Converts a conflict's message. An enumeration that is not set becomes empty."""
     unset = {name: "" for name in ("kind", "no_text") if not getattr(message, name)}
     return taken(Conflict, message, **unset)
 
@@ -247,7 +247,7 @@ class LimitExceeded(ApiError):
     at_most: int = 0
 
     def named(self, limit: str) -> LimitExceeded:
-        """The same, of a limit that an answer named."""
+        """Sets the name of the limit, and returns this error."""
         self.limit = limit
         return self
 

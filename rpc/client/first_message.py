@@ -21,8 +21,9 @@ async def first_message(
     patience_s: Callable[[], float] | None,
     works: Callable[[], Awaitable[bool]],
 ) -> Any:
-    """None at the end. Cancels the call when nothing came for `patience_s` and the node no longer
-    `works`, which is asked again each time.
+    """Awaits a stream's first message; None if the stream ends without one.
+
+    After each `patience_s` of silence it cancels the call, unless the node still `works`.
 
     Raises:
         RpcError
@@ -47,7 +48,7 @@ def first_message_sync(
     patience_s: Callable[[], float] | None,
     works: Callable[[], bool],
 ) -> Any:
-    """The same; a call that was cancelled for it raises that."""
+    """Does `first_message` for a blocking call, which raises its cancellation if given up."""
     if patience_s is None:
         return next(messages, None)
     is_over = threading.Event()

@@ -73,7 +73,7 @@ class ClientOptions:
         return () if token is None else (("authorization", f"Bearer {token}"),)
 
     def credentials(self) -> grpc.ChannelCredentials | None:
-        """None: without TLS, on this machine only."""
+        """Returns the TLS credentials; None without TLS, which is for this machine only."""
         if self.ca_pem is None and not self.always_tls:
             return None
         return grpc.ssl_channel_credentials(root_certificates=self.ca_pem)

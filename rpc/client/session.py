@@ -70,7 +70,7 @@ class Session:
             self.saw(path, revision)
 
     def saw(self, path: str, revision: common_pb2.Revision) -> None:
-        """An answer about the repository at `path` showed this revision, or led to it."""
+        """Records a revision that an answer about the repository at `path` showed or made."""
         with self._lock:
             if path not in self._seen:
                 self._seen[path] = (revision.incarnation, revision.counter)
@@ -89,20 +89,20 @@ class Session:
             self._raise(path, revision)
 
     def moved(self, *paths: str) -> None:
-        """Another repository, or none, may be at these paths now."""
+        """Forgets the revisions of these paths, which may now name another repository or none."""
         with self._lock:
             for path in paths:
                 self._seen[path] = None
 
     def _raise(self, path: str, revision: common_pb2.Revision) -> None:
-        """Of a known path, with the lock held."""
+        """Advances the recorded revision of a known path. The caller holds the lock."""
         known = self._seen[path]
         if known is not None:
             self._seen[path] = max(known, (revision.incarnation, revision.counter))
 
 
 def _revision_in(answer: Any) -> common_pb2.Revision | None:
-    """A stream tells its revision in a header or a trailer, which may lie in a group."""
+    """Finds an answer's revision, also in a stream's header, trailer or group; else None."""
     fields = answer.DESCRIPTOR.fields_by_name
     if "revision" in fields:
         return answer.revision if answer.HasField("revision") else None

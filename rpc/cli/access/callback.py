@@ -131,7 +131,7 @@ def read_secret(
     what: str = "--secret-file",
     advice: str = 'make one: printf %s "$(openssl rand -hex 32)" > FILE',
 ) -> str:
-    """The error does not quote the name, which may be the secret itself by mistake."""
+    """Reads a secret's file. The error omits the name, which may be the secret by mistake."""
     try:
         with click.open_file(name, encoding="utf-8") as file:
             # Editors on Windows begin a file with a byte order mark.

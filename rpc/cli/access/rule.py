@@ -50,7 +50,7 @@ def _option(key: str) -> str:
 
 
 def _restrictions(*, hidden: bool) -> Callable[[_Function], _Function]:
-    """The function gets the keyword arguments of `client.rules.set`."""
+    """Adds a rule's options; the command gets the keyword arguments of `client.rules.set`."""
     options = [
         *(click.option(_option(k), is_flag=True, help=h, hidden=hidden) for k, h in _FLAGS.items()),
         click.option(

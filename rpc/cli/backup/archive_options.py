@@ -106,7 +106,7 @@ def archive_failures() -> Iterator[None]:
 
 @contextlib.contextmanager
 def under_way(work: str, again: str = "repeat the command") -> Iterator[None]:
-    """A failure in here must not claim that nothing was changed."""
+    """Reports a failure in the block as incomplete work, and not as "nothing was changed"."""
     try:
         with archive_failures():
             yield

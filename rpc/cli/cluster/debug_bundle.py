@@ -62,7 +62,7 @@ class Scrubber:
         self._known = sorted((s for s in known if len(s) >= _SECRET_CHARS_MIN), key=len)[::-1]
 
     def clean(self, text: str) -> str:
-        """The text without them."""
+        """Returns the text without the known secrets and whatever looks like a secret."""
         for secret in self._known:
             text = text.replace(secret, _REMOVED)
         for pattern in _PATTERNS:
@@ -207,7 +207,7 @@ def _of_the_cluster(bundle: _Bundle, settings: Settings) -> None:
 
 
 def _add_profiles(bundle: _Bundle, settings: Settings, nodes: list[str]) -> None:
-    """Of the same seconds on all nodes."""
+    """Profiles all nodes at the same time, and adds the profiles to the bundle."""
 
     def profile(node: str) -> str:
         with api_client(settings, one_node=True) as client:
@@ -294,7 +294,7 @@ def _versions() -> dict[str, str]:
 
 
 def _secrets(settings: Settings, config: str | None) -> Iterable[str]:
-    """Whatever must not be in it, as far as this user can read it; other secrets have patterns."""
+    """Yields the secrets to redact that this user can read. Patterns catch the others."""
     from quorepo.rpc.config.node_config import load_config
     from quorepo.storage.errors import ConfigError
 

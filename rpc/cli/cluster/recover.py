@@ -115,7 +115,7 @@ def recover(
 
 
 def _refuse_working_cluster(survivor: Survivor, node: NodeConfig) -> None:
-    """A trial on a copy of a disk must not stop the writes of the original."""
+    """Raises Failure if the cluster has a leader: a trial on a disk's copy must not stop it."""
     from quorepo.cluster.backup.site.old_site import OldSite
     from quorepo.rpc.config.node_config import load_peer_credentials
 

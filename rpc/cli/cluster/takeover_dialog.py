@@ -65,7 +65,7 @@ def stopped_node(config: str, others: Sequence[Path] = ()) -> Iterator[NodeConfi
 
 @contextlib.contextmanager
 def after_claim() -> Iterator[None]:
-    """The old cluster may be superseded, so a failure must not say that nothing was changed."""
+    """Reports errors as an incomplete takeover, since the old cluster may be superseded."""
     import sqlite3
 
     from quorepo.storage.errors import FatalError, QuorepoError
@@ -118,7 +118,10 @@ def report_lines(report: Report, node: NodeConfig, *, is_planned: bool = False) 
 
 
 def takeover_loss(report: Report, *, is_planned: bool = False) -> str:
-    """The directory holds no pushes, and its log may have been idle for long; see `access_line`."""
+    """Returns the line that says which pushes a takeover may lose.
+
+    It ignores the directory, which holds no pushes and may have long been idle; see `access_line`.
+    """
     if is_planned:
         return "lost: nothing; the move waits for every write that the old site acknowledged"
     after_ms = min(one["not_known_after_ms"] for one in report["result"][1:])

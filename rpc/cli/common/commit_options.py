@@ -22,7 +22,7 @@ class Source(NamedTuple):
 
 
 def from_option(*, needs_path: bool) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """The function gets `source: Source`."""
+    """Adds `--from`; the command gets `source: Source`."""
     form = "SOURCE_PATH:REVISION" if needs_path else "[SOURCE_PATH:]REVISION"
 
     def parse(_context: click.Context, _parameter: click.Parameter, value: str) -> Source:
@@ -51,7 +51,7 @@ def _parse_person(
 
 
 def author_option(*, required: bool) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """The function gets `author: Signature`, which may be None if it is not required."""
+    """Adds `--author`; the command gets `author: Signature`, or None if it may be left out."""
     return click.option(
         "--author",
         required=required,

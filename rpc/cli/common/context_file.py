@@ -63,7 +63,7 @@ class Contexts:
         return self.contexts[name]
 
     def with_context(self, context: Context, *, use: bool) -> Contexts:
-        """One added or replaced; the first one is chosen at once."""
+        """Returns a copy with the context added or replaced. The first context becomes current."""
         if not _NAME.fullmatch(context.name):
             raise Failure(
                 f"{context.name!r} is not a valid context name: 1 to 64 letters, digits and . _ -, "
@@ -74,7 +74,7 @@ class Contexts:
         return Contexts({**self.contexts, context.name: context}, chosen)
 
     def without(self, name: str) -> Contexts:
-        """One removed; when it was the chosen one, none is chosen."""
+        """Returns a copy without the context. If that was the current context, none is current."""
         rest = {key: value for key, value in self.contexts.items() if key != self.get(name).name}
         return Contexts(rest, "" if self.current == name else self.current)
 

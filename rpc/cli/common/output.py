@@ -125,7 +125,7 @@ def draw(made: RenderableType) -> None:
 
 
 def table(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> RenderableType:
-    """The same as something to print with `console` later."""
+    """Builds the table of `print_table`, to print with `console` later."""
     from rich.box import SIMPLE_HEAD
     from rich.console import Group
     from rich.table import Table

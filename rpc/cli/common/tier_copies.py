@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def tell_tier_copies(client: Client) -> None:
-    """Says nothing if the cluster has no tier."""
+    """Tells the user that the tier still keeps the files, if the cluster has a tier."""
     from quorepo.errors import ApiError
 
     try:

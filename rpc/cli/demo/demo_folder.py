@@ -396,7 +396,7 @@ def provide_certificates(folder: Path, nodes: Sequence[str], now: datetime.datet
 
 
 def _issue(folder: Path, authority: Issued, nodes: Sequence[str], now: datetime.datetime) -> bool:
-    """False when the CA is of no use for that: damaged, or at its end."""
+    """Writes the nodes' certificates; returns False if the CA is damaged or expiring."""
     for node in nodes:
         try:
             issued = issue_certificate(authority, node, now)

@@ -26,7 +26,7 @@ def guide(
     added: Collection[str] = (),
     stopped: Sequence[DemoNode] = (),
 ) -> str:
-    """The text.
+    """Returns the instructions that the demo prints once its nodes are ready.
 
     Args:
         leader: The node that leads the storage group now; empty when not known.

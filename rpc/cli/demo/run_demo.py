@@ -245,8 +245,7 @@ class _Demo:
         return voters == {len(self._layout.nodes)}
 
     async def _is_drained(self, node: DemoNode) -> bool:
-        """A node that was drained before the last stop still is: it serves clones, and no
-        pushes."""
+        """Returns whether a node is drained, which outlasts a restart: it serves only clones."""
         status = await self._status(node, this_node_only=True)
         return any(found.phase == "drained" for found in status.nodes)
 

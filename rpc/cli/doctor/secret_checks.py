@@ -18,7 +18,7 @@ from quorepo.storage.errors import ConfigError
 
 
 def check_secret_files(machine: Machine) -> Iterator[Finding]:
-    """Each is as private as the node wants it."""
+    """Checks that the node's secret files are readable, and closed to other users."""
     seen = 0
     exposed: set[Path] = set()
     for key, path in _secret_files(machine):

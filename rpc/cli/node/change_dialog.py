@@ -65,7 +65,7 @@ def change_document(change: Any) -> dict[str, Any]:
 
 
 def show_plan(plan: Any) -> None:
-    """The arithmetic and the steps, on standard error; of a plan that can be carried out."""
+    """Prints a possible plan's quorum arithmetic, steps and warnings on standard error."""
     for group in plan.groups:
         click.echo(f"group {group.group}: {group.arithmetic}", err=True)
     for number, text in enumerate(plan.steps, start=1):
@@ -247,7 +247,7 @@ def _ask(client: Client, change: Any) -> Any:
 
 
 def _left(client: Client, node: str) -> bool:
-    """The node that was asked may be the one that left: it does not hear of the end."""
+    """Returns whether the answering node is the removed one, which never sees the change end."""
     from quorepo import errors
 
     with contextlib.suppress(errors.ApiError):  # the caller reports a node that stays silent

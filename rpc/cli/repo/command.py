@@ -105,7 +105,7 @@ def mint_option(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _lifetime_option(*names: str, **more: Any) -> Callable[[_Function], _Function]:
-    """The function gets `expires_in_s`, which is None for "never"."""
+    """Adds an expiry option; the command gets `expires_in_s`, which is None for "never"."""
     return click.option(
         *names,
         "expires_in_s",

@@ -254,7 +254,7 @@ def _unknown(operation: LongRunningOperation, message: str) -> Failure:
 
 
 def _save(chunks: Iterator[bytes], file: str, path: str, settings: Settings) -> None:
-    """To a file that appears when it is complete, or to standard output."""
+    """Writes the chunks to a file that appears when it is complete, or to standard output."""
     if file == "-":
         for chunk in chunks:
             sys.stdout.buffer.write(chunk)

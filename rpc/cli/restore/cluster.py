@@ -57,7 +57,7 @@ class RestoreOptions:
 def restore_cluster(
     options: RestoreOptions, config: str | None, *, dry_run: bool, yes: bool, output: str
 ) -> None:
-    """Raises Failure."""
+    """Restores a whole cluster into a stopped node's empty data directory. Raises Failure."""
     if config is None:
         raise Failure(
             "a restore of everything fills the empty data directory of a stopped node, and needs "
@@ -164,8 +164,11 @@ def _restore(order: Order, consent: Callable[[Report], None]) -> Report:
 
 
 def _make_startable(node: NodeConfig) -> None:
-    """A founder makes its certificate when it starts. A node that joins expects its certificate
-    and its tokens from a member, and no member is left."""
+    """Ensures that the restored node will have a users file and a certificate. Raises Rejected.
+
+    A founder makes its certificate when it starts. A node that joins expects its certificate and
+    its tokens from a member, and no member is left.
+    """
     if not node.auth.tokens_file.exists():
         raise Rejected(
             f"the node could not start without {node.auth.tokens_file}; nothing was changed",

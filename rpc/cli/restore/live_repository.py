@@ -25,7 +25,7 @@ def live_refs(client: Client, path: str) -> dict[bytes, str]:
 
 
 def live_lfs_files(client: Client, path: str) -> set[bytes]:
-    """Empty for a caller who may not list the files: a second upload of a file does no harm."""
+    """Returns the ids of the LFS files; none if listing is denied, as re-uploading is harmless."""
     try:
         return {bytes.fromhex(one.oid_sha256) for one in client.lfs.files(path)}
     except errors.PermissionDenied:
@@ -38,7 +38,10 @@ def head_of(live: Repository) -> bytes:
 
 
 def lacking_objects(client: Client, path: str, oids: Iterable[str]) -> set[str]:
-    """A stored object brings all that it refers to (storage/DESIGN.md, invariant 3)."""
+    """Returns the `oids` that the live repository lacks.
+
+    No walk is needed: a stored object brings all it refers to (storage/DESIGN.md, invariant 3).
+    """
     lacking = set(oids)
 
     def ask(batch: Sequence[str]) -> None:

@@ -65,8 +65,10 @@ class ObjectPush:
         return left
 
     def _carry(self) -> None:
-        """A pack is stored only together with a ref, so a temporary ref brings it. That ref names
-        an empty blob: any other value could show hidden history to git clients."""
+        """Pushes the objects under a temporary ref, since a pack is stored only with a ref.
+
+        That ref names an empty blob: any other value could show hidden history to git clients.
+        """
         object_format = self._objects.object_format
         data = struct.pack(">4sLL", b"PACK", 2, 1) + encode_header(BLOB, 0) + zlib.compress(b"")
         trailer = object_format.new_hash()

@@ -52,7 +52,7 @@ class _Item:
 def restore_repositories(
     source: ArchiveOptions, selection: Selection, settings: Settings, *, dry_run: bool, yes: bool
 ) -> None:
-    """A repository that is refused does not hold up the others."""
+    """Restores repositories into a running cluster. A refused one does not stop the others."""
     at = selection.at if isinstance(selection.at, datetime) else None
     with (
         source.opened() as archive,
@@ -84,7 +84,7 @@ def restore_repositories(
 
 
 def _catch_up(client: Client, url: StoreUrl, selection: Selection) -> None:
-    """Without this, a restore of a recent moment would lack the last pushes before it."""
+    """Brings the archive up to date if it may lack the last pushes before the chosen moment."""
     age_s = (
         (datetime.now(UTC) - selection.at).total_seconds()
         if isinstance(selection.at, datetime)

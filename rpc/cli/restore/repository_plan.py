@@ -106,7 +106,7 @@ def compare(client: Client, former: ArchivedRepository, path: str) -> Plan:
 
 
 def plan_restore(client: Client, former: ArchivedRepository, new_path: str | None) -> Plan:
-    """Raises Rejected if the restore must not write to the path."""
+    """Plans one repository's restore. Raises Rejected if it must not write to the path."""
     plan = compare(client, former, new_path or former.path)
     live = plan.live
     if live is None:

@@ -126,7 +126,7 @@ class Restorer:
             raise Rejected(f"another writer changed {path!r} meanwhile")
 
     def _send_lfs_files(self, plan: Plan, folder: Path) -> None:
-        """Raises ArchiveDamaged."""
+        """Uploads the plan's LFS files from the archive. Raises ArchiveDamaged."""
 
         def send(source: Source) -> None:
             (file,) = fetched_paths(folder, source.pack.digest)

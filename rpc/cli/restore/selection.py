@@ -63,7 +63,7 @@ class Selection:
             self.timeline = self.at.incarnation
 
     def destination(self, former: ArchivedRepository) -> str | None:
-        """None: its own path."""
+        """Returns the new path of a restored repository; None if it keeps its own."""
         if self.new_path is None:
             return None
         return normalize_path(self.new_path + f"{former.path}/".removeprefix(self.path))
@@ -207,7 +207,10 @@ def _holders(latest: ArchivedState, path: str) -> list[tuple[Rebuilt, Repository
 
 
 def _renamed_from(directory: Rebuilt, path: str) -> Iterator[str]:
-    """Reads the whole log, because a state keeps no old names."""
+    """Yields the ids of repositories renamed from `path`.
+
+    Reads the whole log, because a state keeps no old names.
+    """
     for segment in directory.log.walk(0):
         for entry in () if isinstance(segment, Hole) else segment.entries:
             if entry.kind == "command":

@@ -239,5 +239,5 @@ class Cluster:
         return await self._calls.unary(request)
 
     async def _as_a_read(self, request: Message) -> Any:
-        """A change without a request id that is repeated all the same: a second one is harmless."""
+        """Sends a change that has no request id, and retries it like a read: twice is harmless."""
         return await self._calls.unary(request, attempts=self._calls.attempts(""))
