@@ -240,5 +240,5 @@ class Cluster:
         return self._calls.unary(request)
 
     def _as_a_read(self, request: Message) -> Any:
-        """A change without a request id that is repeated all the same: a second one is harmless."""
+        """Sends a change that has no request id, and retries it like a read: twice is harmless."""
         return self._calls.unary(request, attempts=self._calls.attempts(""))

@@ -33,7 +33,7 @@ class PagedCall(Generic[_Answer, _Row]):
     consistency: Consistency | None = None
 
     def pages(self, token: str, later_size: int = 0) -> Generator[Page[_Row], None, None]:
-        """`later_size` holds after the first page, unless the request names a size."""
+        """Yields pages. Those after the first have `later_size`, unless the request has a size."""
         request = self.request()
         request.page_token = token
         while True:

@@ -220,7 +220,10 @@ class Transport:
     def _attempt(
         self, method: Method, forms: list[_Start], request: Any, attempts: Attempts
     ) -> Any:
-        """`forms`: of the same request; the next one is for nodes that do not know the first."""
+        """Tries the call on one endpoint after another, as long as `attempts` allows.
+
+        `forms` send the same request; the next one is for nodes that do not know the first.
+        """
         check_size(request, attempts.request_id)
         while True:
             endpoint = self._pick(attempts, method.while_unready or _is_local(request))
@@ -257,7 +260,7 @@ class Transport:
         )
 
     def _metadata(self, attempts: Attempts) -> _Metadata:
-        """A token file may vanish between two attempts."""
+        """Returns an attempt's credential. A token file may vanish between two attempts."""
         try:
             return self._options.metadata()
         except InvalidArgument as error:
@@ -265,9 +268,9 @@ class Transport:
         raise failure
 
     def _was_replaced(self, request: Any) -> bool:
-        """What this client has seen at a path is gone: another repository is there now.
+        """Makes this and later reads of a path linearizable, as another repository is there now.
 
-        The request is made linearizable, as all later ones of the path are; False: it was.
+        Returns False, and changes nothing, unless the request asked for `at_least`.
         """
         if request.consistency.WhichOneof("level") != "at_least":
             return False

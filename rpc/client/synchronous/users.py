@@ -154,7 +154,7 @@ class Users:
         return self._change(request)
 
     def add_to_group(self, group: str, user: str, *, request_id: str | None = None) -> AccessChange:
-        """A group exists while it has members. Its `@` is optional here."""
+        """Adds a user to a group, which exists while it has members. Its `@` is optional here."""
         request = pb.SetGroupMemberRequest(
             request_id=codecs.request_uuid(request_id), group=group, user=user
         )
@@ -163,7 +163,7 @@ class Users:
     def remove_from_group(
         self, group: str, user: str, *, request_id: str | None = None
     ) -> AccessChange:
-        """The group's grants stay, even when its last member leaves."""
+        """Removes a user from a group. The group's grants stay, even without members."""
         request = pb.SetGroupMemberRequest(
             request_id=codecs.request_uuid(request_id), group=group, user=user, remove=True
         )
@@ -180,7 +180,7 @@ class Users:
         return Listing(call)
 
     def _with_new_token(self, request: pb.AddUserRequest | pb.CreateTokenRequest) -> NewCredential:
-        """A token that a node made would be lost with the answer to the first attempt."""
+        """Makes a token and sends its digest. A node's token could be lost with its answer."""
         key = (request.request_id, request.user)
         token = self._tokens_in_doubt.get(key) or new_token()
         request.token.sha256 = token_digest(token)
