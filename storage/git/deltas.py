@@ -17,12 +17,20 @@ _COPY_BYTES_MAX = 0xFFFF
 _INSERT_BYTES_MAX = 127
 _OFFSET_MAX = 0xFFFFFFFF
 _PROBE_BYTES = 16  # the shortest match, as in git
+_SAMPLES = 12
 _NEAR_BYTES = 2048
 _NEAR_MISSES_MAX = 4  # enough to pass an object id in a tree
 _BLOCKS_MAX = 1 << 17  # in the table; a larger base has gaps between them
 _SURE_MATCH_BYTES = 128  # a shorter match may be chance, and tells nothing of the next one
 # Beyond the free probes, each one must be paid for with so many bytes of the target.
 _FREE_PROBES, _BYTES_PER_PROBE = 500, 24
+
+
+def may_be_similar(base: bytes, target: bytes) -> bool:
+    """Tells whether `base` has any of some samples of `target`. It is far quicker than a delta, and
+    seldom misses a base that has a quarter of the target."""
+    starts = range(0, max(1, len(target) - _PROBE_BYTES), 1 + len(target) // _SAMPLES)
+    return any(target[start : start + _PROBE_BYTES] in base for start in starts)
 
 
 def make_delta(base: bytes, target: bytes) -> bytes:

@@ -69,8 +69,8 @@ def merge_packs(
                 return None
             result = _store(merger, file, upload, index_path, layout)
         del merger  # the derived files need its memory
-        if is_searched:
-            stage_searched(layout, result.digest, result.pack_bytes)
+        if options is not None:
+            stage_searched(layout, result.digest, result.pack_bytes, is_done=is_searched)
         if result.object_count >= ROOTS_OBJECTS_MIN:
             _stage_derived(layout, result.digest, packs, is_pruned=keep is not None)
         return result
@@ -85,7 +85,7 @@ def merge_packs(
 
 def _write_entries(merger: Merger, packs: SourcePacks, options: SearchOptions | None) -> bool:
     """Returns whether a search for deltas came to its end."""
-    search = None if options is None else DeltaSearch(merger, packs, options)
+    search = DeltaSearch(merger, packs, options) if options and options.cpu_s_max else None
     for kind in (COMMIT, TAG, TREE, BLOB):  # git's order: a partial clone is the start of the pack
         if search is not None:
             search.write(kind)

@@ -54,8 +54,10 @@ class DeltaSearch:
         self.is_out_of_time = False
         self._merger = merger
         self._packs = packs
-        self._searched = {pack for pack in packs.packs if searched_bytes(pack.path, pack.digest)}
-        self._bulk = self._searched | set(filter(self._is_bulk, packs.packs))
+        marks = {pack: searched_bytes(pack.path, pack.digest) for pack in packs.packs}
+        self._searched = {pack for pack, mark in marks.items() if mark}
+        unmarked = (pack for pack, mark in marks.items() if mark is None)
+        self._bulk = self._searched | set(filter(self._is_bulk, unmarked))
         self._by_sketch: dict[int, bytes] = {}
         self._walk = VersionWalk(packs)
         largest = packs.largest_first[0]
@@ -157,7 +159,7 @@ class DeltaSearch:
             self._by_sketch |= dict.fromkeys(sketch, oid)
 
     def _is_bulk(self, pack: PackFile) -> bool:
-        """Tells whether a long history was packed in one go, which gives better deltas than ours.
+        """Tells whether a long history was packed in one go, so that its deltas are good.
         Such a pack begins with all its commits."""
         types = entry_types(self._packs, pack)
         return _BULK_COMMITS_MIN <= types.count(COMMIT) == types.rfind(COMMIT) + 1

@@ -20,7 +20,7 @@ from collections.abc import Callable, Container, Iterable
 from itertools import compress
 from typing import IO, Final
 
-from quorepo.storage.git.deltas import make_delta
+from quorepo.storage.git.deltas import make_delta, may_be_similar
 from quorepo.storage.git.entry_types import entry_types
 from quorepo.storage.git.pack_entries import deflate, encode_distance, encode_header
 from quorepo.storage.packs.pack_set import PackSet
@@ -189,7 +189,7 @@ class Merger:
             if is_large or self.depth_of(base) >= CHAIN_DEPTH_MAX:
                 continue
             base_kind, base_content = packs.get(base)
-            if base_kind != kind:
+            if base_kind != kind or not may_be_similar(base_content, content):
                 continue
             delta = make_delta(base_content, content)
             if best is None or len(delta) < len(best[0]):

@@ -1,7 +1,8 @@
-"""The derived file which says that a pack's objects were searched for deltas.
+"""The derived file which says whether a pack's objects were searched for deltas.
 
 It holds one number: the bytes of the pack, or of all packs in a search that saved too little to
-replace them. A lost or wrong file only repeats or puts off a search, so it has no checksum.
+replace them. It is 0 if a merge had no time for the whole search. A lost or wrong file only repeats
+or puts off a search, so it has no checksum.
 """
 
 from __future__ import annotations
@@ -15,12 +16,12 @@ from quorepo.storage.packs.packfile import PackFile
 _PACK_BYTES_MIN = 32 * 1024  # a smaller pack is searched faster than one more file is replicated
 
 
-def searched_bytes(pack_path: Path, digest: bytes) -> int:
-    """Returns the number in a stored pack's mark; 0 if there is no readable mark."""
+def searched_bytes(pack_path: Path, digest: bytes) -> int | None:
+    """Returns the number in a stored pack's mark; None if there is no readable mark."""
     try:
         return int(derived_path(pack_path, digest, SEARCHED_KIND).read_bytes())
     except (OSError, ValueError):
-        return 0
+        return None
 
 
 def mark_searched(pack: PackFile, all_bytes: int) -> None:
@@ -28,7 +29,7 @@ def mark_searched(pack: PackFile, all_bytes: int) -> None:
     write_derived(pack, SEARCHED_KIND, b"%d\n" % all_bytes)
 
 
-def stage_searched(layout: GroupLayout, digest: bytes, pack_bytes: int) -> None:
+def stage_searched(layout: GroupLayout, digest: bytes, pack_bytes: int, *, is_done: bool) -> None:
     """Marks a pack in quarantine. The mark follows it to the other nodes."""
     if pack_bytes >= _PACK_BYTES_MIN:
-        stage_derived(layout, digest, SEARCHED_KIND, b"%d\n" % pack_bytes)
+        stage_derived(layout, digest, SEARCHED_KIND, b"%d\n" % (pack_bytes if is_done else 0))

@@ -22,6 +22,7 @@ pack.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import logging
 import math
@@ -41,6 +42,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Clock, Origin, Origins
 from quorepo.rpc.edge.upkeep.due_repositories import PACKS_MIN, DueRepositories
+from quorepo.rpc.edge.upkeep.pace import Pace
 from quorepo.rpc.edge.upkeep.pack_switch import Outcome, PackSwitch, Progress, silent
 from quorepo.rpc.edge.upkeep.pruning import Pruning
 from quorepo.rpc.edge.upkeep.repacks import Repacks
@@ -64,12 +66,14 @@ from quorepo.storage.upkeep.upkeep_plan import (
     sparing,
     within,
 )
+from quorepo.storage.verify.ingest import IngestResult
 
 log = logging.getLogger(__name__)
 
 _ATTEMPTS_MAX = 5
 _BACKOFF_S = 0.5
 _LOOKS = 60  # at the changes, between two searches
+_REPACK_LOOKS = 10
 _LOOK_INTERVAL_S_MIN = 0.05
 _SHORT_MERGES_MAX = 8  # at a time; they mostly wait for the replicas
 _FAILURE_PAUSE_S_MAX = 3600.0
@@ -101,6 +105,7 @@ class Upkeep:
         self._pack_switch = pack_switch
         self._pruning = pruning
         self._repacks = repacks
+        self._repack_pace, self._short_search_pace = Pace(), Pace()
         self._reads = reads
         self._origins = origins
         self._clock = clock
@@ -189,7 +194,10 @@ class Upkeep:
         if not self._storage_config.consolidate:
             return [search]
         start, close = self._start_short_merges, self._cancel_short_merges
-        pause_s = self._repacks.pause_s
+
+        def pause_s() -> float:
+            return max(search_s / _REPACK_LOOKS, self._repack_pace.pause_s())
+
         return [
             search,
             BackgroundJob("short merges", start, look_s, stops_first=True, close=close),
@@ -247,6 +255,7 @@ class Upkeep:
                 return chosen if len(chosen) >= min(PACKS_MIN, packs_max) else []
 
             await self._repeat(path, origin, choose, silent, "short")
+            self._due.to_repack.setdefault(repository_id, False)  # it may have made no deltas
 
         await self._look_after(repository_id, "short", merge)
 
@@ -277,7 +286,7 @@ class Upkeep:
             has_turn = waiting.pop(repository_id)
             if await self._repacks.due(repository_id, has_turn=has_turn):
                 repack = functools.partial(self._repack, repository_id, has_turn)
-                with self._repacks.timed():
+                with self._repack_pace.timed():
                     await self._look_after(repository_id, "repack", repack)
                 return
 
@@ -429,6 +438,25 @@ class Upkeep:
         digests = {pack.digest for pack in choose(packs)}
         return view, [row for row in view.pack_rows if row.digest in digests]
 
+    async def _build(
+        self, view: RepositoryView, chosen: Sequence[PackRow], progress: Progress, kind: _Kind
+    ) -> IngestResult | None:
+        is_short, pace = kind == "short", self._short_search_pace
+        search_s = self._pack_switch.search_s_max
+        if is_short:  # under many pushes, a later repack makes the deltas
+            search_s = 0.0 if pace.pause_s() else _SHORT_SEARCH_S_MAX
+        gain_min = _GAIN_MIN if kind == "repack" or len(chosen) == 1 else 0.0
+        options = SearchOptions(view.resolve(b"HEAD"), search_s, gain_min)
+        digests = [pack.digest for pack in chosen]
+        with pace.timed() if is_short and search_s else contextlib.nullcontext():
+            return await self._pack_switch.build(
+                Consolidate(frozenset(digests), view.layout.new_upload(), options),
+                describe(view.layout, view.repository_id, digests, view.object_format),
+                sum(pack.pack_bytes for pack in chosen),
+                progress,
+                is_short=is_short,
+            )
+
     async def _merge(
         self,
         view: RepositoryView,
@@ -437,21 +465,8 @@ class Upkeep:
         progress: Progress,
         kind: _Kind,
     ) -> Outcome:
-        if not chosen:
-            return _unchanged(view)
-        options = SearchOptions(
-            head=view.resolve(b"HEAD"),
-            cpu_s_max=_SHORT_SEARCH_S_MAX if kind == "short" else self._pack_switch.search_s_max,
-            gain_min=_GAIN_MIN if kind == "repack" or len(chosen) == 1 else 0.0,
-        )
         digests = [pack.digest for pack in chosen]
-        result = await self._pack_switch.build(
-            Consolidate(frozenset(digests), view.layout.new_upload(), options),
-            describe(view.layout, view.repository_id, digests, view.object_format),
-            sum(pack.pack_bytes for pack in chosen),
-            progress,
-            is_short=kind == "short",
-        )
+        result = await self._build(view, chosen, progress, kind) if chosen else None
         if result is None:
             return _unchanged(view)
         command = self._pack_switch.command_at(origin, view.row.counter, digests)

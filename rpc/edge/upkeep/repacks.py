@@ -1,4 +1,4 @@
-"""Decides which packs a repack merges, and when the next one may start.
+"""Decides which packs a repack merges.
 
 Each pack holds a whole copy of the files that it changes. A repack merges packs of one age,
 however few they are, so that those copies become deltas. Must not know how packs are merged.
@@ -7,10 +7,8 @@ however few they are, so that those copies become deltas. Must not know how pack
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
-import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from quorepo.rpc.config.sections import StorageSection
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
@@ -29,40 +27,22 @@ from quorepo.storage.upkeep.upkeep_plan import (
 )
 
 _GROWTH = 2  # so all repacks together read at most twice what was pushed
-_PAUSE_FACTOR, _PAUSE_S_MAX = 9, 3600.0  # repacks take a tenth of the time
-_LOOKS = 10  # in storage.consolidation_interval_s
 
 
 @dataclasses.dataclass(eq=False, repr=False)
 class Repacks:
-    """Chooses the packs of automatic repacks, and paces them."""
+    """Chooses the packs of automatic repacks."""
 
     _pack_switch: PackSwitch
     _states: States
     _disk: DiskReserve
     _settings: StorageSection
-    _pause_ends_s: float = 0.0  # by `time.monotonic`
-
-    def pause_s(self) -> float:
-        """Returns the time until the next look for a repack."""
-        look_s = self._settings.consolidation_interval_s / _LOOKS
-        return max(look_s, self._pause_ends_s - time.monotonic())
-
-    @contextlib.contextmanager
-    def timed(self) -> Iterator[None]:
-        """Sets the pause by the length of the run inside."""
-        began_s = time.monotonic()
-        try:
-            yield
-        finally:
-            now_s = time.monotonic()
-            self._pause_ends_s = now_s + min(_PAUSE_FACTOR * (now_s - began_s), _PAUSE_S_MAX)
 
     async def due(self, repository_id: str, *, has_turn: bool) -> list[PackSize]:
         """Returns the packs of an age whose bytes have doubled since its last search for deltas.
 
-        Without `has_turn`, the largest pack counts as searched. So the packs of an earlier release
-        or a first push wait for their repository's turn. Loads nothing.
+        Without `has_turn`, a pack that has no mark counts as searched. So the large pack of an
+        earlier release or a first push waits for its repository's turn. Loads nothing.
         """
         reader, settings = self._states.reader(GROUP_STORAGE), self._settings
         rows = await asyncio.to_thread(reader.packs, repository_id)
@@ -87,8 +67,10 @@ class Repacks:
         if total < REPACK_BYTES_MIN:
             return False
         layout = self._states.layout(GROUP_STORAGE)
-        paths = ((layout.pack_paths(repository_id, one.digest)[0], one.digest) for one in packs)
-        before = max(searched_bytes(path, digest) for path, digest in paths)
-        if not has_turn:
-            before = max(before, *(pack.pack_bytes for pack in packs))
-        return total >= _GROWTH * before
+        for pack in packs:
+            before = searched_bytes(layout.pack_paths(repository_id, pack.digest)[0], pack.digest)
+            if before is None:
+                before = 0 if has_turn else pack.pack_bytes
+            if total < _GROWTH * before:
+                return False
+        return True

@@ -12,7 +12,7 @@ from support.git import clone
 from support.grpc_api import serving_api
 from support.load.operators import ADA
 
-from quorepo.rpc.edge.upkeep import consolidation
+from quorepo.rpc.edge.upkeep import consolidation, pace
 from quorepo.storage.upkeep.delta_search import SearchOptions
 from quorepo.types import FileAction
 
@@ -75,10 +75,10 @@ def repos(api, client):
 def bloated(repos, path):
     """One pack without deltas, as an earlier release made it."""
     repos.edit(path, 4)
-    with mock.patch.object(
-        consolidation, "SearchOptions", return_value=SearchOptions(cpu_s_max=-1)
-    ):
+    with mock.patch.object(consolidation, "SearchOptions", return_value=SearchOptions(cpu_s_max=0)):
         repos.client.repositories.optimize(path)
+    view = repos.view(path)
+    next(view.layout.repository(view.repository_id).rglob("*.searched")).unlink()
     assert repos.size(path) > 4 * SIZE
     return path
 
@@ -88,6 +88,26 @@ def test_commits_of_the_api_become_deltas_before_the_packs_are_many(repos, path,
     repos.maintain()
     assert repos.size(path) < 1.1 * SIZE
     clone(repos.server.url(path), tmp_path / "clone")
+
+
+def test_under_many_pushes_a_short_merge_leaves_the_deltas_to_a_repack(repos, path):
+    repos.edit(path, PACKS_MAX + 1)
+    repos.server.do(repos.upkeep._due.changed())
+    with mock.patch.object(repos.upkeep._short_search_pace, "pause_s", return_value=1):
+        repos.server.do(repos.upkeep._merge_short(repos.view(path).repository_id))
+    assert max(repos.packs(path).values()) > 7 * SIZE
+    repos.maintain()
+    assert repos.size(path) < 1.1 * SIZE
+
+
+def test_the_pause_follows_the_length_of_the_work():
+    work = pace.Pace()
+    with mock.patch.object(pace, "time") as clock:
+        for began_s, length_s, pause_s in ((0, 1, 0), (100, 10, 80), (1000, 9000, 3600)):
+            clock.monotonic.return_value = began_s
+            with work.timed():
+                clock.monotonic.return_value += length_s
+            assert work.pause_s() == pause_s
 
 
 def test_optimize_shrinks_a_single_pack_once(repos, bloated):

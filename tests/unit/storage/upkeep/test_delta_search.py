@@ -145,7 +145,7 @@ def test_a_small_gain_leaves_the_pack_and_hopeless_objects_are_tried_once(tmp_pa
         history.content = history.fresh(SIZE)
         history.edit()
     switch(store, merge(store), list(store.digests))
-    with mock.patch.object(merger, "make_delta", wraps=make_delta) as tries:
+    with mock.patch.object(merger, "may_be_similar", wraps=merger.may_be_similar) as tries:
         assert consolidate(store, gain_min=0.1) is None
         assert (tries.call_count >= 9, store.quarantined()) == (True, set())
         tries.reset_mock()
@@ -193,3 +193,12 @@ def test_deltas_against_unrelated_files_are_replaced_in_clones_and_merges(tmp_pa
     history.edit(10, base=other)
     assert clone_bytes(history, tmp_path) < 1.25 * history.git_bytes()
     assert consolidate(history.store).pack_bytes < 2 * history.git_bytes()  # with `other`
+
+
+def test_a_later_search_turns_round_the_deltas_of_a_merge_that_had_no_time(tmp_path):
+    history = History(tmp_path)
+    history.edit(50, thin=True)
+    consolidate(history.store, cpu_s_max=0)
+    assert depths(history.store)[object_id(BLOB, history.content)] == 49
+    consolidate(history.store, head=history.head)
+    assert depths(history.store)[object_id(BLOB, history.content)] == 0
