@@ -37,7 +37,7 @@ class Outline(NamedTuple):
     that it shares with its base."""
 
     new: list[Entry]  # between the runs
-    joints: list[Entry]  # those, and the first and last of each run, in the order of the tree
+    borders: list[Entry]  # those, and the first and last of each run, in the order of the tree
     ends: Sequence[int]  # of all entries
 
 
@@ -121,7 +121,7 @@ def outline_of(
     `entry` matches one entry. None: something else lies between two runs.
     """
     new: list[Entry] = []
-    joints: list[Entry] = []
+    borders: list[Entry] = []
     ends = array("I")
     parsed = 0
 
@@ -131,7 +131,7 @@ def outline_of(
             position = match.end()
             ends.append(position)
             new.append(found := (match[1], match[2], match[3]))
-            joints.append(found)
+            borders.append(found)
         return position == stop
 
     at = 0
@@ -149,9 +149,9 @@ def outline_of(
             return None
         ends.extend([end + shift for end in base_ends[first:behind]])
         parsed = ends[-1]
-        joints += entry.findall(content, start, base_ends[first] + shift)
-        joints += entry.findall(content, ends[-2], parsed)
-    return Outline(new, joints, ends) if parse_up_to(len(content)) else None
+        borders += entry.findall(content, start, base_ends[first] + shift)
+        borders += entry.findall(content, ends[-2], parsed)
+    return Outline(new, borders, ends) if parse_up_to(len(content)) else None
 
 
 def _instructions(delta: bytes) -> Iterator[tuple[int | None, int]]:

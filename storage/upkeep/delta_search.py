@@ -33,7 +33,7 @@ from quorepo.storage.upkeep.version_walk import Version, VersionWalk
 _OBJECT_BYTES_MIN: Final = 64  # a delta of a smaller object saves nothing
 _GOOD_DELTA_BYTES: Final = 512  # and an eighth of the object: no better base is sought
 _BULK_COMMITS_MIN: Final = 50
-_JOINT_DEPTH_MAX: Final = 16  # for the base of an object that may carry a stored chain
+_CARRIER_DEPTH_MAX: Final = 16  # for the base of an object that may carry a stored chain
 _SKETCHED_BYTES_MIN, _SKETCHED_BYTES_MAX = 256, 32 * 1024
 _SKETCH_KEYS, _SKETCH_KEYS_KEPT = 8, 1_000_000
 _PIECE_ENDS: Final = bytes.maketrans(b";,", b"\n\n")  # minified files have no lines
@@ -121,7 +121,7 @@ class DeltaSearch:
         bases = self._similar(sketch) if sketch else self._nearest(version, size, by_size)
         if pack in self._searched:  # these pairs were tried before
             bases = [one for one in bases if pack.find(one) is None]
-        depth_max = _JOINT_DEPTH_MAX if pack in self._bulk else CHAIN_DEPTH_MAX
+        depth_max = _CARRIER_DEPTH_MAX if pack in self._bulk else CHAIN_DEPTH_MAX
         if bases and merger.write_delta(oid, bases, depth_max, header.size if may_stay else size):
             return
         if may_stay or (is_delta and by_size):

@@ -183,9 +183,9 @@ class Fsck:
         if base_ends is None or len(base_ends) < _OUTLINED_ENTRIES_MIN:
             return False
         outline = outline_of(origin.delta, content, base_ends, self._tree)
-        if outline is None or _order_problems(outline.joints):
+        if outline is None or _order_problems(outline.borders):
             return False
-        if _may_have_twins(outline.joints, content):
+        if _may_have_twins(outline.borders, content):
             return False
         self._check_fresh(oid, set(outline.new))
         self._right_trees.keep(origin.name, outline.ends)
@@ -370,13 +370,13 @@ def _order_problems(entries: Sequence[Entry]) -> list[tuple[str, str]]:
     return problems
 
 
-def _may_have_twins(joints: Sequence[Entry], content: bytes) -> bool:
+def _may_have_twins(borders: Sequence[Entry], content: bytes) -> bool:
     """Whether a new entry of a sorted tree may have the name of an entry inside a run.
 
     The file "a" and the folder "a" sort apart, but every name between them begins with "a". So the
-    new one has such a neighbour, and the neighbours of new entries are joints.
+    new one has such a neighbour, and the neighbours of new entries are borders.
     """
-    pairs = pairwise(name for _, name, _ in joints)
+    pairs = pairwise(name for _, name, _ in borders)
     names = [min(a, b) for a, b in pairs if a.startswith(b) or b.startswith(a)]
     if len(names) > _TWIN_SEARCHES_MAX:
         return True

@@ -26,7 +26,7 @@ class OtherHistory(ArchiveUnusable):
     """
 
 
-def leave_sign(archive: Archive) -> None:
+def record_rival(archive: Archive) -> None:
     """Records that two clusters with one id use the archive, at most once in five minutes."""
     if not archive.bucket.exists(name := f"{_RIVALS}/{now_ms() // _SIGN_INTERVAL_MS}"):
         archive.create(name)

@@ -19,7 +19,7 @@ from quorepo.cluster.backup.archive.faults import (
     TierFails,
 )
 from quorepo.cluster.backup.archive.replay import oldest_moment
-from quorepo.cluster.backup.archive.rivals import OtherHistory, leave_sign
+from quorepo.cluster.backup.archive.rivals import OtherHistory, record_rival
 from quorepo.cluster.backup.archive.upkeep.trial_report import last_verification
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
@@ -52,13 +52,17 @@ class Archiver:
         self._timeline: OwnTimeline | None = None
         self._led: dict[int, LedGroup] = {}
         self._refused: set[int] = set()  # groups whose archive is unusable
-        self._surveyor: Surveyor | None = None
+        self._scanner: ArchiveScanner | None = None
         self._survey: archiver_pb2.ArchiveSurvey | None = None
         self._shared: dict[int, tuple[str, float]] = {}  # the leader's base, and when it was seen
         self._reported: archiver_pb2.ArchiverReport | None = None
         self._opening, self._reporting = threading.Lock(), threading.Lock()
         self.threads = RepeatedTasks(
-            "the backup", self._problem, _RETRY_S_MAX, urges=self._urges, after_step=self._report
+            "the backup",
+            self._problem,
+            _RETRY_S_MAX,
+            triggers=self._triggers,
+            after_step=self._report,
         )
 
     def run(self) -> NoReturn:
@@ -140,7 +144,7 @@ class Archiver:
         self._led.pop(group, None)
         if isinstance(fault, OtherHistory):
             with contextlib.suppress(ArchiveUnavailable):  # the fault says more; the task repeats
-                leave_sign(self.archive())
+                record_rival(self.archive())
 
     def _check_shared(self, group: int, base_name: str) -> None:
         """Reads the leader's base, to prove this follower's folder, credentials and key."""
@@ -161,14 +165,14 @@ class Archiver:
 
     def _look(self) -> None:
         if self.leads_directory():
-            self._surveyor = self._surveyor or Surveyor(self.archive())
-            self._survey = self._surveyor.look(self.view.wishes)
+            self._scanner = self._scanner or ArchiveScanner(self.archive())
+            self._survey = self._scanner.look(self.view.wishes)
         else:
-            self._surveyor = self._survey = None
+            self._scanner = self._survey = None
 
     # ---- failures and reports
 
-    def _urges(self) -> set[object]:
+    def _triggers(self) -> set[object]:
         """Returns the events that cancel the backoff when new: terms, peers' bases and requests."""
         groups = self.view.groups.items()
         return {
@@ -177,10 +181,10 @@ class Archiver:
             *(wish.id for wish in self.view.wishes if wish.archive),
         }
 
-    def _problem(self, error: Exception, urges: Set[object]) -> archiver_pb2.ArchiverProblem:
+    def _problem(self, error: Exception, triggers: Set[object]) -> archiver_pb2.ArchiverProblem:
         problem = _problem_of(error, self.view.url)
         if isinstance(error, ArchiveRefused | ArchiveUnusable | PacksLost):
-            problem.refused.extend(wish.id for wish in self.view.wishes if wish.id in urges)
+            problem.refused.extend(wish.id for wish in self.view.wishes if wish.id in triggers)
         return problem
 
     def _report(self) -> None:
@@ -230,7 +234,7 @@ def _problem_of(error: Exception, url: str) -> archiver_pb2.ArchiverProblem:
     return archiver_pb2.ArchiverProblem(what=what, detail=detail[:1000], next_step=step)
 
 
-class Surveyor:
+class ArchiveScanner:
     """Reads the archive's size, oldest restorable time and last verification. Not thread-safe."""
 
     def __init__(self, archive: Archive) -> None:

@@ -37,13 +37,13 @@ class RepeatedTasks:
         problem_of: Callable[[Exception, Set[object]], ArchiverProblem],
         retry_s_max: float,
         *,
-        urges: Callable[[], Set[object]] = frozenset,
+        triggers: Callable[[], Set[object]] = frozenset,
         after_step: Callable[[], None] = lambda: None,
     ) -> None:
-        """A new event in `urges()` cancels the backoff after a failure. `problem_of` gets the
+        """A new event in `triggers()` cancels the backoff after a failure. `problem_of` gets the
         error, and the events from before the step."""
         self._subject, self._problem_of, self._retry_s_max = subject, problem_of, retry_s_max
-        self._urges, self._after_step = urges, after_step
+        self._triggers, self._after_step = triggers, after_step
         self._problems: dict[str, ArchiverProblem] = {}
         self._alarms: list[threading.Event] = []
 
@@ -62,14 +62,14 @@ class RepeatedTasks:
 
     def attempt(self, name: str, step: Step) -> bool:
         """Calls `step` once, and returns whether it has more to do."""
-        urges = self._urges()
+        triggers = self._triggers()
         try:
             has_more = step()
         except CoreAway as error:
             log.debug("%s waits", self._subject, extra=fields(task=name, error=str(error)))
             return False
         except Exception as error:  # a thread that ended would stop its task unseen
-            problem, before = self._problem_of(error, urges), self._problems.get(name)
+            problem, before = self._problem_of(error, triggers), self._problems.get(name)
             if before is None or before.what != problem.what:
                 is_bug = not isinstance(error, QuorepoError | OSError | sqlite3.Error)
                 extra = fields(task=name, error=problem.detail or str(error))
@@ -83,7 +83,7 @@ class RepeatedTasks:
     def _repeat(self, name: str, step: Step, alarm: threading.Event) -> None:
         pause_s = 0.0
         while True:
-            urges = self._urges()
+            triggers = self._triggers()
             has_more = self.attempt(name, step)
             has_failed = name in self._problems
             pause_s = min(max(2 * pause_s, _RETRY_S_MIN), self._retry_s_max) if has_failed else 0.0
@@ -91,7 +91,7 @@ class RepeatedTasks:
             again_at = time.monotonic() + pause_s
             while not has_more and alarm.wait():
                 alarm.clear()
-                if self._urges() - urges:
+                if self._triggers() - triggers:
                     pause_s = 0.0
                 if not pause_s or time.monotonic() >= again_at:
                     break

@@ -29,7 +29,7 @@ from quorepo.storage.errors import NotFound
 
 
 @dataclasses.dataclass(slots=True)
-class Gain:
+class LogExtension:
     """Counts the entries that the archive adds to a survivor's log of one group in a takeover."""
 
     group: int
@@ -78,8 +78,8 @@ class LongestLog(ScratchState):
         self._stack.close()
         super().close()
 
-    def join(self) -> Gain:
-        gain, log, start = Gain(self.position.group), self._log, self._agreed
+    def join(self) -> LogExtension:
+        extension, log, start = LogExtension(self.position.group), self._log, self._agreed
         # Listed first: a receipt that the old site writes during the walk would look like a loss.
         receipts, bases = (log.receipts(start), log.bases()) if log else ([], [])
         hole, is_stranded = self._follow(log) if log else (None, False)
@@ -89,19 +89,21 @@ class LongestLog(ScratchState):
         if self._terms.get(reached.applied_index) == reached.applied_term:
             self._apply(self._tail)
             self._agreed = max(self._terms)
-        end = gain.log_ends_at = self.position.applied_index
-        gain.entries_added = end - self._agreed
-        gain.entries_replaced = max(self._terms) - self._agreed
+        end = extension.log_ends_at = self.position.applied_index
+        extension.entries_added = end - self._agreed
+        extension.entries_replaced = max(self._terms) - self._agreed
         confirmed = (one.made_ms for one in receipts if one.log_index <= end)
-        gain.not_known_after_ms = max([self.position.log_time_ms, *confirmed])
+        extension.not_known_after_ms = max([self.position.log_time_ms, *confirmed])
         last = max([*receipts, *bases], default=None)
         if last and last.log_index > end:
-            gain.missing = f"entries {end + 1} to {last.log_index}, until {time_text(last.time_ms)}"
+            extension.missing = (
+                f"entries {end + 1} to {last.log_index}, until {time_text(last.time_ms)}"
+            )
         elif hole and (is_stranded or hole.first_index > end):
-            gain.missing = f"entries from {hole.first_index} on"
-        if gain.missing and hole:
-            gain.missing += f" ({hole.why})"
-        return gain
+            extension.missing = f"entries from {hole.first_index} on"
+        if extension.missing and hole:
+            extension.missing += f" ({hole.why})"
+        return extension
 
     def _follow(self, log: ArchivedLog) -> tuple[Hole | None, bool]:
         """Returns the hole at which the log ended, and whether segments lie behind it."""

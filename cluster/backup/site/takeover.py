@@ -29,7 +29,7 @@ from quorepo.cluster.backup.restore.installing import install_packs, install_sta
 from quorepo.cluster.backup.restore.smallest_packs import merge_smallest_packs
 from quorepo.cluster.backup.site.fence_record import FenceRecord
 from quorepo.cluster.backup.site.inquiry import renewed_fence_record
-from quorepo.cluster.backup.site.longest_log import Gain, LongestLog, ScratchState
+from quorepo.cluster.backup.site.longest_log import LogExtension, LongestLog, ScratchState
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members.formation import voter
 from quorepo.cluster.members.lost_majority import Recovering, Survivor, copy_states
@@ -179,9 +179,11 @@ class Takeover:
 
     def _draft(self, logs: Mapping[int, LongestLog], committed: Committed) -> tuple[Draft, Report]:
         record, archive, cause = self._record, self._archive, self._settings.cause
-        gains = [log.join() for log in logs.values()]
-        for gain in gains:
-            gain.not_known_after_ms = max(gain.not_known_after_ms, self._settings.fresh_ms)
+        extensions = [log.join() for log in logs.values()]
+        for extension in extensions:
+            extension.not_known_after_ms = max(
+                extension.not_known_after_ms, self._settings.fresh_ms
+            )
         votes = (VoteFile(self._data_dir / "votes" / f"group-{group}.vote") for group in logs)
         actor, now_ms = f"{cause}:{record.cluster_id}", time.time_ns() // 1_000_000
         states = {group: log.state for group, log in logs.items()}
@@ -203,8 +205,10 @@ class Takeover:
             "new_timeline": record.timeline,
             "archive": archive.bucket.url.location if archive else None,
             "lease_s": longest_lease_s(archive, record.timeline) if archive else 0,
-            "result": [dataclasses.asdict(gain) for gain in gains],
-            "missing": list(filter(None, (_missing(gain, committed) for gain in gains))),
+            "result": [dataclasses.asdict(extension) for extension in extensions],
+            "missing": list(
+                filter(None, (_missing(extension, committed) for extension in extensions))
+            ),
             "damaged": [],
             "purged": purged,
             "mended": [one._asdict() for one in mended],
@@ -259,11 +263,13 @@ class Takeover:
         Recovering.remove(data_dir)
 
 
-def _missing(gain: Gain, committed: Committed) -> str:
-    known, missing = committed.get(gain.group, 0), gain.missing
-    if not missing and known > gain.log_ends_at:
-        missing = f"entries {gain.log_ends_at + 1} to {known}, which another old member knows of"
-    return missing and f"group {gain.group}: {missing}"
+def _missing(extension: LogExtension, committed: Committed) -> str:
+    known, missing = committed.get(extension.group, 0), extension.missing
+    if not missing and known > extension.log_ends_at:
+        missing = (
+            f"entries {extension.log_ends_at + 1} to {known}, which another old member knows of"
+        )
+    return missing and f"group {extension.group}: {missing}"
 
 
 def _held(layout: GroupLayout) -> set[bytes]:

@@ -70,7 +70,7 @@ def may(
         resource = Resource(resource.path)
     if not identity.is_within_limits(action, resource):
         # A preview's token must never open a real repository.
-        is_preview = isinstance(identity.voucher, PreviewReader)
+        is_preview = isinstance(identity.revalidator, PreviewReader)
         return action == "read" and not is_preview and is_public(directory, resource)
     return (
         action in ALLOWED[identity.role]

@@ -94,8 +94,11 @@ class Guard:
             return  # a user of the file, who needs no directory
         path = "/" if path is None else normalize_path(path)
         directory = self._directory
-        if isinstance(identity.voucher, PreviewReader) and path == identity.voucher.preview.path:
-            preview_id = identity.voucher.preview.repository_id
+        if (
+            isinstance(identity.revalidator, PreviewReader)
+            and path == identity.revalidator.preview.path
+        ):
+            preview_id = identity.revalidator.preview.repository_id
             self.require(identity, action, Resource(path, preview_id))
             visit.allowed[path] = {action: preview_id}  # so the real repository stays shut
             return

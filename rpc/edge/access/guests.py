@@ -128,7 +128,7 @@ class Guests:
 
 
 class _Guest:
-    """A `Voucher` that caches and renews a login callback's answer for one credential and path."""
+    """Caches and renews a login callback's answer for one credential and path."""
 
     def __init__(self, guests: Guests, scope: str, credential: Credential, path: str) -> None:
         self._guests = guests
@@ -207,12 +207,12 @@ class _Guest:
         most = Limit(ALLOWED["admin"] - {"admin"}, frozenset({self._scope} if self._path else ()))
         # No name of a user or an issuer has a slash, so this actor is never one of theirs.
         actor = f"{self._scope}:{answer.user}"
-        return Identity(actor, limits=(most, given), is_replicated=True, voucher=self)
+        return Identity(actor, limits=(most, given), is_replicated=True, revalidator=self)
 
 
 def credential_of(identity: Identity) -> Credential | None:
     """The credential that a guest presented; None for any other caller."""
-    return identity.voucher.credential if isinstance(identity.voucher, _Guest) else None
+    return identity.revalidator.credential if isinstance(identity.revalidator, _Guest) else None
 
 
 def _unknown(credential: Credential, message: str = "") -> Unauthenticated:

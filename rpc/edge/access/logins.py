@@ -162,7 +162,7 @@ class Logins:
     def again(self, identity: Identity, overtime_ms: int = 0) -> Identity:
         """The same caller by what this node knows now. An expiry counts `overtime_ms` later."""
         if identity.proof is None:
-            return identity if identity.voucher is None else identity.voucher.now()
+            return identity if identity.revalidator is None else identity.revalidator.now()
         in_file = self._users_file.users.find(identity.proof)
         return in_file or self._replicated(identity.proof, overtime_ms)
 

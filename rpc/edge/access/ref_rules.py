@@ -101,7 +101,7 @@ def caller_name(identity: Identity) -> str:
     if identity.account or ":" not in maker:
         return quote(identity.account) or NOBODY
     # A callback's user is PATH/:NAME, and a path may hold a colon.
-    source, colon, sub = maker.partition("/:" if identity.voucher else ":")
+    source, colon, sub = maker.partition("/:" if identity.revalidator else ":")
     return f"{quote(source + colon[:-1])}:{quote(sub)}"
 
 

@@ -188,7 +188,7 @@ class Preview:
 
 
 class PreviewReader:
-    """A `Voucher` that authenticates a callback which reads a preview with the preview's token.
+    """A `Revalidator` that authenticates a callback which reads a preview with the preview's token.
 
     The callback may read only the preview's temporary repository.
     """
@@ -203,7 +203,7 @@ class PreviewReader:
         if self.has_ended:
             raise Unauthenticated("this token ended with the callback's answer")
         limit = Limit(ALLOWED["read"], repository_ids=frozenset({self.preview.repository_id}))
-        return Identity(self._actor, "read", limits=(limit,), is_replicated=True, voucher=self)
+        return Identity(self._actor, "read", limits=(limit,), is_replicated=True, revalidator=self)
 
     async def renewed(self, path: str = "") -> Identity:
         """The same as `now`."""

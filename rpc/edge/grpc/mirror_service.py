@@ -183,7 +183,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
         _require_repository(resource)
         if not found:
             raise _no_mirror(resource)
-        await self.permits.require_voice()
+        await self.permits.require_outbound()
         request_id, answer = request_uuid(request.request_id), pb.SyncMirrorsResponse()
         origin = self.origins.new(caller().user, request_id.bytes)
         with telling_request_id(request_id):

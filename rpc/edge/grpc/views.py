@@ -57,7 +57,7 @@ class Views:
             RevisionNotReached: the repository never had the revision of `at_least`.
         """
         path = normalize_address(path)
-        if isinstance(reader := caller().voucher, PreviewReader):
+        if isinstance(reader := caller().revalidator, PreviewReader):
             return self._visible_refs.shown_to(caller(), await reader.view(path))
         level = consistency.WhichOneof("level")
         if AT in path:  # a moment is the same at every level
@@ -95,7 +95,7 @@ class Views:
     ) -> RepositoryView:
         """`open` for a page; `token` is what `decoded_page` gave."""
         seen = None if token is None else token.get("seen")
-        is_preview = isinstance(caller().voucher, PreviewReader)
+        is_preview = isinstance(caller().revalidator, PreviewReader)
         if not seen or is_preview:
             return await self.open(context, path, consistency)
         if max(seen) >= 2**64:

@@ -195,8 +195,8 @@ class LfsFiles:
         """
         async for piece in _pieces(incoming):
             yield piece
-        if (voucher := caller().voucher) is not None:
-            await voucher.renewed()
+        if (revalidator := caller().revalidator) is not None:
+            await revalidator.renewed()
         if self.directory.is_in_use and self.directory.is_due:
             await self.directory.confirm()
         paths = self.guard.paths_of(view.repository_id) or [view.path]

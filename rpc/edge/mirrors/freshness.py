@@ -151,7 +151,7 @@ class Freshness:
             return False
         # A run waits for its callbacks, so their reads must not wait for a run.
         visit = current_visit()
-        return visit is not None and not isinstance(visit.identity.voucher, PreviewReader)
+        return visit is not None and not isinstance(visit.identity.revalidator, PreviewReader)
 
     async def _wait(self, mirror: Mirror, checks: _Checks, wait_s: float, tell: Tell | None) -> str:
         """Returns why the mirror may be behind its source; empty if it is not."""
@@ -171,7 +171,7 @@ class Freshness:
 
     async def _round(self, mirror: Mirror, waiting: Sequence[None], wait_s: float) -> list[str]:
         async with asyncio.timeout(wait_s):
-            await self.permits.require_voice(learner_may=True)
+            await self.permits.require_outbound(learner_may=True)
             self._state(mirror)  # a mirror that cannot run gets no entry in the log
             ask = SetPolicy(kind=MIRROR_ASKED, scope=mirror.repository_id, name=mirror.name)
             ask.mirror_digest = mirror.digest

@@ -52,7 +52,7 @@ class Permits:
             return error.message
         return ""
 
-    async def require_voice(self, *, learner_may: bool = False) -> None:
+    async def require_outbound(self, *, learner_may: bool = False) -> None:
         """Raises Unavailable or Rejected if this node must not talk to other servers."""
         if (
             self.outbound_policy.is_rehearsal
@@ -66,7 +66,7 @@ class Permits:
 
         Raises: Unavailable, PermissionDenied.
         """
-        await self.require_voice()
+        await self.require_outbound()
         await self.states.confirm()
         for now in self.of_repository(mirror.repository_id):
             if now.version == mirror.version:

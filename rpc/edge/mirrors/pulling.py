@@ -92,7 +92,7 @@ class PullRuns:
         self, path: str, source: Source, origin: Origin, *, learner_may: bool = False
     ) -> None:
         """Makes an empty repository with the source's object format and default branch."""
-        await self.permits.require_voice(learner_may=learner_may)
+        await self.permits.require_outbound(learner_may=learner_may)
         async with source_process(
             source, self.config, self.node.proxy_url, "; nothing was made"
         ) as ask:

@@ -94,7 +94,7 @@ class Proof(NamedTuple):
     value: bytes  # the SHA-256 of a token or an SSH key; a signed token itself
 
 
-class Voucher(Protocol):
+class Revalidator(Protocol):
     """The interface that revalidates a caller that has no `Proof`.
 
     Such a caller was accepted by a login callback, or is a callback that reads a preview. The
@@ -119,7 +119,7 @@ class Identity:
     expires_ms: int = 0  # 0: never
     is_replicated: bool = False  # the directory vouches for the caller, not this node's file
     proof: Proof | None = dataclasses.field(default=None, repr=False, compare=False)
-    voucher: Voucher | None = dataclasses.field(default=None, repr=False, compare=False)
+    revalidator: Revalidator | None = dataclasses.field(default=None, repr=False, compare=False)
     minted_by: str = ""  # of a token that the cluster signed: the user that began the chain
     mirror: bytes = b""  # the digest of the mirror that acts as this user
 

@@ -96,8 +96,8 @@ class LfsCommand:
     @contextlib.asynccontextmanager
     async def visit(self, action: str, *, is_change: bool = False) -> AsyncIterator[Change | None]:
         """The visit of one request. `LfsFiles` and `LfsLocks` check the caller's rights."""
-        if self.identity.voucher is not None:  # a guest's rights depend on the repository
-            self.identity = await self.identity.voucher.renewed(path_of(self.path))
+        if self.identity.revalidator is not None:  # a guest's rights depend on the repository
+            self.identity = await self.identity.revalidator.renewed(path_of(self.path))
         self.identity = self.parts.logins.again(self.identity)
         change = None
         if is_change:

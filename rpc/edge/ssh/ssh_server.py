@@ -353,7 +353,7 @@ class _Connection(asyncssh.SSHServer):
 
 async def _at_path(identity: Identity, command: str) -> Identity:
     """Returns the caller's identity for the command's path, on which a guest's rights depend."""
-    if identity.voucher is None:
+    if identity.revalidator is None:
         return identity
     _service, path = parse_command(command, (*TRANSFERS, ARCHIVE))
-    return await identity.voucher.renewed(path_of(path))
+    return await identity.revalidator.renewed(path_of(path))

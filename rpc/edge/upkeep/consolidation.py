@@ -124,7 +124,7 @@ class Upkeep:
         self._due = DueRepositories(self._storage, storage_config)
         self._short_wanted: set[str] = set()  # repository ids
         self._short_running: dict[str, asyncio.Task[None]] = {}
-        self._long_wanted: dict[str, None] = {}  # the oldest wish first
+        self._long_wanted: dict[str, None] = {}  # the oldest request first
 
     # ---- on demand
 

@@ -67,7 +67,7 @@ _LFS_LEVEL = 8
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Wish:
+class _Options:
     """The parameters of one prune: its grace time, its threshold and its size limit."""
 
     grace_s: float | None
@@ -147,8 +147,8 @@ class Pruning:
             NotFound, Unavailable, OutcomeUnknown, StorageFull, DamagedPack
             Rejected: a replica refuses the new pack; a bug, or a damaged disk. Nothing changed.
         """
-        wish = _Wish(grace_s, goes_unnamed=lambda oid: unnamed_lfs_files)
-        return await self._prune(path, origin, wish, progress)
+        options = _Options(grace_s, goes_unnamed=lambda oid: unnamed_lfs_files)
+        return await self._prune(path, origin, options, progress)
 
     def is_due(self, use: PackUse, leads_since_s: float) -> bool:
         """Whether a repository is due for an automatic check: once per storage.prune_interval_s, at
@@ -168,13 +168,13 @@ class Pruning:
         settings = self._storage_config
         started_s = self._now_s()
         entry_limit = max(1, await self._pack_switch.backlog_room())
-        wish = _Wish(
+        options = _Options(
             None,
             settings.dead_fraction_max,
             min(settings.consolidation_bytes_max, entry_limit),
             is_automatic=True,
         )
-        await self._prune(path, origin, wish, silent)
+        await self._prune(path, origin, options, silent)
         self._looked_s[use.repository_id] = started_s  # one that failed is tried again before
 
     def leave_out(self, use: PackUse) -> None:
@@ -198,24 +198,28 @@ class Pruning:
 
     # ---- the steps
 
-    async def _prune(self, path: str, origin: Origin, wish: _Wish, progress: Progress) -> Outcome:
+    async def _prune(
+        self, path: str, origin: Origin, options: _Options, progress: Progress
+    ) -> Outcome:
         with self._pack_switch.counted("prune", path) as run:
-            outcome, files_left = await self._prune_once(path, origin, wish, progress)
+            outcome, files_left = await self._prune_once(path, origin, options, progress)
             while files_left:  # their pointers are gone already
-                wish = dataclasses.replace(wish, goes_unnamed=frozenset(files_left).__contains__)
-                last, files_left = await self._prune_once(path, origin, wish, progress)
+                options = dataclasses.replace(
+                    options, goes_unnamed=frozenset(files_left).__contains__
+                )
+                last, files_left = await self._prune_once(path, origin, options, progress)
                 outcome = last.after(outcome)
             run.outcome = outcome
             return outcome
 
     async def _prune_once(
-        self, path: str, origin: Origin, wish: _Wish, progress: Progress
+        self, path: str, origin: Origin, options: _Options, progress: Progress
     ) -> tuple[Outcome, Sequence[bytes]]:
         """One command. Also returns the dead LFS files that did not fit into it."""
         for _ in range(_BUILDS_MAX):
             async with self._pack_switch.long_run():
                 view = await self._reads.open(path)
-                built = await self._build(view, wish, progress)
+                built = await self._build(view, options, progress)
                 if built is None:
                     count = len(view.pack_rows)
                     return Outcome(view.row.revision, count, count), ()
@@ -229,12 +233,14 @@ class Pruning:
             "the packs change faster than they are pruned", next_step="try again later"
         )
 
-    async def _build(self, view: RepositoryView, wish: _Wish, progress: Progress) -> _Built | None:
+    async def _build(
+        self, view: RepositoryView, options: _Options, progress: Progress
+    ) -> _Built | None:
         """None when nothing is dead, or too little."""
         repository_id = view.repository_id
         async with self._pack_switch.turn(view.path):
             before_ms = await asyncio.to_thread(
-                self._storage.read, lambda state: self._horizon_ms(state, wish.grace_s)
+                self._storage.read, lambda state: self._horizon_ms(state, options.grace_s)
             )
             roots = await asyncio.to_thread(self._storage.prune_roots, repository_id, before_ms)
             if roots is None or roots.deleted:
@@ -245,7 +251,7 @@ class Pruning:
             old = [row for row in roots.packs if row.arrived_ms < before_ms]
             self._pack_switch.taken.update(row.digest for row in old)
         old_files = [Pointer(row.oid, row.size) for row in files if row.arrived_ms < before_ms]
-        unnamed = [file.oid for file in old_files if wish.goes_unnamed(file.oid)]
+        unnamed = [file.oid for file in old_files if options.goes_unnamed(file.oid)]
         if not old and not unnamed:
             return None
         cut = await asyncio.to_thread(
@@ -257,7 +263,7 @@ class Pruning:
         digests = [row.digest for row in roots.packs]
         repository = describe(view.layout, repository_id, digests, view.object_format)
         new_bytes = sum(row.pack_bytes for row in old)  # at most
-        if bytes_max := wish.bytes_max:
+        if bytes_max := options.bytes_max:
             disk = self._disk
             entry_limit = max(1, disk.free_bytes() - disk.reserve_bytes)
             new_bytes = bytes_max = min(bytes_max, entry_limit, new_bytes)
@@ -265,15 +271,15 @@ class Pruning:
             frozenset(row.digest for row in old),
             Retain(roots.tips, roots.recent),
             view.layout.new_upload(),
-            dead_bytes_min=max(1, int(wish.dead_part * all_bytes)),
+            dead_bytes_min=max(1, int(options.dead_part * all_bytes)),
             bytes_max=bytes_max,
             old_files=old_files,
             unnamed=unnamed,
-            shared=await self._shared(repository_id, old) if wish.is_automatic else frozenset(),
+            shared=await self._shared(repository_id, old) if options.is_automatic else frozenset(),
         )
         key = await asyncio.to_thread(_walk_key, job, digests)
         answer = Pruned(self._walked.pop(key, job.dead_bytes_min))
-        if not wish.dead_part or answer.dead_bytes >= job.dead_bytes_min:
+        if not options.dead_part or answer.dead_bytes >= job.dead_bytes_min:
             answer = await self._pack_switch.build(job, repository, new_bytes, progress)
             self._tell(repository_id, answer, all_bytes)
         self._walked[key] = answer.dead_bytes

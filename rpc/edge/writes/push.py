@@ -423,8 +423,8 @@ class _Push:
                 raise problem
             if self._may_be_repeated:
                 await self._check_repeat(target)
-                target = await self._parts.tell_again(target, self._origin)
-                await self._landings.tell_again(target, self._origin)
+                target = await self._parts.replay_answers(target, self._origin)
+                await self._landings.replay_answers(target, self._origin)
                 self.revision = self._parts.revision or self._landings.revision or self.revision
                 if not self._outcome.open():
                     return

@@ -63,7 +63,7 @@ class PushLandings:
         """The positions of the landings that have no status yet."""
         return [i for i in self._positions if i not in self._outcome.statuses]
 
-    async def tell_again(self, target: Target, origin: Origin) -> None:
+    async def replay_answers(self, target: Target, origin: Origin) -> None:
         """Gives a retry's landings their stored receipts, and reopens those without one."""
         for position in self._positions:
             self._outcome.statuses.pop(position, None)

@@ -79,7 +79,7 @@ class PushParts:
 
     # ---- a push that was sent before
 
-    async def tell_again(self, target: Target, origin: Origin) -> Target:
+    async def replay_answers(self, target: Target, origin: Origin) -> Target:
         """Repeats the first answers for the parts that were decided. Returns the target for the
         refs that are still open.
 
@@ -110,7 +110,7 @@ class PushParts:
         if view is None:
             self._refuse(order, _GONE)
             return target
-        return await self.tell_again(Target(self._path, view, view.object_format), origin)
+        return await self.replay_answers(Target(self._path, view, view.object_format), origin)
 
     def _goes_on(self, kept: log_pb2.TransactionResult) -> bool:
         """Whether more parts followed. A part that changed nothing does not record that."""

@@ -174,8 +174,8 @@ class Gate:
         directory, reservation, paths = self._directory, proposal.reservation, []
         # An import copies a history as it is, also if its source has lost files.
         uses_lfs = not proposal.final_path and await self._lfs_checker.concerns(reservation)
-        if visit.identity.voucher is not None:
-            await visit.identity.voucher.renewed()
+        if visit.identity.revalidator is not None:
+            await visit.identity.revalidator.renewed()
         if directory.is_in_use:
             if directory.is_due:
                 await directory.confirm()

@@ -9,7 +9,7 @@ from quorepo.cluster.backup.archive.bucket import Bucket
 from quorepo.cluster.backup.archive.faults import ArchiveRefused
 from quorepo.cluster.backup.archive.timelines import claim
 from quorepo.cluster.backup.archive.upkeep.overview import overview
-from quorepo.cluster.backup.archiver.archiver_tasks import Surveyor
+from quorepo.cluster.backup.archiver.archiver_tasks import ArchiveScanner
 from quorepo.cluster.backup.site.fence_record import FenceRecord
 from quorepo.cluster.backup.site.inquiry import Inquiry
 from quorepo.internal.v1.archive_pb2 import Timeline
@@ -39,7 +39,7 @@ def test_foreign_folders_of_the_volume_are_not_read(site, archive, root):
     size_bytes = sum(path.stat().st_size for path in site.files())
     (foreign := root / "lost+found").mkdir()
     (foreign / "loop").symlink_to(foreign)  # a walk fails on it, also as root
-    assert overview(archive).size_bytes == Surveyor(archive).look([]).size_bytes == size_bytes
+    assert overview(archive).size_bytes == ArchiveScanner(archive).look([]).size_bytes == size_bytes
 
 
 def test_nothing_is_written_to_a_bare_mount_point(root, monkeypatch):
