@@ -71,11 +71,12 @@ class DeltaSearch:
         lineages = self._walk.lineages.pop(kind, [])
         if lineages:
             self._deadline_s = max(self._deadline_s, time.thread_time()) + self._share_s
-        for lineage in lineages[: self._walk.tip_count.get(kind, 0)]:
+        tip_count = self._walk.tip_count.get(kind, 0)
+        for lineage in lineages[:tip_count]:
             if self._must_stop():
                 return
             self._write(kind, lineage[0], [])
-        for lineage in lineages:
+        for number, lineage in enumerate(lineages):
             by_size: list[tuple[int, bytes]] = []  # its written versions
             for version in self._with_roots(lineage):
                 if self._must_stop():
@@ -83,7 +84,8 @@ class DeltaSearch:
                 self._write(kind, version, by_size)
                 if version.oid in self._merger.numbers:
                     insort(by_size, (self._packs.object_size(version.oid), version.oid))
-            if kind == BLOB and len(lineage) > 1:  # the file may have had another path before
+            if kind == BLOB and (len(lineage) > 1 or number >= tip_count):
+                # The file may have had another path before.
                 self._remember(lineage[-1].oid, self._sketch(lineage[-1].oid))
 
     def _with_roots(self, lineage: list[Version]) -> Iterator[Version]:

@@ -97,6 +97,13 @@ def test_a_file_that_changes_and_moves_costs_what_it_costs_with_git(tmp_path, sh
     history.store.fsck(history.head)
 
 
+def test_a_bundle_with_a_new_name_in_each_commit_gets_deltas(tmp_path):
+    history = History(tmp_path, "minified")
+    for number in range(40):
+        history.edit(name=b"app.%d.js" % number)
+    assert consolidate(history.store, head=history.head).pack_bytes < 1.25 * history.git_bytes()
+
+
 def test_a_long_history_needs_one_whole_copy_and_bounded_chains(tmp_path):
     history = History(tmp_path)
     for _ in range(3):
