@@ -15,6 +15,7 @@
     │   ├── DamagedPack          a stored pack on this node is damaged or gone
     │   │   └── AbsentPack       gone; with a tier, evicted
     │   └── Unavailable          try again later: no leader, busy, shutting down
+    │       └── WorkerBug        a job raised an unexpected exception
     ├── AppliedBefore            it happened when the same request was first sent
     ├── OutcomeUnknown           it may have happened; ask again with the same request id
     └── FatalError               this process must end (I/O error, damaged journal, a bug in apply)
@@ -180,6 +181,10 @@ class Unavailable(Rejected):
     grpc_code = "UNAVAILABLE"
     http_status = 503
     reason = "UNAVAILABLE"
+
+
+class WorkerBug(Unavailable):
+    """Raised when a worker's job ends with an unexpected exception, which the worker has logged."""
 
 
 class CancelledByAdmin(Rejected):

@@ -22,6 +22,7 @@ from quorepo.storage.errors import (
     QuorepoError,
     StorageFull,
     Unavailable,
+    WorkerBug,
 )
 from quorepo.storage.logs import fields
 
@@ -188,7 +189,7 @@ class JobRunner:
         return False
 
     def _note_error(self, job: BackgroundJob, error: BaseException) -> None:
-        is_failure = not isinstance(error, _WAITS + job.expected)
+        is_failure = not _is_wait(error, job.expected)
         is_bug = not isinstance(error, QuorepoError)
         text = repr(error) if is_bug else str(error)
         if text != job.last_error:  # a node can wait for hours, and its log must still show why
@@ -199,7 +200,7 @@ class JobRunner:
                 exc_info=error if is_bug else None,
                 extra=fields(name=job.name, error=text),
             )
-        if not isinstance(error, _WAITS):
+        if not _is_wait(error):
             longest_s = max(_BACKOFF_S_MAX, job.next_interval_s())
             job.backoff_s = min(max(2 * job.backoff_s, _BACKOFF_S_MIN), longest_s)
         if is_failure:
@@ -211,6 +212,10 @@ class JobRunner:
             self.on_fatal(FatalError(f"the background job {job.name!r} failed: {text}"))
 
 
+def _is_wait(error: BaseException, expected: tuple[type[Exception], ...] = ()) -> bool:
+    return isinstance(error, _WAITS + expected) and not isinstance(error, WorkerBug)
+
+
 def _worst(error: BaseException) -> BaseException:
     """Returns the error itself, or the member of a task group's errors that matters most."""
     if not isinstance(error, BaseExceptionGroup):
@@ -220,6 +225,6 @@ def _worst(error: BaseException) -> BaseException:
         key=lambda e: (
             not isinstance(e, FatalError),
             isinstance(e, QuorepoError),
-            isinstance(e, _WAITS),
+            _is_wait(e),
         ),
     )

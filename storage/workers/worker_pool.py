@@ -637,4 +637,4 @@ def _error_from(report: Failed) -> QuorepoError:
         return LimitExceeded(message, limit=metadata["limit"], next_step=report.next_step)
     if isinstance(kind, type) and issubclass(kind, QuorepoError):
         return kind(message, next_step=report.next_step, **metadata)
-    return Unavailable(f"internal error in a worker: {message}")
+    return errors.WorkerBug(f"internal error in a worker: {message}")

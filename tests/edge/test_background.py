@@ -26,7 +26,7 @@ from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.config_watch import ConfigWatch
 from quorepo.rpc.edge.core_client.rejections import NotDue
 from quorepo.rpc.edge.upkeep import derivation
-from quorepo.storage.errors import FatalError, Unavailable
+from quorepo.storage.errors import FatalError, Unavailable, WorkerBug
 
 FAILURES = "quorepo_background_job_failures_total"
 SUCCESS = "quorepo_background_job_success_timestamp_seconds"
@@ -129,8 +129,18 @@ def test_a_fatal_error_of_any_job_ends_the_process(node, fatal):
 
 @pytest.mark.parametrize(
     "error",
-    [asyncio.CancelledError(), ExceptionGroup("", [Unavailable("no leader"), KeyError()])],
-    ids=["what it waits for is cancelled", "a bug beside a wait"],
+    [
+        asyncio.CancelledError(),
+        ExceptionGroup("", [Unavailable("no leader"), KeyError()]),
+        WorkerBug("KeyError"),
+        ExceptionGroup("", [Unavailable("no leader"), WorkerBug("KeyError")]),
+    ],
+    ids=[
+        "what it waits for is cancelled",
+        "a bug beside a wait",
+        "a bug in a worker",
+        "that beside a wait",
+    ],
 )
 def test_other_ends_of_a_step_are_failures_too(node, request, error):
     job, _ = failing_first(BackgroundJob(request.node.name, nothing, 0), error)

@@ -26,6 +26,7 @@ from quorepo.storage.errors import (
     InvalidArgument,
     LimitExceeded,
     Unavailable,
+    WorkerBug,
 )
 from quorepo.storage.git.fetch_jobs import BuildPack, Negotiate
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
@@ -156,7 +157,7 @@ async def test_errors_come_back_as_they_were_raised(store: PackStore) -> None:
         assert limited.value.next_step
         with pytest.raises(InvalidArgument, match="unknown job"):
             await pool.run(UnknownJob(), store.description(), 10)
-        with pytest.raises(Unavailable, match=r"internal error.*Expected `array`.*tips"):
+        with pytest.raises(WorkerBug, match=r"internal error.*Expected `array`.*tips"):
             await pool.run(Ingest(Path("unused"), tips=7), store.description(), 10)
         assert children() == {before}
     assert store.quarantined() == set()
