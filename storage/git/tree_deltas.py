@@ -75,7 +75,8 @@ def replaced_entries(
     """Returns the entries of the tree `content` whose ids its delta may have changed. Only these
     need validation. Returns None if names or modes may differ too, or if the base is unknown.
 
-    `right` holds the trees that were found valid; this tree is added.
+    `right` holds the trees that were found valid. This tree is added, so a caller that refuses an
+    entry must not use `right` again.
     """
     ends = right.get(origin.base) if origin.base is not None else None
     if not ends or ends[-1] != len(content):

@@ -162,7 +162,11 @@ class Fsck:
         if origin is not None:
             replaced = replaced_entries(origin, content, self._right_trees, self._hash_bytes)
             if replaced is not None:
-                self._check_fresh(oid, set(map(self._entry, replaced)))
+                try:
+                    self._check_fresh(oid, set(map(self._entry, replaced)))
+                except CorruptPack:
+                    self._right_trees = TreeEnds()  # it had this tree already
+                    raise
                 return
             if self._check_by_outline(oid, content, origin):
                 return

@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from support.repositories.packing import tree
 
@@ -48,11 +48,9 @@ class Checked:
         return None
 
 
-@given(
-    st.lists(entries | st.tuples(st.sampled_from(NAMES), st.sampled_from(OIDS)) | damage),
-    st.booleans(),
-)
-def test_versions_are_judged_as_if_each_came_whole(versions, by_entries) -> None:
+@given(st.lists(entries | st.tuples(st.sampled_from(NAMES), st.sampled_from(OIDS)) | damage))
+@example([(b"Makefile", OIDS[2]), (b"lib", OIDS[0])])  # a refused tree is no checked base
+def test_versions_are_judged_as_if_each_came_whole(versions) -> None:
     by_delta, whole = Checked(), Checked()
     chosen = {b"Makefile": ("100644", OIDS[0]), b"lib": ("40000", OIDS[1])}
     before = in_order(chosen)
