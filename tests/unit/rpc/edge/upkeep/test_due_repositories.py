@@ -82,7 +82,7 @@ async def test_the_first_search_reads_all_and_later_ones_share_a_round(
     due, rounds = DueRepositories(state.reader, settings), []
 
     async def search():
-        return [use.repository_id async for use in due.search(rounds.append)]
+        return [use.repository_id async for use in due.search(rounds.append, 0)]
 
     assert await search() == IDS
     assert list(due.to_merge) == [IDS[-1]]
@@ -97,5 +97,17 @@ async def test_a_search_passes_by_repositories_whose_packs_are_too_young_for_a_p
     state.push(IDS[0], 1)
     state.push("young", 4)
     due = DueRepositories(state.reader, StorageSection(packs_max=3, prune_grace_s=3600))
-    assert [use.repository_id async for use in due.search(lambda known: None)] == IDS
+    assert [use.repository_id async for use in due.search(lambda known: None, 0)] == IDS
     assert list(due.to_merge) == ["young"]
+
+
+async def test_after_a_start_each_repository_has_one_turn_a_day_for_a_repack(state, monkeypatch):
+    monkeypatch.setattr(due_repositories, "REPACK_BYTES_MIN", 1)
+    monkeypatch.setattr(due_repositories, "_SEARCHED_MIN", 100)
+    due, by_hour = DueRepositories(state.reader, StorageSection()), []
+    for hour in range(48, 73):
+        [_ async for _ in due.search(lambda known: None, state.log.now_ms // 1000 + 3600 * hour)]
+        by_hour.append(list(due.to_repack))
+        due.to_repack.clear()
+    assert (by_hour[0], max(map(len, by_hour)) < 10) == ([], True)
+    assert sorted(one for ids in by_hour for one in ids) == IDS
