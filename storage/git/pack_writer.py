@@ -16,7 +16,7 @@ from itertools import islice
 from typing import BinaryIO
 
 from quorepo.storage.errors import DamagedPack
-from quorepo.storage.git.deltas import make_delta
+from quorepo.storage.git.deltas import make_delta, may_be_similar
 from quorepo.storage.git.pack_entries import encode_distance, encode_header, split_ofs_delta
 from quorepo.storage.git.pack_heads import PackHead, begins_with, head_of
 from quorepo.storage.git.pack_output import HEADER_BYTES, PackOutput
@@ -420,7 +420,7 @@ class _PackWriter:
         self._delta_budget -= sum(sizes)
         type_num, content = self._objects.get_at(pack, offset)
         base_type, base_content = self._objects.get(base_oid)
-        if base_type != type_num:
+        if base_type != type_num or not may_be_similar(base_content, content):
             return False
         delta = make_delta(base_content, content)
         self._delta_budget -= _DELTA_BYTE_COST * len(delta)

@@ -134,7 +134,8 @@ class _Enumeration:
             return
         keeps_blobs = bound == ObjectFilter()
         # Each pack has a whole copy of the files that it changes, and a comparison finds its base.
-        compares = compares or (len(reader.objects.packs) > 1 and not grafts and bool(commits.new))
+        if len(reader.objects.packs) > 1 and any(oid not in grafts for oid in commits.new):
+            compares = True
         if is_plain(bound) and (commits.boundary or compares):
             if keeps_blobs:
                 self._mark_known(haves.trees)

@@ -10,6 +10,7 @@ that reading all trees of the boundary is worth it.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Collection, Container, Sequence
 from dataclasses import dataclass, field
 
@@ -91,6 +92,7 @@ class TreeChanges:
         # Commits, and what the client named: it may lack that although it has a commit with it.
         self._kept = frozenset(selection.chosen)
         self._trees = TreeEntries(reader.objects, reader.trees)
+        self._renamed: dict[bytes, bytes] = {}  # guesses for `Selection.earlier`
 
     def take_all(self, count: Callable[[int], None]) -> None:
         """Selects the trees and blobs that the new commits changed; reports the total to `count`.
@@ -106,6 +108,7 @@ class TreeChanges:
             count(len(chosen))
         if self._unexplained_bytes() > _UNEXPLAINED_BYTES_MAX:
             self._drop_moved()
+        selection.earlier |= self._renamed
 
     def _take(self, root: bytes, bases: list[bytes]) -> None:
         chosen, known = self._selection.chosen, self._selection.known
@@ -119,6 +122,7 @@ class TreeChanges:
             if bases:
                 earlier[tree] = bases[0]
             changed, replaced = self._compare(tree, bases)
+            added = []
             for mode, name, oid in changed:
                 kind = KIND_OF[mode]
                 if kind == COMMIT:
@@ -132,6 +136,24 @@ class TreeChanges:
                     chosen[oid] = 0
                     if same_path:
                         earlier[oid] = same_path[0]
+                    elif replaced:
+                        added.append((name, oid))
+            if added:
+                self._guess_renames(added, changed, replaced)
+
+    def _guess_renames(
+        self, added: list[tuple[bytes, bytes]], changed: Collection[Entry], replaced: Replaced
+    ) -> None:
+        """Pairs a folder's new files with its removed ones, by extension and then by name. Build
+        tools put a new hash into the name of each version."""
+        removed: dict[bytes, list[bytes]] = {}
+        for name in sorted(replaced.keys() - {name for _, name, _ in changed}, reverse=True):
+            sort, oid = replaced[name][0]
+            if sort == BLOB:
+                removed.setdefault(os.path.splitext(name)[1], []).append(oid)
+        for name, oid in sorted(added):
+            if former := removed.get(os.path.splitext(name)[1]):
+                self._renamed[oid] = former.pop()
 
     def _compare(self, tree: bytes, bases: Sequence[bytes]) -> tuple[Collection[Entry], Replaced]:
         """Calls `TreeEntries.compared`, and marks the entries of the client's bases as known."""

@@ -85,6 +85,8 @@ def bloated(repos, path):
 
 def test_commits_of_the_api_become_deltas_before_the_packs_are_many(repos, path, tmp_path):
     repos.edit(path, 8)
+    shallow = clone(repos.server.url(path), tmp_path / "shallow", "--depth=5")
+    assert SIZE < sum(pack.stat().st_size for pack in shallow.rglob("*.pack")) < 1.1 * SIZE
     repos.maintain()
     assert repos.size(path) < 1.1 * SIZE
     clone(repos.server.url(path), tmp_path / "clone")

@@ -101,6 +101,7 @@ def test_a_bundle_with_a_new_name_in_each_commit_gets_deltas(tmp_path):
     history = History(tmp_path, "minified")
     for number in range(40):
         history.edit(name=b"app.%d.js" % number)
+    assert clone_bytes(history, tmp_path) < 1.5 * history.git_bytes()
     assert consolidate(history.store, head=history.head).pack_bytes < 1.25 * history.git_bytes()
 
 
