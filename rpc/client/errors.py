@@ -297,9 +297,7 @@ def from_rpc_error(
     status = _status(call)
     info = None if status is None else _detail(status, error_details_pb2.ErrorInfo)
     if info is None and code == "UNIMPLEMENTED":
-        return node_too_old(
-            f"{endpoint} does not know this call, or an option of it", "rejected", request_id
-        )
+        return node_too_old(f"{endpoint} does not know this call", "rejected", request_id)
     if status is None or info is None:
         return ApiError(
             f"{endpoint} gave no answer ({code}: {text})",

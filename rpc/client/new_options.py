@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from google.protobuf.message import Message
 
 from quorepo.rpc.client.errors import ApiError, node_too_old
+from quorepo.rpc.common.option_levels import newest_option
 
 _MOMENT_AS_PATH = re.compile(r"repository path .*[.]git/at/.* has the component")
 # By the name of a request's field: the option in words, and a part of the older node's refusal.
@@ -38,6 +39,10 @@ def explaining_refusal(header: Message) -> Iterator[None]:
     try:
         yield
     except ApiError as error:
+        level, name = newest_option(header)
+        if level and error.reason == "NODE_TOO_OLD":
+            what = f"the option {name} needs a node of level {level}"
+            raise node_too_old(what, error.conclusion, error.request_id) from error
         if _MOMENT_AS_PATH.search(str(error)):
             what = "the node cannot read a repository as of a moment"
             raise node_too_old(what, error.conclusion, error.request_id) from error

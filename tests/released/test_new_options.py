@@ -162,7 +162,9 @@ def test_a_node_of_0_7_0_refuses_an_erasure(pytestconfig, tmp_path, work):
                 client.repositories.erase("app", dry_run=dry_run)
             assert (refused.value.reason, refused.value.conclusion) == ("NODE_TOO_OLD", "rejected")
         done = demo.cli("repo", "prune", "app", "--erase", "--yes", check=False)
-        assert (done.returncode, "upgrade" in done.stderr) == (1, True), done.stderr
+        assert (done.returncode, "erase needs a node of level 13" in done.stderr) == (1, True), (
+            done.stderr
+        )
         for name, status in (("PruneRepository", 400), ("PruneRepositoryAtLevel13", 501)):
             url = f"{demo.nodes['n1'].http}/quorepo.v1.RepositoryService/{name}"
             headers, body = (
