@@ -226,17 +226,17 @@ def purge(path: str, repository_id: str, dry_run: bool, yes: bool, settings: Set
     emit_done(document, settings.output, f"{name} {'would be' if dry_run else 'is'} purged")
 
 
-def tell_forks(plan: Purge | Erasure) -> None:
-    """Names the repositories that keep copies."""
+def tell_forks(plan: Purge | Erasure, what: str) -> None:
+    """Names the repositories that share objects, each with `what` follows from that."""
     for fork in plan.forks:
         deleted = f" (deleted, {fork.repository_id})" if fork.deleted else ""
-        click.echo(f"{fork.path}{deleted} shares its objects and keeps them", err=True)
+        click.echo(f"{fork.path}{deleted} shares its objects and {what}", err=True)
     if more := plan.fork_count - len(plan.forks):
         click.echo(f"{more} more repositories share its objects", err=True)
 
 
 def _tell_copies(plan: Purge) -> None:
-    tell_forks(plan)
+    tell_forks(plan, "keeps them")
     if plan.has_backup:
         click.echo(
             f"the backup keeps a copy until: quorepo backup purge {plan.repository_id}",

@@ -176,7 +176,7 @@ def _tell_losses(plan: Erasure, unnamed: bool) -> None:
         note(f"force pushes and deletions of {name} can no longer be undone")
     if more := plan.ref_count - len(plan.refs):
         note(f"the same holds for {more} more refs")
-    tell_forks(plan)
+    tell_forks(plan, "may keep copies, unless it was erased too")
     if plan.has_tier:
         note("the tier keeps its files until: quorepo tier expire")
     if plan.has_backup:

@@ -97,7 +97,10 @@ def test_the_page_removes_a_secret_from_nodes_tier_and_backup(tmp_path, work):
         demo.kill("n3")
         demo.leader(1, "n1")
         demo.leader(0, "n1")
-        assert "refs/" not in run(rewrite).stdout
+        search = rewrite.splitlines()[2].replace("app.git", str(work.path))
+        assert run(search).stdout == "2\n"  # one is in a binary file
+        printed = run(rewrite).stdout
+        assert ("0" in printed.splitlines(), "refs/" in printed) == (True, False)
         rewritten, before = refs_of(url), " ".join(copies(demo.nodes["n1"].data_dir))
         for place in (".segment", "retired/packs/", ".git/objects/", "lfs/", "tmp/fetch-"):
             assert place in before
