@@ -9,6 +9,7 @@ Most matches lie shortly behind the last one; a table of the base's blocks finds
 
 from __future__ import annotations
 
+import functools
 import re
 
 from quorepo.storage.common_bytes import common_end, common_start
@@ -20,6 +21,7 @@ _PROBE_BYTES = 16  # the shortest match, as in git
 _SAMPLES = 12
 _NEAR_BYTES = 2048
 _NEAR_MISSES_MAX = 4  # enough to pass an object id in a tree
+_SCANS_MAX = 24  # together they take about as long as building the table
 _BLOCKS_MAX = 1 << 17  # in the table; a larger base has gaps between them
 _SURE_MATCH_BYTES = 128  # a shorter match may be chance, and tells nothing of the next one
 # Beyond the free probes, each one must be paid for with so many bytes of the target.
@@ -46,7 +48,7 @@ def make_delta(base: bytes, target: bytes) -> bytes:
 
 def _write_matches(writer: _DeltaWriter, base: bytes, target: bytes, expected: int) -> None:
     """Writes `target` with copies of `base`, where the first match is `expected`."""
-    blocks = None
+    blocks = _Blocks(base)
     written = position = misses = probes = 0
     while position + _PROBE_BYTES <= len(target):
         probes += 1
@@ -55,7 +57,6 @@ def _write_matches(writer: _DeltaWriter, base: bytes, target: bytes, expected: i
         size = _match_bytes(base, offset, target, position)
         is_near = size > 0
         if misses >= _NEAR_MISSES_MAX and size < _SURE_MATCH_BYTES:
-            blocks = blocks or _Blocks(base)
             far, start = blocks.find(target, position)
             if (far_size := _match_bytes(base, far, target, start)) > size:
                 is_near = is_near and far - start == offset - position
@@ -73,7 +74,7 @@ def _write_matches(writer: _DeltaWriter, base: bytes, target: bytes, expected: i
         else:
             misses += 1
             # New content is crossed in growing steps; the next match takes back what they skip.
-            position += 7 + (position - written) // 8
+            position += 11 + (position - written) // 4
         position = max(position, (probes - _FREE_PROBES) * _BYTES_PER_PROBE)
     writer.insert(target[written:])
 
@@ -93,19 +94,28 @@ def _match_bytes(base: bytes, offset: int, target: bytes, position: int) -> int:
 
 
 class _Blocks:
-    """A table of evenly spaced blocks of a base."""
+    """Finds bytes anywhere in a base: at first by scans, then by a table of its blocks."""
 
     def __init__(self, base: bytes) -> None:
-        self._stride = stride = _PROBE_BYTES * (1 + len(base) // (_PROBE_BYTES * _BLOCKS_MAX))
-        blocks = re.findall(rb"(?s)(.{%d}).{0,%d}" % (_PROBE_BYTES, stride - _PROBE_BYTES), base)
-        offsets = range(0, len(blocks) * stride, stride)
-        # The first of equal blocks wins: from there, a match runs through all that follow.
-        self._offsets = dict(zip(reversed(blocks), reversed(offsets), strict=True))
+        self._base = base
+        self._stride = _PROBE_BYTES * (1 + len(base) // (_PROBE_BYTES * _BLOCKS_MAX))
+        self._scans_left = _SCANS_MAX
         self._searched = 0  # the target has no block before this position
+
+    @functools.cached_property
+    def _offsets(self) -> dict[bytes, int]:
+        pattern = rb"(?s)(.{%d}).{0,%d}" % (_PROBE_BYTES, self._stride - _PROBE_BYTES)
+        blocks = re.findall(pattern, self._base)
+        offsets = range(0, len(blocks) * self._stride, self._stride)
+        # The first of equal blocks wins: from there, a match runs through all that follow.
+        return dict(zip(reversed(blocks), reversed(offsets), strict=True))
 
     def find(self, target: bytes, position: int) -> tuple[int, int]:
         """Returns the offset of a block that `target` has within one stride of `position`, and its
         place there. The offset is -1 if there is none. Positions must not decrease."""
+        if self._scans_left:
+            self._scans_left -= 1
+            return self._base.find(target[position : position + _PROBE_BYTES]), position
         for start in range(max(position, self._searched), position + self._stride):
             if (offset := self._offsets.get(target[start : start + _PROBE_BYTES])) is not None:
                 self._searched = start
