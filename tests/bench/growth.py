@@ -20,11 +20,11 @@ from pathlib import Path
 import grpc
 from released.mixed import MixedDemo
 from released.program import OURS, RELEASES, provide
+from support.edge import free_ports
 from support.git import ENVIRONMENT, git
 from support.waiting import eventually
 
 from bench.api_reads import PATH, Node
-from bench.git_peer import GitPeer
 from bench.raw_fetch import cpu_seconds, family
 from bench.serving_bench import Idleness, lines_of
 from quorepo.rpc.client.options import CHANNEL_OPTIONS
@@ -75,16 +75,23 @@ class Quorepo:
 
 
 class Git:
-    """git's server with its defaults. The benchmark calls `gc --auto` itself, to count its CPU."""
+    """`git daemon` with its defaults. The benchmark calls `gc --auto` itself, to count its CPU."""
 
     maintained = contextlib.nullcontext
 
     def __init__(self, stack, folder):
-        self.url = stack.enter_context(GitPeer(folder)).create("peer.git")
+        (port,) = free_ports(1)
+        self.url = f"git://127.0.0.1:{port}/peer.git"
         self.folder, self.maintenance_s = folder / "peer.git", 0.0
-        git("symbolic-ref", "HEAD", "refs/heads/main", cwd=self.folder)
-        for key in ("core.fsync", "receive.unpackLimit", "gc.auto"):
-            git("config", "--unset", key, cwd=self.folder)
+        git("init", "--bare", "--initial-branch=main", str(self.folder))
+        git("config", "receive.autogc", "false", cwd=self.folder)
+        daemon = [Path(git("--exec-path").stdout.strip(), "git-daemon"), f"--base-path={folder}"]
+        daemon += ["--listen=127.0.0.1", f"--port={port}", "--reuseaddr"]
+        daemon += ["--export-all", "--enable=receive-pack"]
+        stack.callback(stack.enter_context(subprocess.Popen(daemon, env=ENVIRONMENT)).terminate)
+        eventually(
+            lambda: not git("ls-remote", self.url, check=False).returncode, what="git daemon"
+        )
 
     def after_push(self, number):
         if number % 50 == 0:
