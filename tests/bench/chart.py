@@ -50,6 +50,16 @@ BARS = (
         _SERVING,
         "generated-40k | fetch of 1,000 commits, first time",
     ),
+    Bar(
+        "Bytes of a clone after 10,000 pushes",
+        Table("growth", "quorepo", "git", "MB"),
+        "git/git | full clone, MB",
+    ),
+    Bar(
+        "Maintenance for 10,000 pushes (CPU)",
+        Table("growth", "quorepo", "git", "s"),
+        "git/git | CPU of maintenance, s",
+    ),
     Bar("Pushes of 32 agents", _AGENTS, "`rate`"),
     Bar("Push of one commit", _SERVING, "generated-180k | push of one commit, 3 nodes"),
     Bar("Push of git/git", _FIRST, "git/git | push"),
