@@ -15,6 +15,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
 from quorepo.rpc.config.node_config import NodeConfig, section_model
+from quorepo.rpc.config.shared_keys import SHARED_KEYS
 
 _INTRODUCTION = """\
 # The configuration file of a node
@@ -44,6 +45,9 @@ Lists and tables are written as in TOML. An unknown variable of this form is ref
 
 `quorepo config show` prints every value with where it came from, `quorepo config validate` checks
 the file and starts nothing, `quorepo config schema` prints a JSON schema for editors.
+
+A key marked **Must agree** needs the same value
+[on all nodes](operations.md#settings-that-must-agree).
 
 The sections below have the keys that people usually set. All other keys are in the table
 [for experts](#for-experts).
@@ -86,7 +90,7 @@ def reference() -> str:
     for name, model in _sections(NodeConfig):
         summary = " ".join((model.__doc__ or "").strip().split("\n\n")[0].split())
         keys = {k: f for k, f in model.model_fields.items() if section_model(f.annotation) is None}
-        usual = [_row(key, keys.pop(key)) for key in _USUAL.get(name, "").split()]
+        usual = [_row(key, keys.pop(key), f"{name}.") for key in _USUAL.get(name, "").split()]
         if usual:
             parts += [f"## [{name}]\n\n{summary}\n", _table(usual)]
         elif keys:
@@ -107,8 +111,10 @@ def _table(rows: list[str]) -> str:
     return "\n".join(["| key | type | default | meaning |", "|---|---|---|---|", *rows, ""])
 
 
-def _row(key: str, field: FieldInfo) -> str:
+def _row(key: str, field: FieldInfo, prefix: str = "") -> str:
     meaning = " ".join((field.description or "").replace("|", "\\|").split())
+    if prefix + key in SHARED_KEYS:
+        meaning += " **Must agree.**"
     return f"| `{key}` | {_type(field)} | {_default(field)} | {meaning} |"
 
 

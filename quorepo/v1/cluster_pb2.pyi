@@ -362,6 +362,7 @@ class NodeStatus(_message.Message):
     STOPPED_CALLBACKS_FIELD_NUMBER: _builtins.int
     BEHIND_S_FIELD_NUMBER: _builtins.int
     OF_OTHER_SITE_FIELD_NUMBER: _builtins.int
+    DIFFERING_SETTINGS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     replica_id: _builtins.str
     reachable: _builtins.bool
@@ -445,6 +446,10 @@ class NodeStatus(_message.Message):
     def failing_jobs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the names of the background jobs that keep failing"""
 
+    @_builtins.property
+    def differing_settings(self) -> _containers.RepeatedCompositeFieldContainer[Global___SettingVariant]:
+        """The configuration keys that must agree and do not. Empty if the node did not tell its values."""
+
     def __init__(
         self,
         *,
@@ -481,16 +486,43 @@ class NodeStatus(_message.Message):
         stopped_callbacks: _builtins.int = ...,
         behind_s: _builtins.float | None = ...,
         of_other_site: _builtins.bool = ...,
+        differing_settings: _abc.Iterable[Global___SettingVariant] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "condition", b"condition", "serving", b"serving"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "condition", b"condition", "draining", b"draining", "failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "grpc_address", b"grpc_address", "http_url", b"http_url", "level", b"level", "member", b"member", "metrics_url", b"metrics_url", "missing_bytes", b"missing_bytes", "name", b"name", "of_other_site", b"of_other_site", "other_cluster_id", b"other_cluster_id", "other_cluster_removed_us", b"other_cluster_removed_us", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "reachable", b"reachable", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "serving", b"serving", "ssh_address", b"ssh_address", "stopped_callbacks", b"stopped_callbacks", "stuck_webhooks", b"stuck_webhooks", "users_file_unusable", b"users_file_unusable", "users_file_variant", b"users_file_variant", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "condition", b"condition", "differing_settings", b"differing_settings", "draining", b"draining", "failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "grpc_address", b"grpc_address", "http_url", b"http_url", "level", b"level", "member", b"member", "metrics_url", b"metrics_url", "missing_bytes", b"missing_bytes", "name", b"name", "of_other_site", b"of_other_site", "other_cluster_id", b"other_cluster_id", "other_cluster_removed_us", b"other_cluster_removed_us", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "reachable", b"reachable", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "serving", b"serving", "ssh_address", b"ssh_address", "stopped_callbacks", b"stopped_callbacks", "stuck_webhooks", b"stuck_webhooks", "users_file_unusable", b"users_file_unusable", "users_file_variant", b"users_file_variant", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__behind_s: _TypeAlias = _typing.Literal["behind_s"]  # noqa: Y015
     _WhichOneofArgType__behind_s: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__behind_s) -> _WhichOneofReturnType__behind_s | None: ...
 
 Global___NodeStatus: _TypeAlias = NodeStatus  # noqa: Y015
+
+@_typing.final
+class SettingVariant(_message.Message):
+    """A node's value of a configuration key, without the value itself."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    VARIANT_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """such as git.hidden_refs"""
+    variant: _builtins.int
+    """within one answer, nodes with the same number have the same value"""
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        variant: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "variant", b"variant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SettingVariant: _TypeAlias = SettingVariant  # noqa: Y015
 
 @_typing.final
 class NodeCondition(_message.Message):

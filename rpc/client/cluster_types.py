@@ -43,6 +43,7 @@ __all__ = [
     "ReplicaOfNode",
     "ReplicaStatus",
     "ServingStatus",
+    "SettingVariant",
     "Verification",
 ]
 
@@ -103,6 +104,14 @@ class NodeCondition:
 
 @with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
+class SettingVariant:
+    """A node's value of a configuration key. Nodes with the same `variant` have the same value."""
+
+    key: str
+    variant: int
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class NodeStatus:
     """The status of one node.
 
@@ -149,6 +158,7 @@ class NodeStatus:
     stuck_webhooks: tuple[str, ...] = added(())  # only of the node that answers
     failing_jobs: tuple[str, ...] = added(())  # background jobs that keep failing
     stopped_callbacks: int = added(0)  # only of the node that answers
+    differing_settings: tuple[SettingVariant, ...] = added(())  # keys that must agree, and do not
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

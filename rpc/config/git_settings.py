@@ -84,14 +84,14 @@ class GitSection(BaseModel):
         description="How pushes treat each fsck message id: ignore, warn or error (git's "
         'receive.fsck.<msg-id>). The keys are repository paths, "team/*" for all below a path, or '
         '"*" for all; the most exact path decides. By default badTimezone, missingSpaceBeforeDate '
-        "and zeroPaddedFilemode, which old histories have, are ignored. Set the same on every "
-        "node. A change of the file takes effect within seconds, without a restart.",
+        "and zeroPaddedFilemode, which old histories have, are ignored. A change of the file "
+        "takes effect within seconds, without a restart.",
     )
 
     signing_key_file: AbsolutePath | None = Field(
         None,
         description="Private key (OpenSSH, or armored OpenPGP; no passphrase), mode 0600, that "
-        "signs the server's commits where a rule says so. Give all nodes the same key.",
+        "signs the server's commits where a rule says so.",
     )
 
     signing_email: str = Field(

@@ -103,7 +103,7 @@ class PushSection(Section):
         "",
         pattern=r"^(refs/[A-Za-z0-9_-]+)?$",
         description="With `refs/land`, a push to refs/land/BRANCH puts its commits on top of "
-        "BRANCH, and no such ref is stored (docs/landing.md). Empty: off. The same on all nodes.",
+        "BRANCH, and no such ref is stored (docs/landing.md). Empty: off.",
     )
     waiting_max: int = Field(
         1000,

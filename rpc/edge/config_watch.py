@@ -18,6 +18,7 @@ from pydantic import BaseModel
 from quorepo.rpc.config.changed_files import CHECK_INTERVAL_S, file_stamps
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.node_config import NodeConfig, load_config
+from quorepo.rpc.config.shared_keys import value_digest
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.storage.errors import ConfigError
@@ -34,6 +35,7 @@ class FsckRules:
 
     def __init__(self, git: GitSection) -> None:
         self._git = git
+        self.digest = value_digest(git.fsck)
 
     def policy(self, path: str) -> FsckPolicy:
         """How strictly the new objects of a repository are checked."""
@@ -42,6 +44,7 @@ class FsckRules:
     def take(self, git: GitSection) -> bool:
         """Follows another version of the file. Returns whether the rules changed."""
         before, self._git = self._git, git
+        self.digest = value_digest(git.fsck)
         return before.fsck != git.fsck
 
 

@@ -491,8 +491,8 @@ class Edge:
         self.peers = PeerChannels(config)
         self.members = Members(self.core, self.reads)
         self.node_reports = NodeReports(
-            self.core, self.directory, self.dispatch, self.issuer_keys, self.job_runner,
-            self.owners, self.stale_reads, self.users_file, config.node,
+            self.core, self.directory, self.dispatch, self.fsck, self.issuer_keys, self.job_runner,
+            self.owners, self.stale_reads, self.users_file, config,
         )
         self.own_status = OwnStatus(
             self.core, self.derivation, self.directory, self.fetch_cache, self.imports,

@@ -147,6 +147,11 @@ def test_a_configuration_that_stays_wrong_is_told_and_a_half_written_one_is_not(
     check_alerts(tmp_path, {**node("n1"), series: "0+3x100"}, fires)
 
 
+def test_settings_that_differ_for_longer_than_a_rolling_change_are_told(tmp_path):
+    series = node("n1") | problem("n1", "settings_differ")
+    check_alerts(tmp_path, series, {"QuorepoSettingsDiffer": (15 * MINUTE, None)})
+
+
 def test_a_learner_that_falls_behind_is_told(tmp_path):
     series = node("n1") | problem("n1", "learner_behind")
     check_alerts(tmp_path, series, {"QuorepoLearnerBehind": (MINUTE, None)})

@@ -42,7 +42,7 @@ KINDS = (
     *("next_failure", "node_silent", "node_not_ready", "disk_full", "disk_stalled", "clock_off"),
     *("packs_missing", "replica_behind", "learner_behind", "disconnected", "versions"),
     *("users_files_differ", "users_file_unusable", "file_users_only", "issuer_keys_old"),
-    *("callback_stopped", "webhook_stuck", "mirror_stuck", "job_failing"),
+    *("callback_stopped", "webhook_stuck", "mirror_stuck", "job_failing", "settings_differ"),
     *("backup_behind", "backup_backlog", "backup_gap", "backup_failing", "backup_differs"),
     *("backup_unsound", "backup_unverified"),
     *("tier_failing", "tier_differs", "tier_backlog", "tier_full", "tier_behind"),
@@ -178,6 +178,7 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
         *_of_backup(status),
         *_of_tier(status),
         *_of_mirrors(status),
+        *_of_settings(filter(_member, status.nodes)),
         *_of_users([node for node in status.nodes if node.reachable and _member(node)]),
     ]
     problems = sorted(found, key=lambda problem: _ORDER.index(problem.severity))
@@ -380,6 +381,23 @@ def _of_mirrors(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
             what += f" ({', '.join(paths)}{', …' if count > len(paths) else ''})"
         advice = "quorepo mirror status [PATH]; it lists them all, with their causes"
         yield Problem("mirror_stuck", "warning", what, advice)
+
+
+def _of_settings(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
+    keys: dict[str, dict[int, list[str]]] = {}
+    for node in nodes:
+        for one in node.differing_settings:
+            keys.setdefault(one.key, {}).setdefault(one.variant, []).append(node.name)
+    for key, variants in keys.items():
+        if len(variants) > 1:
+            listed = "; another on ".join(", ".join(names) for names in variants.values())
+            yield Problem(
+                "settings_differ",
+                "warning",
+                f"{key} differs between nodes (one value on {listed})",
+                "during a rolling change, go on with the next node. Otherwise compare the nodes: "
+                "quorepo config show; correct the value, and restart one node at a time",
+            )
 
 
 def _of_users(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:

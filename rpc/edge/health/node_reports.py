@@ -1,4 +1,4 @@
-"""What the nodes report about the users that they let in, and about their background jobs.
+"""What the nodes report about their users, their settings and their background jobs.
 
 Each edge reports to its core, and the cores exchange the reports with their status. The digest of a
 file of users stays among the nodes, because a client could test guessed tokens against it.
@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from quorepo.internal.v1 import core_pb2
-from quorepo.rpc.config.sections import NodeSection
+from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.config.shared_keys import shared_digests
 from quorepo.rpc.edge.access.issuer_keys import IssuerKeys
 from quorepo.rpc.edge.access.owners import Owners
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.background import JobRunner
+from quorepo.rpc.edge.config_watch import FsckRules
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
@@ -29,8 +31,8 @@ _POLL_S = 0.2
 class NodeReports:
     """Shares this node's health report with the others, and adds theirs to the cluster status.
 
-    A report names the node's failing token issuers and background jobs. It also has a digest of
-    the node's users file, which should be equal on all nodes.
+    A report names the node's failing token issuers and background jobs. It also has digests of
+    the node's users file and of the settings that should be equal on all nodes.
     The core (Raft) processes carry the reports between nodes.
     """
 
@@ -39,22 +41,25 @@ class NodeReports:
         core: Core,
         directory: Directory,
         dispatch: Dispatch,
+        fsck: FsckRules,
         issuer_keys: IssuerKeys,
         jobs: JobRunner,
         owners: Owners,
         stale_reads: StaleReads,
         users_file: UsersFile,
-        node: NodeSection,
+        config: NodeConfig,
     ) -> None:
         self._core = core
         self._directory = directory
         self._dispatch = dispatch
+        self._fsck = fsck
         self._issuer_keys = issuer_keys
         self._jobs = jobs
         self._owners = owners
         self._stale_reads = stale_reads
         self._users_file = users_file
-        self._node = node
+        self._node = config.node
+        self._setting_digests = shared_digests(config)
 
     async def report_to_core(self, status: core_pb2.CoreStatus) -> None:
         """Sends this edge's report if the core's status shows another. Raises Unavailable."""
@@ -72,6 +77,7 @@ class NodeReports:
         reports = {view.node: view.access for view in status.views if view.access.users_digest}
         reports[self._node.name] = self._own_report()
         variants = list(dict.fromkeys(reports[name].users_digest for name in sorted(reports)))
+        settings = _differing_settings(reports)
         for node in nodes:
             if node.name == self._node.name and self._dispatch.stuck:
                 node.stuck_webhooks[:] = ["`quorepo webhook list [PATH]` tells their admins which"]
@@ -83,6 +89,9 @@ class NodeReports:
                 node.file_users_only = report.file_users_only
                 node.failing_issuers[:] = report.failing_issuers
                 node.failing_jobs[:] = report.failing_jobs
+                for key, digests in settings.items():
+                    if digest := report.setting_digests.get(key):
+                        node.differing_settings.add(key=key, variant=digests.index(digest) + 1)
 
     def stuck_webhooks(self) -> list[str]:
         """Lists the stuck webhooks. It names paths and owners, so it is only for admins of `/`."""
@@ -113,5 +122,15 @@ class NodeReports:
             file_users_only=directory.is_stale and directory.is_in_use,
             failing_issuers=self._issuer_keys.failing(),
             failing_jobs=self._jobs.failing(),
+            setting_digests={**self._setting_digests, "git.fsck": self._fsck.digest},
             fresh_ms=self._stale_reads.learner_fresh_ms,
         )
+
+
+def _differing_settings(reports: Mapping[str, core_pb2.CoreAccess]) -> dict[str, list[bytes]]:
+    """Returns the digests of each key that has several. An older release may omit a key."""
+    found: dict[str, dict[bytes, None]] = {}
+    for name in sorted(reports):
+        for key, digest in reports[name].setting_digests.items():
+            found.setdefault(key, {})[digest] = None
+    return {key: list(found[key]) for key in sorted(found) if len(found[key]) > 1}

@@ -305,6 +305,18 @@ def test_health_and_removals_go_by_the_file_of_each_node(demo):
     assert git_status(demo, "n2", token) == 401
 
 
+def test_health_names_a_setting_that_differs_and_a_rolling_change_goes_on(demo):
+    try:
+        restart(demo, "n2", QUOREPO_GIT__HIDDEN_REFS='["refs/embargo"]', QUOREPO_LOG__SLOW_S="9")
+        demo.cli("node", "wait", "n2", node="n2")
+        told = wait_for_problems(demo, "n1", "settings_differ")["settings_differ"]
+        assert told == "git.hidden_refs differs between nodes (one value on n1, n3; another on n2)"
+        assert "embargo" not in str(call_at(demo, "n2", "ClusterService/GetStatus"))
+    finally:
+        restart(demo, "n2")
+    wait_for_problems(demo, "n1")
+
+
 def test_a_cut_off_node_goes_by_what_it_knew_and_then_by_its_file(demo):
     user = new_user(demo)
     wait_for_status(demo, "n1", user.token, 200)

@@ -256,6 +256,13 @@ groups:
         annotations:
           summary: "auth.tokens_file differs between the nodes of {{ $labels.job }}: a token may work on some nodes only"
           action: "quorepo cluster health names the nodes; copy the right file to every node"
+      - alert: QuorepoSettingsDiffer
+        expr: max by (job) (quorepo_health_problems{kind="settings_differ"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "a setting that must agree differs between the nodes of {{ $labels.job }}: one node may show or delete what another protects"
+          action: "quorepo cluster health names the key and the nodes; set the same value everywhere, and restart one node at a time"
       - alert: QuorepoCallbackStopped
         expr: max by (job) (quorepo_health_problems{kind="callback_stopped"}) > 0
         labels: {severity: warning}

@@ -1,0 +1,43 @@
+"""The keys that must agree on all nodes, and digests by which the nodes compare their values.
+
+These keys hide, protect or delete data, so a difference makes the result depend on the node that
+serves or leads. The backup and the tier compare their URLs themselves.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import operator
+from pathlib import Path
+
+from quorepo.rpc.config.node_config import NodeConfig
+
+SHARED_KEYS = (
+    *("git.hidden_refs", "git.fsck", "git.signing_key_file", "git.signing_email"),
+    *("git.other_signing_key_files", "push.create_on_push", "push.land_prefix"),
+    *("imports.allow_http", "imports.allow_private"),
+    *("callbacks.allow_http", "callbacks.allow_private"),
+    *("storage.prune", "storage.prune_grace_s", "storage.history_retention_s"),
+    *("storage.sweep", "storage.retired_retention_s", "storage.undelete_retention_s"),
+    "backup.lease_s",
+)
+
+
+def shared_digests(config: NodeConfig) -> dict[str, bytes]:
+    """Returns a digest of each shared key's value. Raises OSError if a key file is unreadable."""
+    return {key: value_digest(operator.attrgetter(key)(config)) for key in SHARED_KEYS}
+
+
+def value_digest(value: object) -> bytes:
+    """Returns a digest that ignores the order of lists and tables, and the paths of files.
+
+    Nodes of different releases compare these digests, so the encoding must stay.
+    """
+    if isinstance(value, Path):
+        encoded = value.read_bytes().strip()
+    elif isinstance(value, tuple):
+        encoded = b"".join(sorted({value_digest(item) for item in value}))
+    else:
+        encoded = json.dumps(value, sort_keys=True).encode()
+    return hashlib.sha256(encoded).digest()[:8]
