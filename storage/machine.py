@@ -8,31 +8,85 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 _ROOT = Path("/")
+# The lines of memory.stat that the kernel cannot reclaim, in version 2 and in version 1.
+_UNRECLAIMABLE = {
+    "": ("anon", "shmem", "sock", "slab_unreclaimable", "kernel_stack", "pagetables"),
+    "memory": ("total_rss", "total_shmem"),
+}
+# Above memory.high the kernel throttles all processes, so Raft would lose its heartbeats.
+_MEMORY_LIMITS = (("", "memory.max"), ("", "memory.high"), ("memory", "memory.limit_in_bytes"))
+_MARGIN_BYTES_MIN = 48 * 1024 * 1024  # for the programs' code and the page cache
+
+# They hear the bytes of a large allocation beforehand, and may block until there is room.
+allocation_hooks: list[Callable[[int], None]] = []
 
 
 def usable_cores(root: Path = _ROOT) -> int:
     """The cores that this process may run on, or its CPU quota, rounded up, if that is less."""
-    quotas = [
-        *_limits(root, "", "cpu.max"),
-        *_limits(root, "cpu", "cpu.cfs_quota_us", "cpu.cfs_period_us"),
-    ]
-    return min([len(os.sched_getaffinity(0)), *(math.ceil(time / of) for time, of in quotas)])
+    return min([len(os.sched_getaffinity(0)), *_cpu_quotas(root)])
 
 
 def usable_memory_bytes(root: Path = _ROOT) -> int:
     """The machine's memory, or the lowest limit of this process's cgroups."""
-    limits = [*_limits(root, "", "memory.max"), *_limits(root, "memory", "memory.limit_in_bytes")]
-    physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    return min([physical, *(limit for (limit,) in limits)])
+    return min([_physical_bytes(), *(limit for *_, limit in _memory_limits(root))])
 
 
-def _limits(root: Path, controller: str, *names: str) -> Iterator[list[int]]:
-    """The numbers in these files, of this process's cgroup and of each above it that has a limit.
-    Version 2 has no `controller`."""
+def is_unlimited_pod(root: Path = _ROOT) -> bool:
+    """Returns whether this is a Kubernetes pod without limits, which sees all of a shared host."""
+    is_pod = "KUBERNETES_SERVICE_HOST" in os.environ
+    return is_pod and not (_cpu_quotas(root) or _memory_limits(root))
+
+
+class MemoryLimits:
+    """The memory limits of this process's cgroups. It is false if there is none."""
+
+    def __init__(self, worker_bytes_max: int, root: Path = _ROOT) -> None:
+        """Leaves out limits below `worker_bytes_max`: whoever sets that counts on swap."""
+        self._limits = [each for each in _memory_limits(root) if each[2] >= worker_bytes_max]
+
+    def __bool__(self) -> bool:
+        return bool(self._limits)
+
+    def free_bytes(self) -> int:
+        """Returns how much more the node may allocate. It is negative within the safety margin."""
+        free = sys.maxsize
+        for controller, folder, limit in self._limits:
+            words = _text(folder / "memory.stat").split()
+            stat = dict(zip(words[::2], words[1::2], strict=True))
+            used = sum(int(stat.get(name, 0)) for name in _UNRECLAIMABLE[controller])
+            free = min(free, limit - max(_MARGIN_BYTES_MIN, limit // 32) - used)
+        return free
+
+
+def _physical_bytes() -> int:
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+
+
+def _cpu_quotas(root: Path) -> list[int]:
+    quotas = [
+        *_limits(root, "", "cpu.max"),
+        *_limits(root, "cpu", "cpu.cfs_quota_us", "cpu.cfs_period_us"),
+    ]
+    return [math.ceil(time / of) for _, (time, of) in quotas]
+
+
+def _memory_limits(root: Path) -> list[tuple[str, Path, int]]:
+    return [
+        (controller, folder, limit)
+        for controller, name in _MEMORY_LIMITS
+        for folder, (limit,) in _limits(root, controller, name)
+        if limit < _physical_bytes()
+    ]
+
+
+def _limits(root: Path, controller: str, *names: str) -> Iterator[tuple[Path, list[int]]]:
+    """Yields the folder and the numbers in these files, for this process's cgroup and each above
+    it that has a limit. Version 2 has no `controller`."""
     for line in _text(root / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         if controller in controllers.split(","):
@@ -41,7 +95,7 @@ def _limits(root: Path, controller: str, *names: str) -> Iterator[list[int]]:
                 folder = root / "sys/fs/cgroup" / controller / group
                 words = [word for name in names for word in _text(folder / name).split()]
                 if len(words) >= len(names) and all(map(str.isdigit, words)):  # not "max" or -1
-                    yield [int(word) for word in words]
+                    yield folder, [int(word) for word in words]
 
 
 def _text(path: Path) -> str:

@@ -15,6 +15,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable
+from pathlib import Path
 
 from quorepo.storage.errors import ConfigError, FatalError, QuorepoError
 from quorepo.storage.garbage import collect_regularly, collect_seldom
@@ -51,6 +52,12 @@ def die_with_parent(parent: int | None = None) -> None:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
     if os.getppid() != expected:
         os._exit(EXIT_OK)
+
+
+def raise_oom_score() -> None:
+    """Makes this process the kernel's first choice when the machine runs out of memory."""
+    with contextlib.suppress(OSError):  # only Linux has it
+        Path("/proc/self/oom_score_adj").write_text("1000")
 
 
 def run_process(name: str, main: Callable[[], int | None]) -> int:

@@ -32,7 +32,7 @@ from quorepo.storage.git.fetch_jobs import forget_visible
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import LogLevel, configure_logging
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, configure_process_cache, process_cache
-from quorepo.storage.process import die_with_parent
+from quorepo.storage.process import die_with_parent, raise_oom_score
 from quorepo.storage.sampler import FOLDER_VARIABLE, offer_samples
 from quorepo.storage.workers.job_frames import framed, read_body, read_frame
 from quorepo.storage.workers.jobs import (
@@ -94,6 +94,8 @@ def _serve(requests: IO[bytes], answers: IO[bytes], limits: StorageLimits) -> in
             _send(answers, Ready())
             continue
         answer = _answer(order, body, limits, answers, slots)
+        if slots and not answer.retire:  # else the exit frees the slot, after the memory
+            slots.release()
         _send(answers, answer)
         if answer.retire:
             break
@@ -141,9 +143,9 @@ def _answer(
         name = job.name
         with slots.watching(name) if slots else contextlib.nullcontext():
             result = encode(job.run(JobContext(repository, limits, progress)))
-        return Finished(Raw(result), retire=_has_grown(limits))
+        return Finished(Raw(result), retire=_has_grown(limits, slots))
     except QuorepoError as error:
-        return _error_frame(error, retire=_has_grown(limits))
+        return _error_frame(error, retire=_has_grown(limits, slots))
     except MemoryError:
         # What filled the memory may still be referenced from somewhere: start afresh.
         return _error_frame(out_of_memory(name), retire=True)
@@ -153,9 +155,12 @@ def _answer(
         return _unexpected(name, error)
 
 
-def _has_grown(limits: StorageLimits) -> bool:
+def _has_grown(limits: StorageLimits, slots: MemorySlots | None) -> bool:
     """Whether this process is too large to wait for another job."""
-    return data_bytes() > min(SMALL_BYTES_MAX, limits.worker_memory_bytes_max // 2)
+    size = data_bytes()
+    if slots and not slots.may_keep(size):
+        return True
+    return size > min(SMALL_BYTES_MAX, limits.worker_memory_bytes_max // 2)
 
 
 def _unexpected(job: str, error: BaseException) -> Failed:
@@ -197,6 +202,7 @@ def _take_over_pipes() -> tuple[IO[bytes], IO[bytes]]:
 
 def _apply_limits(limits: StorageLimits) -> None:
     os.nice(_NICE)
+    raise_oom_score()
     # Not RLIMIT_AS: that would refuse to map a pack of 2 GiB.
     _set_limit(resource.RLIMIT_DATA, limits.worker_memory_bytes_max)
     _set_limit(resource.RLIMIT_CORE, 0)

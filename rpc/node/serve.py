@@ -16,16 +16,22 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO
+from typing import IO, TYPE_CHECKING
 
+from quorepo.rpc.node.memory_guard import guard_memory
 from quorepo.rpc.node.pid_file import AlreadyRunning, pid_file
 from quorepo.rpc.node.requirements import check_machine
 from quorepo.rpc.node.runtime_dir import runtime_directory
 from quorepo.rpc.node.supervisor import Supervisor, archiver_child, node_children
 from quorepo.storage.disk.disk_error import finding, next_step, read_note
 from quorepo.storage.errors import FatalError
+from quorepo.storage.logs import fields
+from quorepo.storage.machine import MemoryLimits, usable_memory_bytes
 from quorepo.storage.process import EXIT_ALREADY_RUNNING, EXIT_OK, run_process
 from quorepo.storage.sampler import FIFO_NAME, FOLDER_VARIABLE, offer_samples
+
+if TYPE_CHECKING:
+    from quorepo.rpc.config.node_config import NodeConfig
 
 log = logging.getLogger(__name__)
 
@@ -117,13 +123,34 @@ def _serve(config_argument: str) -> int:
         tls = None if config.http.tls is None else probe_context(credentials)
         watch = DiskWatch(config.node.data_dir, config.listen.http, tls)
         stack.callback(watch.close)
-        code = asyncio.run(Supervisor(children, watch=watch).run())
+        code = asyncio.run(_supervise(Supervisor(children, watch=watch), config))
     if watch.note is not None:
         unnoted = "" if watch.is_settled else "; the note is not durable, and a start may miss it"
         found = finding(config.node.data_dir, watch.note)
         _say(f"node {name!r} stopped: {found}{unnoted}; {next_step(path)}")
     elif code in _WHY:
         _say(f"node {name!r}: {_WHY[code]}")
+    return code
+
+
+async def _supervise(supervisor: Supervisor, config: NodeConfig) -> int:
+    """Runs the supervisor, and under a memory limit also the guard. Returns the exit code."""
+    count, worker_bytes = config.workers.count, config.limits.worker_memory_bytes_max
+    memory = usable_memory_bytes()
+    sizes = fields(workers=count, worker_memory_bytes_max=worker_bytes, memory_bytes=memory)
+    log.info("node is starting", extra=sizes)
+    if worker_bytes > memory:
+        log.warning(
+            "limits.worker_memory_bytes_max exceeds the node's memory, so a large push can end "
+            "the node; remove the setting unless the node has swap",
+            extra=sizes,
+        )
+    if not (limits := MemoryLimits(worker_bytes)):
+        return await supervisor.run()
+    async with asyncio.TaskGroup() as tasks:
+        guard = tasks.create_task(guard_memory(limits, count))
+        code = await supervisor.run()
+        guard.cancel()
     return code
 
 

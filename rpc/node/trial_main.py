@@ -5,7 +5,6 @@ It exits with 0 when a verdict is recorded. Otherwise its standard output has th
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 import sys
@@ -13,7 +12,7 @@ from pathlib import Path
 
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.logs import fields
-from quorepo.storage.process import run_child
+from quorepo.storage.process import raise_oom_score, run_child
 
 log = logging.getLogger("quorepo.rpc.node.trial_main")
 
@@ -22,8 +21,7 @@ _LOGGED_FINDINGS_MAX = 20
 
 def _run() -> int:
     os.nice(19)  # before the imports, and before the first thread
-    with contextlib.suppress(OSError):  # only Linux has it
-        Path("/proc/self/oom_score_adj").write_text("1000")  # a lack of memory spares the node
+    raise_oom_score()
 
     from quorepo.cluster.backup.archive.upkeep.trial_report import record_report
     from quorepo.cluster.backup.archive.upkeep.trial_restore import Scope, verify

@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 
 from quorepo.storage.disk.layout import ENTRIES_KIND, derived_path
 from quorepo.storage.errors import AbsentPack, DamagedPack
+from quorepo.storage.machine import allocation_hooks
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.entry_table import (
     TABLE_OBJECTS_MIN,
@@ -43,6 +44,7 @@ TYPE_NAMES: Final = {COMMIT: b"commit", TREE: b"tree", BLOB: b"blob", TAG: b"tag
 
 _MAPPED_BYTES_MIN = 16 * 1024
 _INFLATE_STEP = 64 * 1024
+_ANNOUNCED_BYTES_MIN = 2 * 1024 * 1024
 _pack_numbers = itertools.count()
 
 
@@ -106,6 +108,9 @@ def inflate(contents: Contents, start: int, stop: int, size: int) -> tuple[bytes
     Never produces more than `size` + 1 bytes, whatever the stream says. Raises zlib.error when the
     stream is damaged, ends at `stop`, or holds more or less than `size`.
     """
+    if size > _ANNOUNCED_BYTES_MIN:
+        for hook in allocation_hooks:
+            hook(2 * size)  # the pieces, and their concatenation
     inflater = zlib.decompressobj()
     # The first step is as large as zlib makes a stream of that size at worst (deflateBound), so
     # that nearly every entry is inflated in one call and little is copied into `unused_data`.

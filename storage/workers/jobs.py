@@ -213,6 +213,7 @@ def _decode_path(kind: type, value: object) -> Path:
 def out_of_memory(job: str) -> QuorepoError:
     """The error for a job that needed more memory than a worker may have."""
     limit = "limits.worker_memory_bytes_max"
+    needs = f"needs more memory than {limit}, or than this node has free"
     if job == "ingest":
-        return CorruptPack(f"pack needs more memory than {limit}", limit=limit)
-    return LimitExceeded(f"job {job!r} needs more memory than {limit}", limit=limit)
+        return CorruptPack(f"pack {needs}", limit=limit)
+    return LimitExceeded(f"job {job!r} {needs}", limit=limit)

@@ -1,9 +1,10 @@
-"""Divides a node's memory among its workers: a quarter for small jobs, a half for large ones.
+"""Divides a node's memory among its workers: large jobs take turns, and small ones pass them.
 
 Nobody knows beforehand what a job needs. So a worker looks at its own size as it works, and pauses
-above `SMALL_BYTES_MAX` until it has a slot. A slot covers all that one worker may use, so its
-holder never waits again. Slots are file locks: the pools of all the node's processes share them,
-and a killed worker frees its slot.
+until it has a slot when the job grows large: above `SMALL_BYTES_MAX`, or by a quarter of what the
+node's cgroup has free. The holder of a slot never waits again. It may use all that is free, and
+gets a MemoryError beyond that. Slots are file locks: the pools of all the node's processes share
+them, and a killed worker frees its slot.
 """
 
 from __future__ import annotations
@@ -21,27 +22,41 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from quorepo.storage.limits import GIB, MIB, StorageLimits
+from quorepo.storage.limits import MIB, StorageLimits
 from quorepo.storage.logs import fields
-from quorepo.storage.machine import usable_cores, usable_memory_bytes
+from quorepo.storage.machine import (
+    MemoryLimits,
+    allocation_hooks,
+    is_unlimited_pod,
+    usable_cores,
+    usable_memory_bytes,
+)
 
 logger = logging.getLogger(__name__)
 
 SMALL_BYTES_MAX: Final = 512 * MIB
 _WORKERS_MAX: Final = 32  # one edge keeps no more of them busy
-_LOOK_S: Final = 0.05
+_LOOK_S: Final = 0.02
+_GROWTH_BYTES_FREE: Final = 16 * MIB  # a job that grows less never waits for the cgroup's memory
+_IDLE_BYTES_FREE: Final = 48 * MIB  # an idle worker may always keep that much
+_NODE_BYTES: Final = 192 * MIB  # of an idle supervisor, core and edge
+_GUARD_GAP_BYTES: Final = 8 * MIB  # so a job fails by itself before the supervisor kills it
 _FILE_NAME: Final = "memory-slots"
 _WAITERS: Final = range(2**30, 2**30 + 128)  # each waiting job locks one of these bytes
 
 
 def default_worker_count() -> int:
     """One worker for each core, as far as the share of small jobs holds them; at least two."""
+    if is_unlimited_pod():
+        return 2
     return max(2, min(usable_cores(), usable_memory_bytes() // 4 // SMALL_BYTES_MAX, _WORKERS_MAX))
 
 
 def default_worker_bytes() -> int:
-    """The limit of one worker: as much as the share of large jobs holds, but at least 2 GiB."""
-    return max(2 * GIB, min(usable_memory_bytes() // 2, StorageLimits.worker_memory_bytes_max))
+    """Returns the limit of one worker: what the node's other processes leave, up to 4 GiB."""
+    memory = usable_memory_bytes()
+    left = memory - max(_NODE_BYTES, memory // 8)
+    return max(128 * MIB, min(left, StorageLimits.worker_memory_bytes_max))
 
 
 def data_bytes() -> int:
@@ -85,29 +100,63 @@ class MemorySlots:
         self._path = folder / _FILE_NAME
         self._file = -1  # open during a large job
         self._count = max(1, usable_memory_bytes() // 2 // worker_bytes_max)
-        self._job: str | None = None  # that runs without a slot
+        self._limits = MemoryLimits(worker_bytes_max)
+        self._rlimit = resource.getrlimit(resource.RLIMIT_DATA)
+        self._job: str | None = None  # None also during a look, which the timer must not reenter
+        self._began_bytes = 0
+        self._is_large = False
+        allocation_hooks.append(self._look)
         # A timer of CPU time lets idle workers sleep. `CpuBudget` has the other one.
-        signal.signal(signal.SIGVTALRM, self._look)
+        signal.signal(signal.SIGVTALRM, lambda *_: self._look())
         signal.siginterrupt(signal.SIGVTALRM, False)
         signal.setitimer(signal.ITIMER_VIRTUAL, _LOOK_S, _LOOK_S)
         atexit.register(signal.setitimer, signal.ITIMER_VIRTUAL, 0)  # the exit removes the handler
 
     @contextlib.contextmanager
     def watching(self, job: str) -> Iterator[None]:
-        """Returns a block that pauses for a slot when it grows large, and frees it at its end."""
-        self._job = job
+        """Returns a block that pauses for a slot when it grows large. `release` frees the slot."""
+        self._began_bytes, self._job = data_bytes() if self._limits else 0, job
         try:
             yield
         finally:
             self._job = None
-            if self._file >= 0:
-                os.close(self._file)
-                self._file = -1
+            if self._is_large:
+                resource.setrlimit(resource.RLIMIT_DATA, self._rlimit)
 
-    def _look(self, *_: object) -> None:
-        if self._job is None or data_bytes() <= SMALL_BYTES_MAX:
-            return
+    def release(self) -> None:
+        """Frees the slot, if the last job took one."""
+        self._is_large = False
+        if self._file >= 0:
+            os.close(self._file)
+            self._file = -1
+
+    def may_keep(self, size: int) -> bool:
+        """Returns whether the node can afford an idle worker of `size` bytes."""
+        return size <= _IDLE_BYTES_FREE or size <= self._limits.free_bytes() // 4
+
+    def _look(self, coming_bytes: int = 0) -> None:
         job, self._job = self._job, None
+        if job is None:
+            return
+        try:
+            size = data_bytes()
+            if not self._is_large and self._needs_slot(size + coming_bytes):
+                self._is_large = True
+                self._wait_for_slot(job)
+            if self._is_large and self._limits:
+                soft, hard = self._rlimit
+                allowed = size + max(MIB, self._limits.free_bytes() - _GUARD_GAP_BYTES)
+                resource.setrlimit(resource.RLIMIT_DATA, (min(soft, allowed), hard))
+        finally:
+            self._job = job
+
+    def _needs_slot(self, size: int) -> bool:
+        growth = size - self._began_bytes
+        return size > SMALL_BYTES_MAX or (
+            growth > _GROWTH_BYTES_FREE and growth > self._limits.free_bytes() // 4
+        )
+
+    def _wait_for_slot(self, job: str) -> None:
         try:
             self._file = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
         except OSError as error:  # the job's code would take it for an error of its own files

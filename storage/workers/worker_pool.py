@@ -20,6 +20,7 @@ import dataclasses
 import logging
 import os
 import shutil
+import signal
 import sys
 import time
 from collections import Counter, deque
@@ -220,7 +221,7 @@ class _Worker:
     def died_of_memory(self) -> bool:
         """Whether its memory limit ended the process: Python said so, or native code did.
 
-        Not SIGKILL: the kernel's OOM killer speaks of the memory of the machine, not of this job.
+        Not SIGKILL: that tells of the memory of the whole node, not of this job.
         """
         if self.process.returncode == EXIT_OUT_OF_MEMORY:
             return True
@@ -466,7 +467,13 @@ class WorkerPool:
             return _closed()
         if worker.died_of_memory():
             return out_of_memory(job)
-        return Unavailable(f"the worker process of job {job!r} died ({worker.process.returncode})")
+        died = f"the worker process of job {job!r} died ({worker.process.returncode})"
+        if worker.process.returncode == -signal.SIGKILL:
+            return Unavailable(
+                f"{died}, probably because this node ran out of memory",
+                next_step="try again later; if it happens again, the node needs more memory",
+            )
+        return Unavailable(died)
 
     async def _acquire(self, affinity: str, trial: _Trial | None = None) -> _Worker:
         """An idle worker, if possible the one that did the last job for the same repository. With

@@ -52,6 +52,7 @@ persistence:
 # Argo CD does not delete the claims with the application. Only for a new install; it cannot change later.
 keepClaims: false
 
+# A node sizes its workers by `limits`. Without any, it has two; config.workers.count changes that.
 resources:
   requests:
     cpu: 500m

@@ -4,7 +4,12 @@ import os
 
 import pytest
 
-from quorepo.storage.machine import usable_cores, usable_memory_bytes
+from quorepo.storage.machine import (
+    MemoryLimits,
+    is_unlimited_pod,
+    usable_cores,
+    usable_memory_bytes,
+)
 
 V1 = "4:memory:/docker/abc\n2:cpu,cpuacct:/docker/abc\n0::/\n"
 
@@ -19,6 +24,7 @@ V1 = "4:memory:/docker/abc\n2:cpu,cpuacct:/docker/abc\n0::/\n"
         (V1, {"cpu/cpu.cfs_quota_us": "-1", "cpu/cpu.cfs_period_us": "100"}, 64, None),
         (V1, {"memory/memory.limit_in_bytes": "6000"}, 64, 6000),
         (V1, {"memory/docker/abc/memory.limit_in_bytes": "9223372036854771712"}, 64, None),
+        ("0::/\n", {"memory.high": "4000", "memory.max": "5000"}, 64, 4000),
         ("", {}, 64, None),
     ],
 )
@@ -30,3 +36,21 @@ def test_the_lowest_limit_counts(tmp_path, monkeypatch, membership, files, cores
         (tmp_path / name).write_text(text)
     physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     assert (usable_cores(tmp_path), usable_memory_bytes(tmp_path)) == (cores, memory or physical)
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "kubernetes")
+    assert is_unlimited_pod(tmp_path) == ((cores, memory) == (64, None))
+
+
+@pytest.mark.parametrize(
+    ("membership", "limit", "stat"),
+    [
+        ("0::/", "memory.max", "anon 700\nfile 9000\nshmem 300\n"),
+        (V1, "memory/memory.limit_in_bytes", "shmem 1\ntotal_rss 700\ntotal_shmem 300\n"),
+    ],
+)
+def test_the_page_cache_counts_as_free(tmp_path, membership, limit, stat):
+    own, limit = tmp_path / "proc/self/cgroup", tmp_path / "sys/fs/cgroup" / limit
+    for path, text in {own: membership, limit: 2**29, limit.with_name("memory.stat"): stat}.items():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(str(text))
+    assert MemoryLimits(2**28, tmp_path).free_bytes() == (512 - 48) * 2**20 - 1000
+    assert not MemoryLimits(2**30, tmp_path)  # an explicit setting wins

@@ -22,11 +22,14 @@ from quorepo.storage.workers.worker_pool import WorkerPool
 
 @pytest.mark.parametrize(
     ("cores", "gib", "count", "worker_gib"),
-    [(1, 1, 2, 2), (64, 6, 3, 3), (8, 64, 8, 4), (128, 512, 32, 4)],
+    [(1, 1, 2, 13 / 16), (4, 4, 2, 3.5), (64, 6, 3, 4), (8, 64, 8, 4), (128, 512, 32, 4)],
 )
 def test_the_defaults_follow_the_machine(monkeypatch, cores, gib, count, worker_gib):
     monkeypatch.setattr(memory, "usable_cores", lambda: cores)
     monkeypatch.setattr(memory, "usable_memory_bytes", lambda: gib * GIB)
+    monkeypatch.setattr(memory, "is_unlimited_pod", lambda: True)
+    assert (WorkersSection().count, WorkersSection(count=9).count) == (2, 9)
+    monkeypatch.setattr(memory, "is_unlimited_pod", lambda: False)
     assert WorkersSection().count == count
     assert LimitsSection().worker_memory_bytes_max == worker_gib * GIB
 
@@ -69,7 +72,9 @@ async def test_a_large_job_waits_for_a_slot_and_a_small_one_does_not(tmp_path, m
         assert not large.done()
         lock_slot(fcntl.F_UNLCK)
         assert (await large).pack.object_count == 90
-        fcntl.lockf(slots, fcntl.LOCK_EX | fcntl.LOCK_NB)  # the job gave all its locks back
+        await asyncio.to_thread(
+            fcntl.lockf, slots, fcntl.LOCK_EX
+        )  # the job gives all its locks back
 
 
 def test_a_worker_without_proc_warns_once(caplog):
@@ -95,3 +100,32 @@ with slots.watching("large"):
 
 def test_the_cpu_budget_of_a_page_does_not_end_the_watch(tmp_path):
     subprocess.run([sys.executable, "-c", AFTER_A_PAGE, tmp_path], check=True)
+
+
+UNDER_A_LIMIT = """
+import pathlib, resource, sys, zlib
+from quorepo.storage.packs.packfile import inflate
+from quorepo.storage.workers import memory
+class Limits:
+    def __init__(self, _): self.limit = memory.data_bytes() + (100 << 20)
+    def free_bytes(self): return self.limit - memory.data_bytes()
+resource.setrlimit(resource.RLIMIT_DATA, (2**30, 2**30))
+memory.MemoryLimits, folder = Limits, pathlib.Path(sys.argv[1])
+slots = memory.MemorySlots(folder, 2**30)
+for size in (4 << 20, 70 << 20, 30 << 20):
+    stream = zlib.compress(bytes(size), 1)
+    try:
+        with slots.watching("job"):
+            inflate(stream, 0, len(stream), size)
+        print("large" if any(folder.iterdir()) else "small")
+    except MemoryError:
+        print("refused")
+    slots.release()
+    (folder / "memory-slots").unlink(missing_ok=True)
+    assert resource.getrlimit(resource.RLIMIT_DATA)[0] == 2**30
+"""
+
+
+def test_a_large_job_gets_what_the_cgroup_has_free_and_no_more(tmp_path):
+    said = subprocess.check_output([sys.executable, "-c", UNDER_A_LIMIT, tmp_path], text=True)
+    assert said.split() == ["small", "refused", "large"]
