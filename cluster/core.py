@@ -74,7 +74,7 @@ from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve, keep_spare
 from quorepo.storage.errors import FatalError, Unavailable
 from quorepo.storage.logs import fields
-from quorepo.storage.process import report_io_error
+from quorepo.storage.process import report_io_error, report_listening
 
 log = logging.getLogger(__name__)
 
@@ -214,6 +214,7 @@ class _Core:
             peers = PeerServer(credentials=settings.credentials, node=self)
             await peers.start(settings.peer_listen)
             stack.push_async_callback(peers.stop, _STOP_GRACE_S)
+            report_listening()
             if (wrong := self._view.wrong_disk) is not None:
                 self._metrics.wrong_disk.set(1)
                 log.critical("wrong disk", extra=fields(why=wrong.text(settings.node)))

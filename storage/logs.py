@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextvars
 import json
 import logging
+import os
 import re
 import sys
 import time
@@ -27,6 +28,7 @@ _PLAIN = re.compile(r"[\w.:/@+-]+")
 _PASSED_ON = re.compile(r"time=\S+ level=(debug|info|warning|error|critical) ")
 _OURS = "quorepo"
 _LEVEL_NAMES = {n: logging.getLevelName(n).lower() for n in range(0, 60, 10)}
+_PRIORITIES = {10: "<7>", 20: "<6>", 30: "<4>", 40: "<3>", 50: "<2>"}  # by level; sd-daemon(3)
 
 
 def fields(**values: object) -> dict[str, dict[str, object]]:
@@ -70,12 +72,36 @@ def current_work() -> Work | None:
     return _work.get()
 
 
+def _priorities() -> dict[int, str]:
+    """Returns the prefix of each level's lines, if standard error is systemd's journal.
+
+    Children inherit the variable, so only its device and inode prove that (systemd.exec(5)).
+    """
+    if stream := os.environ.get("JOURNAL_STREAM"):
+        status = os.fstat(2)
+        if stream == f"{status.st_dev}:{status.st_ino}":
+            return _PRIORITIES
+    return {}
+
+
+def print_error(text: str) -> None:
+    """Prints plain text to standard error. The journal files each of its lines as an error."""
+    prefix = _priorities().get(logging.ERROR, "")
+    sys.stderr.write("".join(f"{prefix}{line}\n" for line in text.splitlines()))
+    sys.stderr.flush()
+
+
 class _Handler(logging.StreamHandler[TextIO]):
     """A log handler that writes each line in one call, so that no other process can split it."""
 
+    def __init__(self, stream: TextIO) -> None:
+        super().__init__(stream)
+        self._priorities = _priorities()
+
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            self.stream.write(f"{self.format(record)}\n")
+            prefix = self._priorities.get(record.levelno, "")
+            self.stream.write(f"{prefix}{self.format(record)}\n")
             self.stream.flush()
         except Exception:  # a log line must not make its caller fail  # noqa: BLE001
             self.handleError(record)

@@ -14,22 +14,26 @@ import resource
 import signal
 import sys
 import threading
+import traceback
 from collections.abc import Callable
 from pathlib import Path
 
-from quorepo.storage.errors import ConfigError, FatalError, QuorepoError
+from quorepo.storage.errors import NO_ROOM, ConfigError, FatalError, QuorepoError
 from quorepo.storage.garbage import collect_regularly, collect_seldom
+from quorepo.storage.logs import print_error
 from quorepo.storage.sampler import offer_samples
 
 EXIT_OK = 0
+EXIT_UNAVAILABLE = 69  # sysexits.h EX_UNAVAILABLE: the machine lacks an address, for now
 EXIT_ALREADY_RUNNING = 75  # sysexits.h EX_TEMPFAIL: the same node runs already
 
 PARENT_VARIABLE = "QUOREPO_PARENT_PID"
 REPORTS_VARIABLE = "QUOREPO_REPORTS_FD"  # a pipe to the supervisor
+LISTENING_VARIABLE = "QUOREPO_LISTENING_FD"  # another one, for `report_listening`
 DAMAGE = "damage"  # the cause of an I/O error that no call reported: the disk gave wrong data
 _REPORT_CHARACTERS = 330  # as JSON, at most 12 bytes each: a pipe takes 4096 bytes in one piece
 _PR_SET_PDEATHSIG = 1
-_CANNOT_LISTEN = frozenset({errno.EADDRINUSE, errno.EADDRNOTAVAIL})
+_ALLOW_WRITES = "check the mount; under systemd, add the folder to ReadWritePaths= of the unit"
 
 _reports: list[tuple[str, int]] = []  # this process's name and its pipe, if it has one
 
@@ -38,14 +42,15 @@ def die_with_parent(parent: int | None = None) -> None:
     """Makes the kernel kill this process, with SIGKILL, the moment its parent is gone.
 
     Called first thing in a child, on its main thread. The parent's process id comes in `parent`
-    or in `PARENT_VARIABLE`, so that a parent that died before the call is noticed too. SIGINT is
-    ignored from here on: a Ctrl-C reaches the whole process group, and the parent alone decides in
-    which order its children stop. Without prctl (not Linux) only the check is done.
+    or in `PARENT_VARIABLE`, so that a parent that died before the call is noticed too. SIGINT and
+    SIGHUP are ignored from here on: they reach the whole process group, and the parent alone
+    decides when its children stop. Without prctl (not Linux) only the check is done.
 
     The kernel sends the signal when the *thread* that started this process ends: start children
     from a thread that lives as long as the process.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
     expected = parent or int(os.environ.pop(PARENT_VARIABLE, "0")) or os.getppid()
     prctl = getattr(ctypes.CDLL(None, use_errno=True), "prctl", None)
     if prctl is not None and prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0) != 0:
@@ -64,28 +69,34 @@ def run_process(name: str, main: Callable[[], int | None]) -> int:
     """Runs `main` and turns what ends it into an exit code and a last line on standard error.
 
     Returns:
-        What `main` returned (None is 0), 78 for a wrong configuration or an address that cannot be
-        listened on (a restart would meet it again), the code of a `FatalError`, 74 for a disk that
-        fails.
+        What `main` returned (None is 0), 78 for a wrong configuration or an address in use, the
+        code of a `FatalError`, 73 for a full disk, 74 for a disk that fails or a forbidden file.
         Anything else propagates: Python prints the traceback and exits with 1.
     """
     try:
         return main() or EXIT_OK
     except ConfigError as error:
-        _say(f"{name}: {error}")
+        print_error(f"{name}: {error}")
         return FatalError.EXIT_CONFIG
     except OSError as error:
         if FatalError.exit_code_of(error) == FatalError.EXIT_IO_ERROR:
             report_io_error(error)
-            _say(f"{name}: {error}; check the disk")
+            cure = _ALLOW_WRITES if error.errno == errno.EROFS else "check the disk"
+            print_error(f"{name}: {error}; {cure}")
             return FatalError.EXIT_IO_ERROR
-        if error.errno not in _CANNOT_LISTEN:
+        if isinstance(error, PermissionError) and error.filename:
+            print_error(f"{name}: {error}; give the node's user access to it")
+            return FatalError.EXIT_IO_ERROR
+        if error.errno in NO_ROOM:
+            print_error(f"{name}: {error}; free space or enlarge the disk")
+            return FatalError.EXIT_NO_ROOM
+        if error.errno != errno.EADDRINUSE:
             raise
-        _say(f"{name}: {error}; stop what listens there or choose another address")
+        print_error(f"{name}: {error}; stop what listens there or choose another address")
         return FatalError.EXIT_CONFIG
     except FatalError as error:
         report_io_error(error)
-        _say(f"{name}: {error}")
+        print_error(f"{name}: {error}")
         return error.exit_code
 
 
@@ -93,6 +104,7 @@ def run_child(name: str, main: Callable[[], int | None]) -> int:
     """`run_process` for a process that the supervisor starts; it may open as many files as the
     system lets it, whatever the shell's soft limit is."""
     die_with_parent()
+    sys.excepthook = print_traceback
     if pipe := os.environ.pop(REPORTS_VARIABLE, ""):
         os.set_inheritable(int(pipe), False)
         _reports.append((name.removeprefix("quorepo "), int(pipe)))
@@ -105,6 +117,18 @@ def run_child(name: str, main: Callable[[], int | None]) -> int:
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     return run_process(name, main)
+
+
+def print_traceback(_kind: object, error: BaseException, _traceback: object) -> None:
+    """Prints an uncaught exception with the journal's priority. It fits `sys.excepthook`."""
+    print_error("".join(traceback.format_exception(error)))
+
+
+def report_listening() -> None:
+    """Tells the supervisor, if there is one, that this process has bound its ports."""
+    if pipe := os.environ.pop(LISTENING_VARIABLE, ""):
+        os.write(int(pipe), b"1")
+        os.close(int(pipe))
 
 
 def report_io_error(error: BaseException) -> None:
@@ -130,7 +154,3 @@ def cause_of(error: BaseException) -> str:
     if name := getattr(error, "sqlite_errorname", ""):
         return name
     return DAMAGE if error.__cause__ is None else cause_of(error.__cause__)
-
-
-def _say(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)  # noqa: T201

@@ -15,8 +15,11 @@ def command(config: str) -> None:
     """Runs one node until it is told to stop (SIGTERM or Ctrl-C).
 
     \b
-    Exit codes: 0 stopped as asked, 74 I/O error of the disk, 75 the node runs already,
-    78 wrong configuration or an incompatible data directory.
+    Exit codes: 0 stopped as asked, 69 the machine lacks a listener's address, 70 a process cannot
+    start, 74 I/O error of the disk, 75 the node runs already, 78 wrong configuration or an
+    incompatible data directory.
+
+    SIGHUP makes the node reread its files. On a terminal, it stops the node.
 
     After an error of its disk the node does not start until `quorepo node clear-disk-error`.
 

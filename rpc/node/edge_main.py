@@ -18,10 +18,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from quorepo.storage.errors import FatalError
-from quorepo.storage.process import report_io_error, run_child
+from quorepo.storage.process import report_io_error, report_listening, run_child
 
 if TYPE_CHECKING:
     from quorepo.cluster.state.changes import Changes
+    from quorepo.rpc.edge.access.tls import ListenerCertificate
+    from quorepo.rpc.edge.config_watch import ConfigWatch
 
 
 log = logging.getLogger(__name__)
@@ -74,6 +76,8 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
         config_watch = ConfigWatch(edge.fsck, edge.metrics, config, config_path)
         jobs = [*(each.job() for each in tls.values()), config_watch.job(), *edge.jobs()]
         await stack.enter_async_context(edge.job_runner.running(jobs))
+        loop.add_signal_handler(signal.SIGHUP, _reload, config_watch, *tls.values())
+        report_listening()
         freeze_imports()
         log.info(
             "edge is serving",
@@ -89,6 +93,13 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
     if failures:
         raise failures[0]
     return 0
+
+
+def _reload(*watches: ConfigWatch | ListenerCertificate) -> None:
+    """Rereads changed files now. The users file needs no help: it is read within a second."""
+    for watch in watches:
+        watch.refresh()
+    log.info("checked the configuration file and the certificates for changes")
 
 
 def _run() -> int:

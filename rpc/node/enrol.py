@@ -20,7 +20,8 @@ from quorepo.cluster.members.enrolment import (
     renewal_is_due,
 )
 from quorepo.rpc.config.node_config import NodeConfig
-from quorepo.storage.errors import ConfigError
+from quorepo.rpc.node.systemd import notify
+from quorepo.storage.errors import ConfigError, FatalError
 from quorepo.storage.logs import fields
 from quorepo.storage.process import PARENT_VARIABLE
 
@@ -70,13 +71,15 @@ def enrol(config: NodeConfig, path: Path) -> None:
 
 def _join(path: Path) -> None:
     """Joins in a separate process, because a process that has used gRPC must not start others."""
+    notify("READY=1", "STATUS=waiting for a member to admit this node")  # maybe for ever
     code = subprocess.run(
         [sys.executable, "-P", "-m", "quorepo.rpc.node.join_main", "--config", str(path)],
         stdin=subprocess.DEVNULL,
         env={**os.environ, PARENT_VARIABLE: str(os.getpid())},
         check=False,
     ).returncode
-    if code:
-        raise ConfigError(
-            "this node did not join a cluster; the line above says why; nothing was started"
-        )
+    failed = "this node did not join a cluster; the line above says why; nothing was started"
+    if code == FatalError.EXIT_CONFIG:
+        raise ConfigError(failed)
+    if code:  # such as a kill or a full disk, so another start may succeed
+        raise FatalError(failed)

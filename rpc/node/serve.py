@@ -25,9 +25,9 @@ from quorepo.rpc.node.runtime_dir import runtime_directory
 from quorepo.rpc.node.supervisor import Supervisor, archiver_child, node_children
 from quorepo.storage.disk.disk_error import finding, next_step, read_note
 from quorepo.storage.errors import FatalError
-from quorepo.storage.logs import fields
+from quorepo.storage.logs import fields, print_error
 from quorepo.storage.machine import MemoryLimits, usable_memory_bytes
-from quorepo.storage.process import EXIT_ALREADY_RUNNING, EXIT_OK, run_process
+from quorepo.storage.process import EXIT_ALREADY_RUNNING, EXIT_OK, print_traceback, run_process
 from quorepo.storage.sampler import FIFO_NAME, FOLDER_VARIABLE, offer_samples
 
 if TYPE_CHECKING:
@@ -36,9 +36,14 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _WHY = {
+    FatalError.EXIT_BUG: (
+        "stopped because one of its processes failed at every start; the lines above say why: "
+        "remove that cause, or run `quorepo doctor`"
+    ),
     FatalError.EXIT_IO_ERROR: (
         "stopped because a file could not be used; no disk error was noted; the lines above say "
-        "what failed: check permissions, limits and mounts, then start the node again"
+        "what failed: check permissions, limits and mounts (under systemd, ReadWritePaths=), "
+        "then start the node again"
     ),
     FatalError.EXIT_CONFIG: (
         "stopped because the configuration is wrong or the data directory is incompatible; the "
@@ -51,15 +56,19 @@ def serve(config_argument: str) -> int:
     """Runs the node configured by `config_argument` until it is told to stop.
 
     Returns:
-        0 stopped as asked, 75 runs already, 74 I/O error of the disk, 78 wrong configuration.
+        0 stopped as asked, 69 an address is missing, 70 a process cannot start, 74 I/O error of the
+        disk, 75 runs already, 78 wrong configuration.
     """
-    with _ending_on_sigterm():
-        return run_process("quorepo serve", lambda: _serve(config_argument))
+    is_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+    stops_on_hangup = any(map(os.isatty, (0, 1, 2))) and not is_nohup
+    sys.excepthook = print_traceback
+    with _early_signals(stops_on_hangup):
+        return run_process("quorepo serve", lambda: _serve(config_argument, stops_on_hangup))
 
 
 @contextlib.contextmanager
-def _ending_on_sigterm() -> Iterator[None]:
-    """Ends the process, and what it waits for, until the supervisor listens to signals itself.
+def _early_signals(stops_on_hangup: bool) -> Iterator[None]:
+    """Handles SIGTERM and SIGHUP until the supervisor does so itself.
 
     The kernel keeps a signal from process 1 of a container that has no handler for it, so a node
     that waited to join had to be killed.
@@ -69,19 +78,22 @@ def _ending_on_sigterm() -> Iterator[None]:
         raise SystemExit(EXIT_OK)  # subprocess.run kills its child then
 
     before = signal.signal(signal.SIGTERM, end)
+    hangup_before = signal.signal(signal.SIGHUP, end if stops_on_hangup else signal.SIG_IGN)
     try:
         yield
     finally:
         signal.signal(signal.SIGTERM, before)
+        signal.signal(signal.SIGHUP, hangup_before)
 
 
-def _serve(config_argument: str) -> int:
+def _serve(config_argument: str, stops_on_hangup: bool) -> int:
     from quorepo.rpc.config.node_config import load_config, load_peer_credentials
     from quorepo.rpc.config.sections import start_logging
     from quorepo.rpc.edge.access.users_file import load_tokens
     from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
     from quorepo.rpc.node.disk_watch import DiskWatch
     from quorepo.rpc.node.enrol import enrol
+    from quorepo.rpc.node.listeners import check_listeners
     from quorepo.rpc.node.out_of_service import probe_context
 
     path = Path(config_argument).absolute()
@@ -99,6 +111,7 @@ def _serve(config_argument: str) -> int:
 
         if ServerKeys(config.git).expires_s <= time.time():
             log.warning(f"the key in git.signing_key_file has expired; {RENEW_KEY}")
+    check_listeners(config.listen)
     enrol(config, path)
     credentials = load_peer_credentials(config)
     load_tokens(config.auth.tokens_file)
@@ -123,7 +136,10 @@ def _serve(config_argument: str) -> int:
         tls = None if config.http.tls is None else probe_context(credentials)
         watch = DiskWatch(config.node.data_dir, config.listen.http, tls)
         stack.callback(watch.close)
-        code = asyncio.run(_supervise(Supervisor(children, watch=watch), config))
+        supervisor = Supervisor(children, watch=watch, stops_on_hangup=stops_on_hangup)
+        code = asyncio.run(_supervise(supervisor, config))
+    if code == FatalError.EXIT_CONFIG:
+        check_listeners(config.listen)  # a restarted child may have missed an address that returns
     if watch.note is not None:
         unnoted = "" if watch.is_settled else "; the note is not durable, and a start may miss it"
         found = finding(config.node.data_dir, watch.note)
@@ -179,4 +195,4 @@ def _shared_file() -> IO[bytes]:
 
 
 def _say(text: str) -> None:
-    print(f"quorepo serve: {text}", file=sys.stderr, flush=True)  # noqa: T201
+    print_error(f"quorepo serve: {text}")

@@ -22,19 +22,22 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol
 
+from quorepo.rpc.node.systemd import notify
 from quorepo.storage.errors import FatalError
 from quorepo.storage.logs import fields
-from quorepo.storage.process import EXIT_OK, PARENT_VARIABLE, REPORTS_VARIABLE
+from quorepo.storage.process import EXIT_OK, LISTENING_VARIABLE, PARENT_VARIABLE, REPORTS_VARIABLE
 
 log = logging.getLogger(__name__)
 
 _NEVER_RESTARTED = frozenset({FatalError.EXIT_IO_ERROR, FatalError.EXIT_CONFIG})
+# These ends do not show that a start cannot succeed. On a full disk the edge still serves.
+_NO_FAILED_START = frozenset({EXIT_OK, FatalError.EXIT_NO_ROOM, -signal.SIGKILL, -signal.SIGTERM})
 _REAP_AGAIN_S = 0.1
 # glibc gives threads up to eight heaps for each core, and each heap keeps the room of the largest
 # buffers that it ever had. With a tier, a node grew by half a GiB in half an hour on two cores.
 _FEW_ARENAS = {"MALLOC_ARENA_MAX": "2"}
 _REAP_WAIT_S = 0.2  # for a killed process, which a hung network file system can hold for ever
-_STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+_STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -58,6 +61,7 @@ class RestartPolicy:
         10.0  # a process that ran this long starts again with the smallest wait
     )
     stop_timeout_s: float = 15.0  # for one process to end after SIGTERM, then SIGKILL
+    failed_starts_max: int = 5  # of a process that was never healthy; then the node ends
 
     def next_backoff_s(self, previous_s: float, ran_s: float) -> float:
         """The wait before the next start, after one that ran for `ran_s`; 0 previously means
@@ -117,7 +121,11 @@ class Supervisor:
         children: Sequence[ChildSpec],
         policy: RestartPolicy | None = None,
         watch: ErrorWatch | None = None,
+        stops_on_hangup: bool = False,
     ) -> None:
+        """Unless `stops_on_hangup`, SIGHUP makes the children reload their files."""
+        self._stops_on_hangup = stops_on_hangup
+        self._listening_since: dict[str, float] = {}  # by child, in the loop's time
         self._children = tuple(children)
         self._policy = policy or RestartPolicy()
         self._processes: dict[str, asyncio.subprocess.Process] = {}
@@ -137,6 +145,7 @@ class Supervisor:
         loop = asyncio.get_running_loop()
         for number in _STOP_SIGNALS:
             loop.add_signal_handler(number, self.stop)
+        loop.add_signal_handler(signal.SIGHUP, self._hang_up)
         if os.getpid() == 1:
             loop.add_signal_handler(signal.SIGCHLD, self._reap_orphans)
             self._reap_orphans()
@@ -147,6 +156,7 @@ class Supervisor:
             stopping = asyncio.create_task(self._stopping.wait())
             await asyncio.wait((stopping, *keepers.values()), return_when=asyncio.FIRST_COMPLETED)
             self._stopping.set()
+            notify("STOPPING=1", "STATUS=")
             for spec in reversed(self._children):
                 await self._end(spec)
                 if not spec.expendable:
@@ -156,7 +166,7 @@ class Supervisor:
                 await self._settling
         finally:
             self._kill_all()
-            for number in _STOP_SIGNALS:
+            for number in (*_STOP_SIGNALS, signal.SIGHUP):
                 loop.remove_signal_handler(number)
         return self._exit_code
 
@@ -166,6 +176,17 @@ class Supervisor:
             self._kill_now.set()
         self._stopping.set()
         self._stop_requested.set()
+
+    def _hang_up(self) -> None:
+        if self._stops_on_hangup:
+            log.info("got SIGHUP on a terminal, stopping")
+            if not self._stop_requested.is_set():  # the shell and the kernel each send one
+                self.stop()
+            return
+        log.info("got SIGHUP, reloading")
+        for name in self._listening_since:  # the signal would kill a child that is still starting
+            with contextlib.suppress(ProcessLookupError):
+                self._processes[name].send_signal(signal.SIGHUP)
 
     def _give_up(self, watch: ErrorWatch) -> None:
         """Kills all processes after an I/O error, even during a stop, so that none writes more."""
@@ -178,25 +199,25 @@ class Supervisor:
 
     async def _keep(self, spec: ChildSpec) -> None:
         loop = asyncio.get_running_loop()
-        backoff_s = 0.0
+        backoff_s, failed_starts, was_healthy = 0.0, 0, False
         while not self._stopping.is_set():
             started = loop.time()
             try:
-                process = await self._start(spec)
+                code, listened_s = await self._run_once(spec)
             except OSError as error:
                 if not spec.expendable:
                     raise
                 log.error("process did not start", extra=fields(child=spec.name, error=str(error)))
                 await self._pause(self._policy.backoff_s_max)
                 continue
-            if self._stopping.is_set():  # told to stop while the process was being started
-                await self._end(spec)
-            code = await process.wait()
             if self._stopping.is_set():
                 return
-            if code in _NEVER_RESTARTED and not spec.expendable:
+            was_healthy |= listened_s >= self._policy.healthy_after_s
+            failed_starts += not was_healthy and code not in _NO_FAILED_START
+            cannot_start = failed_starts >= self._policy.failed_starts_max
+            if (code in _NEVER_RESTARTED or cannot_start) and not spec.expendable:
                 log.error("process gave up", extra=fields(child=spec.name, exit_code=code))
-                self._exit_code = code
+                self._exit_code = code if code in _NEVER_RESTARTED else FatalError.EXIT_BUG
                 self._stopping.set()
                 return
             backoff_s = self._policy.next_backoff_s(backoff_s, loop.time() - started)
@@ -205,6 +226,29 @@ class Supervisor:
                 extra=fields(child=spec.name, ended=_describe(code), backoff_s=backoff_s),
             )
             await self._pause(backoff_s)
+
+    async def _run_once(self, spec: ChildSpec) -> tuple[int, float]:
+        """Runs a child until it ends. Returns its exit code, and the seconds that it listened."""
+        loop = asyncio.get_running_loop()
+        reading, writing = os.pipe()
+        try:
+            process = await self._start(spec, writing)
+            loop.add_reader(reading, self._note_listening, spec, reading)
+            if self._stopping.is_set():  # told to stop while the process was being started
+                await self._end(spec)
+            code = await process.wait()
+            return code, loop.time() - self._listening_since.pop(spec.name, loop.time())
+        finally:
+            loop.remove_reader(reading)
+            os.close(reading)
+            os.close(writing)
+
+    def _note_listening(self, spec: ChildSpec, pipe: int) -> None:
+        os.read(pipe, 1)
+        self._listening_since[spec.name] = asyncio.get_running_loop().time()
+        needed = {each.name for each in self._children if not each.expendable}
+        if needed <= self._listening_since.keys() and not self._stopping.is_set():
+            notify("READY=1", "STATUS=listening")
 
     async def _pause(self, pause_s: float) -> None:
         with contextlib.suppress(TimeoutError):
@@ -226,9 +270,10 @@ class Supervisor:
                 return
             os.waitpid(ended.si_pid, os.WNOHANG)
 
-    async def _start(self, spec: ChildSpec) -> asyncio.subprocess.Process:
+    async def _start(self, spec: ChildSpec, listening: int) -> asyncio.subprocess.Process:
         environment = {**_FEW_ARENAS, **os.environ, PARENT_VARIABLE: str(os.getpid())}
-        descriptors = spec.descriptors
+        environment[LISTENING_VARIABLE] = str(listening)
+        descriptors = (*spec.descriptors, listening)
         if self._watch is not None and not spec.expendable:
             environment[REPORTS_VARIABLE] = str(self._watch.writing)
             descriptors += (self._watch.writing,)

@@ -248,6 +248,7 @@ async def source_process(
     except _EndedError as error:
         await running.listening  # to the last line, which says why
         last = "\n".join(running.said)[-_CHARACTERS_SHOWN:]
+        last = last or "it was probably killed because this node ran out of memory"
         raise QuorepoError(f"the import process exited: {last}") from error.__cause__
     except TimeoutError:
         raise LimitExceeded(

@@ -27,6 +27,8 @@ def test_each_end_has_its_exit_code(capsys: pytest.CaptureFixture[str]) -> None:
     assert raising(ConfigError("wrong", next_step="correct it")) == 78
     assert raising(FatalError("disk gone", exit_code=FatalError.EXIT_IO_ERROR)) == 74
     assert raising(OSError(errno.EADDRINUSE, "address in use")) == 78
+    assert raising(OSError(errno.EACCES, "denied", "/data")) == 74
+    assert raising(OSError(errno.ENOSPC, "full")) == 73
     lines = capsys.readouterr().err.splitlines()
     assert lines[0] == "quorepo test: wrong; correct it"
     assert lines[1] == "quorepo test: disk gone"

@@ -91,6 +91,17 @@ async def test_an_io_or_configuration_error_stops_the_node_with_its_code(
     assert log.read_text() == "x"
 
 
+async def test_a_child_that_never_starts_ends_the_node_unless_the_disk_is_full(tmp_path) -> None:
+    fails = """
+    import sys
+    with open(sys.argv[1], "a") as file:
+        file.write("x")
+        sys.exit(73 if file.tell() <= 6 else 1)
+    """
+    assert await Supervisor([child("core", fails, str(tmp_path / "starts"))], QUICK).run() == 70
+    assert (tmp_path / "starts").stat().st_size == 6 + 5
+
+
 async def test_edge_ends_before_core_is_told_to(tmp_path: Path) -> None:
     core, edge = tmp_path / "core", tmp_path / "edge"
     look = f"path.write_text(str(pathlib.Path({str(edge)!r}).exists()))"

@@ -1,0 +1,27 @@
+"""Tells systemd the state of the node. Source: sd_notify(3)."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_TIMEOUT_S = 5.0
+
+
+def notify(*assignments: str) -> None:
+    """Sends assignments such as `READY=1`, if a unit of `Type=notify` runs this process."""
+    if not (address := os.environ.get("NOTIFY_SOCKET")):
+        return
+    if address.startswith("@"):  # the abstract namespace
+        address = f"\0{address[1:]}"
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+            manager.settimeout(_TIMEOUT_S)
+            manager.sendto("\n".join(assignments).encode(), address)
+    except OSError as error:
+        log.warning("cannot notify systemd", extra=fields(error=error))

@@ -1,0 +1,97 @@
+"""A node behaves as systemd and a terminal expect."""
+
+import contextlib
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+
+import pytest
+from support.demo import free_base_port
+from support.waiting import eventually
+
+pytestmark = pytest.mark.system
+
+QUOREPO = (sys.executable, "-m", "quorepo")
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="a network namespace needs root")
+
+
+@pytest.fixture
+def port():
+    return free_base_port(1)
+
+
+@pytest.fixture
+def config(tmp_path, port):
+    """The configuration of the first of three founders."""
+    founders = [f"--join=localhost:{port + offset}" for offset in (3, 6, 7)]
+    options = ("--name", "n1", "--advertise", "localhost", "--base-port", str(port))
+    subprocess.run(
+        [*QUOREPO, "init", tmp_path / "n", "--bootstrap-expect=3", *founders, *options], check=True
+    )
+    path = tmp_path / "n" / "quorepo.toml"
+    path.write_text(path.read_text().replace("0.0.0.0", "127.0.0.1"))
+    return path
+
+
+@contextlib.contextmanager
+def unit(config, *wrapper, stdin=subprocess.DEVNULL, **variables):
+    """Yields the node's process, the socket of its notifications, and its journal."""
+    journal, name = config.with_name("journal"), os.urandom(8).hex()
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager, journal.open("w") as out:
+        manager.bind(f"\0{name}")
+        manager.settimeout(60)
+        stream = f"{journal.stat().st_dev}:{journal.stat().st_ino}"
+        env = os.environ | {"NOTIFY_SOCKET": f"@{name}", "JOURNAL_STREAM": stream} | variables
+        argv = ["env", "--default-signal=HUP", *wrapper, *QUOREPO, "serve", "--config", config]
+        with subprocess.Popen(
+            argv, stdin=stdin, stdout=out, stderr=out, env=env, process_group=0
+        ) as node:
+            try:
+                yield node, manager, journal
+            finally:
+                node.terminate()
+
+
+def test_a_first_node_is_ready_alone_and_reloads_on_sighup(config, port):
+    with unit(config) as (node, manager, journal):
+        assert manager.recv(100).startswith(b"READY=1\n")
+        for offset in range(4):
+            socket.create_connection(("127.0.0.1", port + offset)).close()
+        eventually(lambda: "waiting for members" in journal.read_text(), timeout_s=60)
+        config.write_text("broken")
+        node.send_signal(signal.SIGHUP)
+        eventually(lambda: "for changes" in journal.read_text())
+        assert re.search(r"(?m)^<3>time=.* configuration file is not usable", journal.read_text())
+        os.killpg(node.pid, signal.SIGHUP)  # as `systemctl kill` does
+        eventually(lambda: journal.read_text().count("for changes") > 1)
+        node.terminate()
+        assert manager.recv(100).startswith(b"STOPPING=1\n")
+        assert node.wait(60) == 0
+    assert "restarting" not in journal.read_text()
+
+
+def test_a_hangup_stops_a_node_on_a_terminal(config):
+    ours, theirs = os.openpty()
+    with unit(config, stdin=theirs, JOURNAL_STREAM="1:1") as (node, manager, journal):
+        manager.recv(100)
+        os.close(ours)
+        os.close(theirs)
+        node.send_signal(signal.SIGHUP)
+        assert node.wait(60) == 0
+    assert journal.read_text().startswith("time=")  # the variable named another stream
+
+
+@as_root
+@pytest.mark.parametrize(
+    ("address", "code", "cure"),
+    [("192.0.2.1:7421", 69, "start the node again"), ("127.0.0.1:443", 78, "CAP_NET_BIND_SERVICE")],
+)
+def test_only_a_passing_failure_to_listen_is_tried_again(config, address, code, cure):
+    script = 'ip link set lo up && exec setpriv --bounding-set -net_bind_service "$@"'
+    wrapper = ("unshare", "--net", "sh", "-c", script, "sh")
+    with unit(config, *wrapper, QUOREPO_LISTEN__GRPC=address) as (node, _, journal):
+        assert node.wait(60) == code
+    assert re.search(rf"(?m)^<3>quorepo serve: listen\.grpc .*{cure}", journal.read_text())
