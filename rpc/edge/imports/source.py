@@ -124,6 +124,12 @@ def _client(request: dict[str, Any], tally: Tally) -> Any:
     authorization = request["authorization"]
 
     class Client(Urllib3HttpGitClient):
+        def _smart_request(self, service: str, url: str, data: Any) -> Any:
+            # In protocol 2 dulwich omits this argument, and the pack would be some percent larger.
+            if isinstance(data, bytes) and data.startswith(b"command=fetch", 4):
+                data = data.replace(b"0001", b"0001000eofs-delta\n", 1)  # after the delimiter
+            return super()._smart_request(service, url, data)
+
         def _http_request(
             self,
             url: str,

@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from dulwich.object_format import SHA1
+from dulwich.pack import OFS_DELTA, PackData
 from support.git import WorkTree, clone, git, refs_of
 from support.grpc_api import Api
 from support.http_backend import Backend, backend, bare_clone
@@ -146,3 +148,16 @@ def test_a_failure_that_nobody_foresaw_ends_the_import_and_is_counted(
     assert "division" not in operation.error_message
     assert errors._value.get() == before + 1
     assert not exists(api, path)
+
+
+def test_the_source_sends_deltas_in_their_short_form(api, work, path, tmp_path):
+    for end in (500, 501):
+        work.commit("grow", {"numbers": str(list(range(end)))})
+    bare_clone(work.path, tmp_path / "served/app.git")
+    with backend(tmp_path / "served") as source:
+        imported(api, path, source.url("app.git"))
+    made = api.under_test.core.commands[-1].transaction
+    layout = api.under_test.edge.states.layout(1)
+    pack, _index = layout.pack_paths(made.repository_id, made.packs_added[0].digest)
+    with PackData(pack, object_format=SHA1) as data:
+        assert OFS_DELTA in {one.pack_type_num for one in data.iter_unpacked()}
