@@ -65,11 +65,13 @@ def allowed_addresses(host: str, port: int, allow_private: bool) -> list[Any]:
     return list(found)
 
 
-def proxy_for(host: str, proxy_url: str) -> str:
-    """The proxy's URL; empty if there is none, or if `NO_PROXY` has the host or its domain."""
+def proxy_for(host: str, port: int, proxy_url: str) -> str:
+    """The proxy's URL; empty if there is none, or if `NO_PROXY` exempts the host."""
     listed = os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")
-    names = filter(None, (each.strip().lstrip("*.") for each in listed.lower().split(",")))
-    return "" if any(f".{host.lower()}".endswith(f".{name}") for name in names) else proxy_url
+    entries = [each.strip() for each in listed.lower().split(",")]
+    ends = tuple(f".{name}" for each in entries if (name := each.lstrip("*.")))
+    is_listed = any(f".{one.lower()}".endswith(ends) for one in (host, _authority(host, port)))
+    return "" if is_listed or "*" in entries else proxy_url
 
 
 def allowed_targets(host: str, port: int, allow_private: bool, proxy_url: str) -> list[str]:
@@ -138,7 +140,7 @@ class _Checked:
         return _to_proxy(self.proxy_url, self.timeout)
 
     def _new_conn(self) -> socket.socket:
-        if proxy_for(self.host, self.proxy_url):
+        if proxy_for(self.host, self.port, self.proxy_url):
             return self._through_proxy()
         found = allowed_addresses(self.host, self.port, self.allow_private)
         failed = OSError(f"{self.host} has no address")
@@ -164,7 +166,7 @@ class _CheckedHttp(_Checked, HTTPConnection):
         self, method: str, url: str, skip_host: bool = False, skip_accept_encoding: bool = False
     ) -> None:
         """Gives a proxy the whole URL, because proxies usually open tunnels only for TLS."""
-        if not proxy_for(self.host, self.proxy_url):
+        if not proxy_for(self.host, self.port, self.proxy_url):
             super().putrequest(method, url, skip_host, skip_accept_encoding)
             return
         super().putrequest(method, f"http://{self._targets()[0]}{url}", True, skip_accept_encoding)

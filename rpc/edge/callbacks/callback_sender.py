@@ -271,7 +271,7 @@ class Sender:
             except OSError as error:
                 raise _Unusable("this node cannot read callbacks.ca_file") from error
         host, port = url.hostname or "", url.port or (80 if is_plain else 443)
-        proxy = proxy_for(host, self._node.proxy_url)
+        proxy = proxy_for(host, port, self._node.proxy_url)
         try:
             return proxy, allowed_targets(host, port, self._config.allow_private, proxy)
         except AddressRefused:

@@ -154,7 +154,21 @@ def test_hosts_of_no_proxy_are_asked_directly(api, far, proxy, path, monkeypatch
     post(api, far)
     assert "(404)" in failed(api, path, far.url("app.git")).error_message
     assert proxy.asked == []
-    assert [allowed_connections.proxy_for(host, "p") for host in ("a.SVC", "asvc")] == ["", "p"]
+
+
+@pytest.mark.parametrize(
+    ("listed", "exempt"),
+    [
+        (".svc,", ["a.SVC"]),
+        ("*", ["a.SVC", "asvc", "::1"]),
+        ("*.svc:443, asvc:80", ["a.SVC"]),
+        ("[::1]:443", ["::1"]),
+    ],
+)
+def test_no_proxy_takes_domains_ports_and_a_star(monkeypatch, listed, exempt):
+    monkeypatch.setenv("no_proxy", listed)
+    hosts = ("a.SVC", "asvc", "::1")
+    assert [one for one in hosts if not allowed_connections.proxy_for(one, 443, "p")] == exempt
 
 
 @pytest.mark.parametrize(
