@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import ipaddress
 from urllib.parse import urlsplit
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from quorepo.cluster.config_section import AbsolutePath, Section
 from quorepo.rpc.common.loopback import is_loopback
@@ -35,6 +36,16 @@ class ListenSection(Section):
     ssh: Address | None = Field(
         None, description="HOST:PORT of git over SSH; not set: none. See [ssh]."
     )
+    trusted_proxies: list[str] = Field(
+        default_factory=list,
+        description="IP addresses and ranges, such as `10.0.8.0/24`, of the proxies whose "
+        "`X-Forwarded-For` names the client. List only proxies that set or extend that header.",
+    )
+
+    @field_validator("trusted_proxies")
+    @classmethod
+    def _are_networks(cls, networks: list[str]) -> list[str]:
+        return [str(ipaddress.ip_network(one)) for one in networks]
 
     @model_validator(mode="after")
     def _addresses_differ(self) -> ListenSection:

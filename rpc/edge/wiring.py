@@ -134,6 +134,7 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
 from quorepo.rpc.edge.reads.visible_commits import VisibleCommits
+from quorepo.rpc.edge.request.client_address import TrustedProxies
 from quorepo.rpc.edge.request.failures import Failures, exit_at_once
 from quorepo.rpc.edge.request.origin import Clock, Origins
 from quorepo.rpc.edge.request.phases import Phase
@@ -712,7 +713,8 @@ class Edge:
         )
         calls = connect_routes(self._methods if self.config.api.over_http else None)
         routes = smart_http.routes([*self._lfs_routes(), *calls])
-        application = git_application(routes, self.failures, self.metrics, self.config.limits)
+        limits, proxies = self.config.limits, TrustedProxies(self.config.listen.trusted_proxies)
+        application = git_application(routes, self.failures, self.metrics, limits, proxies)
         if site is not None:
             application.on_response_prepare.append(site.on_prepare)
         return application
@@ -765,7 +767,7 @@ class Edge:
         """GET /metrics."""
         return metrics_application(
             self.metrics, self.core, self.readiness, self.logins, self.guard, self.refused_logins,
-            self.config.metrics,
+            self.config.metrics, TrustedProxies(self.config.listen.trusted_proxies),
         )
 
     @functools.cached_property

@@ -93,6 +93,7 @@ tls:
   api: false
 
 # The backends speak TLS. The annotations tell ingress-nginx so; other controllers have their own.
+# List the controller's addresses in config.listen.trusted_proxies, or the audit names it as the client.
 ingress:
   className: ""
   git:

@@ -41,6 +41,7 @@ from quorepo.rpc.edge.health.activity import GET_ACTIVITY, SIGN_IN_SCHEME
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import READ_INDEX_TIMEOUT_S, States
+from quorepo.rpc.edge.request.client_address import FORWARDED_FOR, TrustedProxies
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import Change
@@ -165,6 +166,7 @@ class Methods(grpc.GenericRpcHandler):
         self._stopping = stopping
         self._metrics = metrics
         self._config = config
+        self._proxies = TrustedProxies(config.listen.trusted_proxies)
         self._handlers: dict[str, Any] = {}
         self._calls = Shares(api.calls_max)
 
@@ -288,11 +290,16 @@ class Methods(grpc.GenericRpcHandler):
 
         return call
 
+    def _client(self, context: Context) -> str:
+        metadata = context.invocation_metadata() or ()
+        forwarded_for = (str(value) for key, value in metadata if key == FORWARDED_FOR)
+        return self._proxies.client(address_of(context.peer()), forwarded_for)
+
     def _begin(self, facts: _Facts, request: Any, context: Context) -> Change | None:
         """The record of a call that may change something; None: it only reads."""
         if not facts.changes:
             return None
-        change = Change(facts.action, _via(request), address_of(context.peer()))
+        change = Change(facts.action, _via(request), self._client(context))
         if isinstance(request, Message):
             change.request = request
         work_for(change)  # this task ends with the call
@@ -321,13 +328,13 @@ class Methods(grpc.GenericRpcHandler):
                 identity = self._logins.again(identity)
         except Unauthenticated as error:
             why = why_refused(error, bool(text))
-            self._refused_logins.tell(via, address_of(context.peer()), why=why)
+            self._refused_logins.tell(via, self._client(context), why=why)
             raise
         if change is not None:
             change.identity = identity
         if facts.needs_open_slots:
             self._push_slots.check_open()
-        client = address_of(context.peer())
+        client = self._client(context)
         visit = self._auditor.visit(identity, facts.action, via, client, change)
         visit.phases.arrived(arrived, metadata.get("traceparent"))
         if facts.name in _WAITING_METHODS:

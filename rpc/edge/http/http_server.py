@@ -27,11 +27,11 @@ from quorepo.rpc.edge.access.refused_logins import RefusedLogins, why_refused
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.health.process_metrics import ProcessMetrics
 from quorepo.rpc.edge.health.readiness import Readiness
-from quorepo.rpc.edge.http.local_proxy import real_client
 from quorepo.rpc.edge.http.ready_route import ready_route
 from quorepo.rpc.edge.http.smart_http import RECORD, error_response
 from quorepo.rpc.edge.listening import BACKLOG, when_free
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.request.client_address import TrustedProxies
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.rights import EVERYTHING
 from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated
@@ -85,7 +85,11 @@ _CONNECTIONS = web.AppKey("connections", _Connections)
 
 
 def git_application(
-    routes: list[web.RouteDef], failures: Failures, metrics: EdgeMetrics, limits: StorageLimits
+    routes: list[web.RouteDef],
+    failures: Failures,
+    metrics: EdgeMetrics,
+    limits: StorageLimits,
+    proxies: TrustedProxies,
 ) -> web.Application:
     """git over HTTP, /healthz and /readyz."""
     connections = _Connections()
@@ -118,7 +122,7 @@ def git_application(
                 ),
             )
 
-    application = web.Application(middlewares=[real_client, observe])
+    application = web.Application(middlewares=[proxies.middleware(), observe])
     application.add_routes(routes)
     application.on_response_prepare.append(_session_end(limits, connections))
     application[_CONNECTIONS] = connections
@@ -196,6 +200,7 @@ def metrics_application(
     guard: Guard,
     refused_logins: RefusedLogins,
     config: MetricsSection,
+    proxies: TrustedProxies,
 ) -> web.Application:
     """GET /metrics: the edge's own text, then the core's. Served also while the core is down.
 
@@ -232,7 +237,7 @@ def metrics_application(
             headers={"Content-Type": "text/plain; version=0.0.4; charset=utf-8"},
         )
 
-    application = web.Application()
+    application = web.Application(middlewares=[proxies.middleware()])
     # A probe has no client certificate, which the git port may ask for.
     application.add_routes([web.get("/metrics", serve), ready_route(readiness)])
     return application

@@ -17,7 +17,7 @@ from support.nginx import running_nginx, shipped_server
 from support.raw_http import FETCH_TYPE, PUSH_TYPE, ZERO, commands, packet
 from support.waiting import PATIENCE_S, eventually
 
-from quorepo.rpc.edge.http.local_proxy import PROXY_ADDRESS
+from quorepo.rpc.edge.request.client_address import PROXY_ADDRESS
 
 PATH, CLIENT = "proxied/app", "127.0.0.9"
 LARGE_BYTES = 64 << 20  # more than the sockets on the way hold
