@@ -102,8 +102,8 @@ class EdgeUnderTest:
 
 
 def edge_config(data_dir: Path, **sections: dict[str, Any]) -> NodeConfig:
-    """`sections` replace whole sections; a node that is not n1 is named in `node`. SSH is served
-    where there is a section for it."""
+    """`sections` replace whole sections, but extend `listen`. A node that is not n1 is named in
+    `node`. SSH is served where there is a section for it."""
     ports = free_ports(5)
     name = sections.get("node", {}).get("name", "n1")
     return NodeConfig.model_validate(
@@ -123,6 +123,7 @@ def edge_config(data_dir: Path, **sections: dict[str, Any]) -> NodeConfig:
                 "metrics": f"127.0.0.1:{ports[2]}",
                 "peer": f"127.0.0.1:{ports[3]}",
                 "ssh": f"127.0.0.1:{ports[4]}" if "ssh" in sections else None,
+                **sections.pop("listen", {}),
             },
             "auth": {"tokens_file": data_dir.parent / "tokens.toml"},
             "push": {"create_on_push": True},

@@ -18,14 +18,10 @@ from quorepo.v1 import repository_pb2, repository_pb2_grpc
 PROXY, STRANGER, CLIENT, FORGED = "127.0.0.1", "127.0.0.9", "192.0.2.1", "192.0.2.66"
 
 
-def listen(folder, *proxies):
-    return edge_config(folder).listen.model_dump() | {"trusted_proxies": proxies}
-
-
 @pytest.fixture(scope="module")
 def api(tmp_path_factory):
     folder = tmp_path_factory.mktemp("node") / "data"
-    with serving_api(folder, listen=listen(folder, PROXY)) as api:
+    with serving_api(folder, listen={"trusted_proxies": [PROXY]}, api={"over_http": True}) as api:
         raise_level(api.under_test)
         yield api
 
@@ -54,11 +50,11 @@ def audited(client, path, user):
 def test_over_http(api, client, path, user, door, source, real_ip, expected):
     url, body = {
         "git": (f"/{path}/info/refs?service=git-upload-pack", None),
-        "page": (f"/{path}", None),
+        "page": (f"/{path}.git/", None),
         "lfs": (f"/{path}.git/info/lfs/locks", None),
         "connect": (
             "/quorepo.v1.RepositoryService/GetRepository",
-            json.dumps({"repository": {"path": path}}),
+            json.dumps({"path": path}),
         ),
     }[door]
     headers = {
@@ -78,10 +74,10 @@ def test_over_http(api, client, path, user, door, source, real_ip, expected):
 
 
 def test_over_grpc(endpoint, client, path, user):
-    hops = [("x-forwarded-for", one) for one in (FORGED, CLIENT, PROXY)]
+    hops = [("x-forwarded-for", one) for one in (FORGED, f"{FORGED}, {CLIENT}, {PROXY}")]
     with grpc.insecure_channel(endpoint) as channel:
         repository_pb2_grpc.RepositoryServiceStub(channel).GetRepository(
-            repository_pb2.GetRepositoryRequest(repository={"path": path}),
+            repository_pb2.GetRepositoryRequest(path=path),
             metadata=[("authorization", f"Bearer {user.token}"), *hops],
         )
     assert eventually(lambda: audited(client, path, user)) == {CLIENT}
@@ -107,4 +103,4 @@ def test_headers_as_proxies_write_them(peer, header, expected):
 @pytest.mark.parametrize("entry", ["proxy.example", "10.0.0.1/8"])
 def test_a_wrong_entry_is_named(tmp_path, entry):
     with pytest.raises(ValueError, match=rf"listen.trusted_proxies\n.*{entry}"):
-        edge_config(tmp_path, listen=listen(tmp_path, entry))
+        edge_config(tmp_path, listen={"trusted_proxies": [entry]})
