@@ -216,7 +216,8 @@ class OutcomeUnknown(QuorepoError):
 
 # What a file operation says of a disk that must not be trusted any more.
 NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
-_DISK_FAILED = frozenset({errno.EIO, errno.EROFS, errno.EUCLEAN, errno.ENODEV, errno.ENXIO})
+_EUCLEAN = getattr(errno, "EUCLEAN", errno.EIO)  # only Linux has it
+_DISK_FAILED = frozenset({errno.EIO, errno.EROFS, _EUCLEAN, errno.ENODEV, errno.ENXIO})
 
 
 class FatalError(BaseException):

@@ -28,6 +28,8 @@ allocation_hooks: list[Callable[[int], None]] = []
 
 def usable_cores(root: Path = _ROOT) -> int:
     """The cores that this process may run on, or its CPU quota, rounded up, if that is less."""
+    if sys.platform != "linux":
+        return os.cpu_count() or 1
     return min([len(os.sched_getaffinity(0)), *_cpu_quotas(root)])
 
 
@@ -64,6 +66,8 @@ class MemoryLimits:
 
 
 def _physical_bytes() -> int:
+    if sys.platform == "win32":  # no node runs there, but a configuration needs its defaults
+        return 8 * 1024**3
     return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 

@@ -23,6 +23,25 @@ jobs:
           persist-credentials: false
       - run: make test
 
+  laptop: # no node runs there, so the tour has no cluster
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [windows-2025, macos-15]
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 15
+    steps:
+      - run: git config --global core.symlinks false # the default of git on Windows
+      - uses: actions/checkout@v7.0.1
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6.0.0
+        with:
+          python-version: "3.13"
+      - run: python -m pip install -c deploy/lock.txt setuptools
+      - run: python -m pip install -c deploy/lock.txt --no-build-isolation ".[mcp]"
+      - run: python tests/support/laptop/tour.py
+
   runs: # the arguments of .ci/run: none, and for main also each suite
     runs-on: ubuntu-24.04
     outputs:

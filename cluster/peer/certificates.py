@@ -14,6 +14,7 @@ import datetime
 import hashlib
 import os
 import stat
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
@@ -276,6 +277,8 @@ def _read(path: Path, key: str, section: str = "cluster.tls") -> bytes:
 def read_private(path: Path, key: str, section: str = "cluster.tls") -> bytes:
     """The content of a file that is a secret. Raises ConfigError, too, when others may read it."""
     content = _read(path, key, section)
+    if sys.platform == "win32":  # it has no modes
+        return content
     status = path.stat()
     if status.st_uid == os.geteuid() and _is_opened_by_volume(path, status):
         with contextlib.suppress(OSError):  # a read-only mount

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
+import sys
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -25,6 +25,9 @@ from quorepo.storage.disk.disk_space import make_room
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import NO_ROOM, FatalError, Unavailable
 from quorepo.storage.failpoints import failpoint
+
+if sys.platform != "win32":  # the command line imports this module there too
+    import fcntl
 
 TEMPORARY_SUFFIX = ".tmp"
 # The failpoints of `replace_durably`, below its caller's prefix.

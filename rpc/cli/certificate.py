@@ -12,6 +12,7 @@ from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_USAGE, Failure
 from quorepo.rpc.cli.common.options import config_option, output_option
 from quorepo.rpc.cli.common.output import emit, emit_done, print_table
+from quorepo.rpc.cli.common.platforms import require_linux
 from quorepo.rpc.cli.common.unit_options import Duration
 from quorepo.rpc.common.units import DAY_S
 
@@ -95,6 +96,7 @@ def renew(config: str, output: str) -> None:
     Example:
       quorepo certificate renew
     """
+    require_linux()
     from quorepo.cluster.members.enrolment import renew as sign_again
     from quorepo.rpc.node.certificate_files import described_certificates
     from quorepo.rpc.node.enrol import tls_files

@@ -9,6 +9,7 @@ import click
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.common.options import output_option
 from quorepo.rpc.cli.common.output import emit_done
+from quorepo.rpc.cli.common.platforms import require_linux
 from quorepo.rpc.node.default_paths import DEFAULT_FOLDER
 
 
@@ -65,6 +66,7 @@ def command(
       quorepo init /var/lib/quorepo --join git1.example.com:7423
       quorepo init cluster --bootstrap-expect 3 --join n1:7423 --join n2:7423 --join n3:7423
     """
+    require_linux()
     from quorepo.rpc.node.init import InitPlan, initialize
     from quorepo.storage.errors import ConfigError
 

@@ -14,6 +14,7 @@ from quorepo import __version__
 from quorepo.rpc.cli.common.command_groups import LazyGroup
 from quorepo.rpc.cli.common.failures import EXIT_CODES, EXIT_INTERRUPTED
 from quorepo.rpc.cli.common.options import OUTPUT_FORMATS
+from quorepo.rpc.cli.common.platforms import use_unix_streams
 from quorepo.storage.garbage import collect_seldom
 
 _CODES = "\n".join(f"  {code:<4} {meaning}" for code, meaning in EXIT_CODES.items())
@@ -135,8 +136,10 @@ def root(context: click.Context, /, **options: object) -> None:
 def main() -> None:
     """Entry point of the console script and of `python -m quorepo`."""
     collect_seldom()
+    use_unix_streams()
     try:
-        code = root.main(prog_name="quorepo", standalone_mode=False)
+        # click would replace even a quoted pattern of refs with the names of local files.
+        code = root.main(prog_name="quorepo", standalone_mode=False, windows_expand_args=False)
     except click.ClickException as error:
         error.show()
         sys.exit(error.exit_code)

@@ -67,7 +67,7 @@ def command(settings: Settings, node: str, duration_s: float, path: Path | None)
         note(f"sampling {node} for {duration_s:g} s")
         taken = client.observation.profile(node, duration_s=duration_s)
     try:
-        with path.open("x") as file:
+        with path.open("x", encoding="utf-8") as file:
             json.dump(taken.speedscope(), file)
     except OSError as error:
         raise Failure(

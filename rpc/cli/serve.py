@@ -7,6 +7,7 @@ import sys
 import click
 
 from quorepo.rpc.cli.common.options import config_option
+from quorepo.rpc.cli.common.platforms import require_linux
 
 
 @click.command("serve")
@@ -28,6 +29,7 @@ def command(config: str) -> None:
       quorepo serve
       quorepo serve --config n1/quorepo.toml
     """
+    require_linux(exit_code=78)
     from quorepo.rpc.node.serve import serve
 
     sys.exit(serve(config))

@@ -12,6 +12,7 @@ import grpc
 from quorepo.rpc.client.errors import InvalidArgument
 from quorepo.rpc.common.endpoints import DEFAULT_ENDPOINT, needs_tls, parse_endpoint
 from quorepo.rpc.common.loopback import stays_here
+from quorepo.rpc.common.text_files import as_utf8
 
 CHANNEL_OPTIONS: list[tuple[str, int]] = [
     # A proxy of the environment must not get to see the token, nor keep a node out of reach.
@@ -65,7 +66,7 @@ class ClientOptions:
         token = self.token
         if self.token_file is not None:
             try:
-                token = self.token_file.read_text(encoding="ascii").strip()
+                token = as_utf8(self.token_file.read_bytes()).decode("ascii").strip()
             except (OSError, UnicodeDecodeError) as error:
                 raise InvalidArgument.unsent(
                     f"cannot read the token file {str(self.token_file)!r}"
@@ -116,7 +117,7 @@ def make_options(
         )
     ca_file = ca_file or os.environ.get("QUOREPO_CA_FILE") or None
     try:
-        ca_pem = None if ca_file is None else Path(ca_file).read_bytes()
+        ca_pem = None if ca_file is None else as_utf8(Path(ca_file).read_bytes())
     except OSError as error:
         raise InvalidArgument.unsent(
             f"cannot read the CA file {str(ca_file)!r}: {error.strerror}"

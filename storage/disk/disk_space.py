@@ -135,14 +135,14 @@ class DiskReserve:
         reserve_bytes: int,
         reserve_inodes: int = 0,
         *,
-        statvfs: Callable[[Path], os.statvfs_result] = os.statvfs,
+        statvfs: Callable[[Path], os.statvfs_result] | None = None,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         """A reserve of 0 is switched off."""
         self._path = path
         self._reserve_bytes = reserve_bytes
         self._reserve_inodes = reserve_inodes
-        self._statvfs = statvfs
+        self._statvfs = statvfs or os.statvfs
         self._monotonic = monotonic
         self._lock = threading.Lock()
         self._looked_at = float("-inf")

@@ -26,6 +26,7 @@ import contextlib
 import itertools
 import os
 import shutil
+import sys
 import uuid
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -156,6 +157,8 @@ class GroupLayout:
 
 def fsync_dir(path: Path) -> None:
     """Makes the entries of a folder durable."""
+    if sys.platform == "win32":  # it cannot open a folder
+        return
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -168,7 +171,8 @@ def fsync_file(file: int | Path) -> None:
     if isinstance(file, int):
         os.fsync(file)
         return
-    descriptor = os.open(file, os.O_RDONLY | os.O_CLOEXEC)
+    # Windows syncs only a file that is open for writing.
+    descriptor = os.open(file, os.O_RDWR if sys.platform == "win32" else os.O_RDONLY)
     try:
         os.fsync(descriptor)
     finally:
@@ -475,7 +479,7 @@ def _git_config(object_format: ObjectFormat) -> bytes:
 
 def _write(path: Path, data: bytes, mode: int, *, sync: bool) -> None:
     """Creates a file with `data`. `sync` makes its bytes durable, not its name."""
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
     descriptor = os.open(path, flags, mode)
     with open(descriptor, "wb", buffering=0) as file:
         view = memoryview(data)

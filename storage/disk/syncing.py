@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import sys
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from itertools import islice
@@ -17,7 +18,8 @@ _THREADS_MAX = 8
 _OPEN_MAX = 128
 _threads = ThreadPoolExecutor(_THREADS_MAX, thread_name_prefix="fsync")
 _START_WRITING = 2  # SYNC_FILE_RANGE_WRITE
-_sync_file_range = getattr(ctypes.CDLL(None), "sync_file_range", None)
+_libc = ctypes.CDLL(None) if sys.platform == "linux" else None
+_sync_file_range = getattr(_libc, "sync_file_range", None)
 
 
 def fsync_together(descriptors: Sequence[int]) -> None:
@@ -85,6 +87,8 @@ def sync_file_system(folder: Path) -> None:
 
 def fsync_dirs(*folders: Path) -> None:
     """Makes the entries of any number of folders durable."""
+    if sys.platform == "win32":  # it cannot open a folder
+        return
     flags = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
     for start in range(0, len(folders), _OPEN_MAX):
         descriptors: list[int] = []

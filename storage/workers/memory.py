@@ -11,12 +11,11 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import fcntl
 import functools
 import logging
 import os
-import resource
 import signal
+import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -31,6 +30,10 @@ from quorepo.storage.machine import (
     usable_cores,
     usable_memory_bytes,
 )
+
+if sys.platform != "win32":  # the command line imports this module there too
+    import fcntl
+    import resource
 
 logger = logging.getLogger(__name__)
 

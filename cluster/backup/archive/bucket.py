@@ -9,8 +9,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import pwd
 import re
+import sys
 import tempfile
 import threading
 import time
@@ -341,6 +341,9 @@ class SharedFolder:
     def check_writer(self) -> None:
         """Raises ArchiveRefused or OSError if the nodes would not find or read a new file."""
         attempt = f"cannot write to {self.root.as_uri()}"
+        if sys.platform == "win32":
+            why = "Windows can neither sync a folder nor give files to the nodes' user"
+            raise ArchiveRefused(attempt, why, "run the command on a node")
         if not os.path.ismount(self._mount):
             raise ArchiveRefused(attempt, "the folder is no longer mounted", "mount it again")
         # obstore would create a root that has vanished, open to all users and on the wrong disk.
@@ -367,6 +370,8 @@ class SharedFolder:
 
 
 def _user_name(uid: int) -> str:
+    import pwd  # Windows has none
+
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import base64
 import hmac
 import os
+import sys
 import zlib
 from collections.abc import Sequence
 from pathlib import Path
@@ -37,7 +38,7 @@ _FIND_KEY = (
 def read_keys(path: Path) -> list[bytes]:
     """The keys in a file, one on each line, in hex or base64. Raises ConfigError."""
     try:
-        if path.stat().st_mode & 0o007:
+        if path.stat().st_mode & 0o007 and sys.platform != "win32":  # it has no modes
             raise ConfigError(f"all users may read the key {path}", next_step=f"chmod 600 {path}")
         lines = [line.strip() for line in path.read_text("utf-8-sig").splitlines()]
         keys = [_decoded(line) for line in lines if line and not line.startswith("#")]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import dataclasses
 import ipaddress
 import os
+import re
+import sys
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
@@ -38,7 +40,7 @@ class StoreUrl:
         """Parses a URL or an absolute path. Raises InvalidArgument, which never quotes a value."""
         text = text.strip()
         try:
-            url = urlsplit(Path(text).as_uri() if text.startswith("/") else text)
+            url = urlsplit(Path(text).absolute().as_uri() if text.startswith("/") else text)
             options = dict(parse_qsl(url.query, keep_blank_values=True))
             endpoint = urlsplit(options.get("endpoint", ""))
         except ValueError:
@@ -51,6 +53,10 @@ class StoreUrl:
                 f"the archive's URL has the unknown option {unknown[0]!r}",
                 next_step=f"its options are: {', '.join(known) or 'none'}; {_NO_SECRETS}",
             )
+        if url.scheme == "file" and sys.platform == "win32":  # with a drive, or on a file server
+            server = "" if url.netloc in ("", "localhost") else f"//{url.netloc}"
+            folder = Path(server + re.sub(r"^/(?=\w:)", "", unquote(url.path))).absolute()
+            return cls(folder.as_uri(), {}, folder)
         if url.scheme == "file" and url.netloc in ("", "localhost") and url.path.startswith("/"):
             folder = Path(unquote(url.path))
             return cls(folder.as_uri(), {}, folder)

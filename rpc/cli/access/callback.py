@@ -14,8 +14,9 @@ from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
 from quorepo.rpc.cli.common.output import note
 from quorepo.rpc.cli.common.unit_options import Duration
+from quorepo.rpc.common.text_files import as_utf8
 
-_FILE_CHARACTERS_MAX = 8192  # more than a node takes
+_FILE_BYTES_MAX = 32768  # more than a node takes, in any encoding
 _COLUMNS = (
     *("path", "url", "timeout_s", "fail_open", "authenticates", "remember_s", "renames"),
     "owner",
@@ -133,9 +134,8 @@ def read_secret(
 ) -> str:
     """Reads a secret's file. The error omits the name, which may be the secret by mistake."""
     try:
-        with click.open_file(name, encoding="utf-8") as file:
-            # Editors on Windows begin a file with a byte order mark.
-            return str(file.read(_FILE_CHARACTERS_MAX)).removeprefix("\ufeff").strip()
+        with click.open_file(name, "rb") as file:
+            return as_utf8(file.read(_FILE_BYTES_MAX)).decode().replace("\r\n", "\n").strip()
     except (OSError, UnicodeDecodeError) as error:
         why = error.strerror if isinstance(error, OSError) else "it is not text"
         raise Failure(

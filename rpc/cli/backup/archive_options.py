@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import fcntl
 import functools
-import os
-import shutil
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -16,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from quorepo.cluster.backup.archive.faults import ArchiveRefused
+from quorepo.rpc.cli.backup.scratch import scratch_folder
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.failures import (
     EXIT_FAILED,
@@ -30,7 +28,6 @@ from quorepo.storage.errors import ConfigError, InvalidArgument, QuorepoError, U
 if TYPE_CHECKING:
     from quorepo.cluster.backup.archive.vault import Archive
 
-_SCRATCH_PREFIX = "quorepo-scratch-"
 _WITHOUT_CLUSTER = "or name the archive with --from URL"
 
 
@@ -54,31 +51,9 @@ class ArchiveOptions:
                 raise _failure(error, EXIT_USAGE) from error
             yield archive
 
-    @contextlib.contextmanager
-    def scratch(self) -> Iterator[Path]:
-        """A private folder until the block ends. It also removes those of killed commands."""
-        parent = self.scratch_parent or Path(tempfile.gettempdir())
-        for left in parent.glob(f"{_SCRATCH_PREFIX}????????.tmp"):
-            # An error means that the folder is in use or belongs to another user. An empty folder
-            # may be so new that its command has not locked it yet.
-            with contextlib.suppress(OSError), _locked(left, fcntl.LOCK_NB):
-                if left.lstat().st_uid == os.getuid() and any(left.iterdir()):
-                    shutil.rmtree(left)
-        with (
-            tempfile.TemporaryDirectory(".tmp", _SCRATCH_PREFIX, parent) as name,
-            _locked(Path(name)),
-        ):
-            yield Path(name).absolute()
-
-
-@contextlib.contextmanager
-def _locked(folder: Path, flags: int = 0) -> Iterator[None]:
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | flags)
-        yield
-    finally:
-        os.close(descriptor)
+    def scratch(self) -> contextlib.AbstractContextManager[Path]:
+        """A private folder until the block ends."""
+        return scratch_folder(self.scratch_parent or Path(tempfile.gettempdir()))
 
 
 def may_pass(error: Exception) -> bool:
@@ -127,7 +102,8 @@ def _failure(error: QuorepoError, exit_code: int) -> Failure:
 
 def as_url(text: str) -> str:
     """A URL stays as it is; a folder becomes a URL."""
-    return Path(text).expanduser().resolve().as_uri() if text and ":/" not in text else text
+    is_folder = text and (":/" not in text or Path(text).drive)
+    return Path(text).expanduser().resolve().as_uri() if is_folder else text
 
 
 def archive_options(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -30,8 +30,10 @@ from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.common.options import Settings, common_options, config_option
 from quorepo.rpc.cli.common.output import emit_done, note
+from quorepo.rpc.cli.common.platforms import require_linux
 from quorepo.rpc.common.client_tls import client_context
 from quorepo.rpc.common.loopback import is_loopback, stays_here
+from quorepo.rpc.common.text_files import as_utf8
 from quorepo.rpc.common.tokens import TOKEN_PREFIX
 
 _LOG_BYTES_MAX = 4 * 1024 * 1024  # of the end of each log
@@ -264,6 +266,7 @@ def _configuration(config: str) -> Any:
 
 
 def _doctor(config: str) -> Any:
+    require_linux("the doctor")
     from quorepo.rpc.cli.doctor.run_checks import examine
 
     return [finding.document() for finding in examine(Path(config).absolute())]
@@ -316,7 +319,7 @@ def _secrets(settings: Settings, config: str | None) -> Iterable[str]:
 def _words_of(path: Path) -> Iterable[str]:
     """Each line, and each quoted word of it: a file of users has one token a line."""
     try:
-        text = path.read_bytes()[:_SECRET_BYTES_MAX].decode(errors="replace")
+        text = as_utf8(path.read_bytes()[:_SECRET_BYTES_MAX]).decode(errors="replace")
     except OSError:
         return  # a file that cannot be read cannot get into the bundle either
     for line in text.splitlines():

@@ -24,6 +24,7 @@ from quorepo.rpc.cli.common.confirm import confirm_by_name
 from quorepo.rpc.cli.common.failures import EXIT_REFUSED, Failure
 from quorepo.rpc.cli.common.options import config_option, output_option
 from quorepo.rpc.cli.common.output import emit, note
+from quorepo.rpc.cli.common.platforms import require_linux
 
 if TYPE_CHECKING:
     from quorepo.cluster.backup.site.takeover import Report
@@ -75,6 +76,7 @@ def recover(
       quorepo cluster recover --force
       quorepo cluster recover --compare /mnt/n2-data --dry-run -o json
     """
+    require_linux()
     from quorepo.cluster.backup.site.takeover import Takeover
     from quorepo.cluster.core import GROUPS
     from quorepo.cluster.members.lost_majority import furthest, look

@@ -23,6 +23,7 @@ from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import EXIT_REFUSED, Failure
 from quorepo.rpc.cli.common.options import config_option, output_option
 from quorepo.rpc.cli.common.output import emit, note
+from quorepo.rpc.cli.common.platforms import require_linux
 
 if TYPE_CHECKING:
     from quorepo.cluster.backup.site.old_site import OldSite
@@ -58,6 +59,7 @@ def take_over(config: str, output: str, **flags: bool) -> None:
       quorepo cluster take-over --yes
       quorepo cluster take-over --planned
     """
+    require_linux()
     if flags["planned"] and (flags["force"] or flags["without_archive"]):
         raise click.UsageError("--planned excludes --force and --without-archive")
     with stopped_node(config) as node:

@@ -20,6 +20,7 @@ import click
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.common.unit_options import TIMEOUT
 from quorepo.rpc.common.endpoints import DEFAULT_ENDPOINT, needs_tls, parse_endpoint
+from quorepo.rpc.common.text_files import as_utf8
 from quorepo.rpc.node.default_paths import DEFAULT_CONFIG
 
 OUTPUT_FORMATS = ("table", "json", "yaml")
@@ -58,7 +59,7 @@ class Settings:
         """
         if self.token_file is not None:
             try:
-                token = Path(self.token_file).read_text(encoding="utf-8").strip()
+                token = as_utf8(Path(self.token_file).read_bytes()).decode().strip()
             except (OSError, UnicodeDecodeError) as error:
                 raise Failure(
                     f"cannot read the token file {self.token_file!r}: {error}",
@@ -87,7 +88,7 @@ class Settings:
         if self.ca_file is None:
             return None
         try:
-            return Path(self.ca_file).read_bytes()
+            return as_utf8(Path(self.ca_file).read_bytes())
         except OSError as error:
             raise Failure(
                 f"cannot read the CA file {self.ca_file!r}: {error.strerror}; nothing was tried",

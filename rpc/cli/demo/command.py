@@ -13,6 +13,7 @@ import click
 from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, as_url
 from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_REFUSED, EXIT_UNAVAILABLE, Failure
 from quorepo.rpc.cli.common.moments import PointInTime
+from quorepo.rpc.cli.common.platforms import require_linux
 
 if TYPE_CHECKING:
     from quorepo.rpc.cli.demo.demo_folder import DemoLayout
@@ -98,6 +99,7 @@ def command(
       quorepo demo --nodes 5 --data-dir /tmp/five --base-port 9000 --ephemeral
       quorepo demo --restore-from file:///mnt/backup --at '10m ago' --ephemeral
     """
+    require_linux()
     from quorepo.rpc.cli.demo.demo_folder import prepare
     from quorepo.rpc.cli.demo.run_demo import run_demo
     from quorepo.rpc.node.requirements import check_machine

@@ -11,6 +11,7 @@ import click
 from quorepo.rpc.cli.common.failures import EXIT_FOUND
 from quorepo.rpc.cli.common.options import config_option, output_option, resolve_settings
 from quorepo.rpc.cli.common.output import emit, print_table, say
+from quorepo.rpc.cli.common.platforms import require_linux
 from quorepo.rpc.cli.common.unit_options import TIMEOUT
 
 if TYPE_CHECKING:
@@ -64,6 +65,7 @@ def command(
       quorepo doctor
       quorepo doctor --strict -o json
     """
+    require_linux()
     from quorepo.rpc.cli.doctor.run_checks import examine
 
     token = _token(context, token_file)

@@ -11,6 +11,7 @@ from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import Failure
 from quorepo.rpc.cli.common.options import config_option, output_option
 from quorepo.rpc.cli.common.output import emit, note, say
+from quorepo.rpc.cli.common.platforms import require_linux
 
 
 @click.command("clear-disk-error")
@@ -30,6 +31,7 @@ def clear_disk_error(config: str, yes: bool, output: str) -> None:
       quorepo node clear-disk-error
       quorepo node clear-disk-error --config n2.toml --yes
     """
+    require_linux()
     from quorepo.rpc.config.node_config import load_config
     from quorepo.storage.disk.disk_error import clear_note, finding, read_note
     from quorepo.storage.errors import ConfigError

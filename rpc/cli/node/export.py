@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import resource
 from pathlib import Path
 
 import click
@@ -11,6 +10,7 @@ import click
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_REFUSED, Failure
 from quorepo.rpc.cli.common.options import config_option, output_option
 from quorepo.rpc.cli.common.output import emit, note, say
+from quorepo.rpc.cli.common.platforms import require_linux
 from quorepo.rpc.cli.common.progress import progress
 
 _KEEP = "keep the data directory, or a copy of it"
@@ -34,6 +34,8 @@ def export(target: Path, config: str, below: str, output: str) -> None:
       quorepo node export /mnt/spare/export
       quorepo node export --config n2.toml --below team/ /mnt/spare/team
     """
+    require_linux()
+    import resource
     import sqlite3
 
     from quorepo.cluster.core import GROUPS

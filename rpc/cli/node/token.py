@@ -188,5 +188,5 @@ def revoke(settings: Settings, token_id: str, request_id: str | None) -> None:
 
 def _write_private(path: Path, token: str) -> None:
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with open(descriptor, "w", encoding="utf-8") as file:
+    with open(descriptor, "w", encoding="utf-8", newline="\n") as file:
         file.write(f"{token}\n")

@@ -3,7 +3,6 @@ out."""
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import dataclasses
 import hashlib
@@ -27,6 +26,7 @@ from quorepo.rpc.cli.common.options import (
 )
 from quorepo.rpc.cli.common.output import emit, emit_done, note, print_table
 from quorepo.rpc.cli.common.progress import progress
+from quorepo.rpc.common.text_files import as_utf8
 
 if TYPE_CHECKING:
     from quorepo import Client
@@ -281,7 +281,7 @@ def _save(chunks: Iterator[bytes], file: str, path: str, settings: Settings) -> 
 
 def _read(file: str) -> str:
     try:
-        return Path(file).read_bytes().removeprefix(codecs.BOM_UTF8).decode("ascii").strip()
+        return as_utf8(Path(file).read_bytes()).decode("ascii").strip()
     except (OSError, UnicodeDecodeError) as error:
         raise Failure(
             f"cannot read {file!r}: {error}; nothing was tried", exit_code=EXIT_USAGE

@@ -10,6 +10,7 @@ import click
 from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, archive_options, located
 from quorepo.rpc.cli.common.moments import PointInTime
 from quorepo.rpc.cli.common.options import Settings, common_options, config_option
+from quorepo.rpc.cli.common.platforms import require_linux
 
 if TYPE_CHECKING:
     from quorepo.types import Revision
@@ -74,6 +75,7 @@ def command(
       quorepo restore --from /mnt/backup --at 2030-01-31T14:00Z --below team --dry-run
     """
     if repository is None and below is None:
+        require_linux("a restore without --repository or --below")
         from quorepo.rpc.cli.restore.cluster import RestoreOptions, restore_cluster
 
         if new_path is not None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
+import sys
 import tempfile
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
@@ -57,7 +58,8 @@ class Restorer:
     revision: Revision | None = None  # of the transaction that changed the refs in place
 
     def run(self) -> None:
-        with tempfile.TemporaryDirectory(dir=self.scratch) as folder:
+        # Windows deletes no mapped pack. What stays goes with the scratch folder.
+        with tempfile.TemporaryDirectory(dir=self.scratch, ignore_cleanup_errors=True) as folder:
             if self.plan.action == "create":
                 self._create(Path(folder))
             elif self.plan.action == "update":
@@ -188,7 +190,8 @@ def fetch_objects(plan: Plan, folder: Path, on_bytes: Callable[[int], None]) -> 
         files = [PackFile(*layout.quarantine_paths(one), one, object_format) for one in digests]
         return PackSet(files, object_format)
 
-    while len(sizes) > _OPEN_PACKS_MAX:
+    # On Windows a mapped pack needs no descriptor, and a merge could not rename its open file.
+    while len(sizes) > _OPEN_PACKS_MAX and sys.platform != "win32":
         count = min(_OPEN_PACKS_MAX, len(sizes) - _OPEN_PACKS_MAX + 1)
         smallest = sorted(sizes, key=sizes.__getitem__)[:count]
         merged = merge_packs(opened(smallest), layout.new_upload(), layout, lambda _line: None)

@@ -15,14 +15,20 @@ PARTS = ("quorepo", "cluster", "storage", "rpc", "protos")
 FILES = ("pyproject.toml", "MANIFEST.in", "README.md", "LICENSE")
 
 
-@pytest.fixture(scope="module")
-def wheel(tmp_path_factory: pytest.TempPathFactory) -> zipfile.ZipFile:
+@pytest.fixture(scope="module", params=["links", "no links"])
+def wheel(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> zipfile.ZipFile:
     source = tmp_path_factory.mktemp("source")
     ignore = shutil.ignore_patterns("__pycache__")
     for name in PARTS:
         shutil.copytree(ROOT / name, source / name, symlinks=True, ignore=ignore)
     for name in FILES:
         shutil.copy(ROOT / name, source / name)
+    if request.param == "no links":  # as git checks out on Windows
+        for name in ("cluster", "storage", "rpc"):
+            (source / "quorepo" / name).unlink()
+            (source / "quorepo" / name).write_text(f"../{name}")
     target = tmp_path_factory.mktemp("wheel")
     pip = [sys.executable, "-m", "pip", "wheel", "--quiet", "--disable-pip-version-check"]
     offline = ["--no-deps", "--no-build-isolation", "--no-index"]

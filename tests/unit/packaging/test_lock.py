@@ -19,7 +19,7 @@ PLATFORMS = [
     {"python_version": python, "python_full_version": f"{python}.0", "platform_machine": machine}
     for python in ("3.11", "3.12", "3.13", "3.14")
     for machine in ("x86_64", "aarch64")
-]
+] + [{"sys_platform": "win32"}, {"sys_platform": "darwin"}]
 
 
 def lines_of(lock):
@@ -73,3 +73,9 @@ def test_a_missing_pin_and_a_pin_out_of_range_are_found():
     pins = ["pyyaml==6.0", "click==7.0", "rich==14.0 ; python_version < '3.12'"]
     wanted = ["PyYAML>=6", "click>=8", "rich", "uvloop"]
     assert unsatisfied(wanted, pins, {"python_version": "3.13"}) == ["click>=8", "rich", "uvloop"]
+
+
+@pytest.mark.parametrize("system", ["win32", "darwin"])
+def test_a_laptop_does_without_the_compiled_libraries_of_a_node(system):
+    wanted = {one.name for one in applying(WANTED, {"sys_platform": system})}
+    assert not wanted & {"uvloop", "cmarkgfm", "google-re2", "pysequoia"}

@@ -28,21 +28,25 @@ class ReadOnce(Archive):
         super().__init__(whole.bucket, whole.sealer)
         self.whole, self._scratch, self._file = whole, scratch, file
         self._places: dict[str, tuple[int, int]] = {}  # the size and the offset of each segment
-        self._appending = threading.Lock()
+        self._seeking = threading.Lock()
         self._held: set[tuple[str, bytes]] = set()
         self._base_faults: dict[str, None] = {}
         self._resume_at: dict[str, Stamp] = {}  # the newest sound base of each log
 
     def record(self, name: str, kind: type[M]) -> M | None:
         if place := self._places.get(name):
-            return kind.FromString(os.pread(self._file.fileno(), *place))
+            size, offset = place
+            with self._seeking:  # Windows has no pread
+                self._file.seek(offset)
+                data = self._file.read(size)
+            return kind.FromString(data)
         found = super().record(name, kind)
         if isinstance(found, archive_pb2.Segment):
             for one in found.packs:
                 one.pack.pack, one.pack.index = one.pack.pack[:1], b""
             data = found.SerializeToString()
-            with self._appending:
-                offset = self._file.tell()
+            with self._seeking:
+                offset = self._file.seek(0, os.SEEK_END)
                 self._file.write(data)
                 self._file.flush()
                 self._places[name] = len(data), offset

@@ -341,7 +341,8 @@ class _Trial:
 
     @contextlib.contextmanager
     def _folder(self) -> Iterator[Path]:
-        with tempfile.TemporaryDirectory(dir=self._scratch) as folder:
+        # Windows deletes no mapped pack. What stays goes with the scratch folder.
+        with tempfile.TemporaryDirectory(dir=self._scratch, ignore_cleanup_errors=True) as folder:
             yield Path(folder)
 
 

@@ -1,0 +1,48 @@
+"""What the command does differently on Windows and macOS."""
+
+from __future__ import annotations
+
+import errno
+import io
+import os
+import sys
+from typing import Any
+
+from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
+
+
+def require_linux(what: str = "this command", exit_code: int = EXIT_USAGE) -> None:
+    """Raises Failure on another system. Call it before importing a node's code."""
+    if sys.platform != "linux":
+        raise Failure(
+            f"{what} is for a node's machine, and a node runs on Linux only",
+            conclusion="nothing was tried",
+            exit_code=exit_code,
+        )
+
+
+def use_unix_streams() -> None:
+    """Makes redirected output on Windows UTF-8 with LF.
+
+    Python would write the ANSI code page, which lacks most characters, and a CR after each token.
+    """
+    if sys.platform == "win32":
+        if sys.stdout and not sys.stdout.isatty():
+            pipe = io.BufferedWriter(_Pipe(sys.stdout.fileno(), "w", closefd=False))
+            sys.stdout = io.TextIOWrapper(pipe, "utf-8")
+        for stream in (sys.stdout, sys.stderr):
+            if isinstance(stream, io.TextIOWrapper):
+                newline = None if stream.isatty() else "\n"  # NUL counts as a terminal
+                stream.reconfigure(encoding="utf-8", errors="backslashreplace", newline=newline)
+
+
+class _Pipe(io.FileIO):
+    """An output that raises BrokenPipeError when its reader is gone. Windows reports EINVAL."""
+
+    def write(self, data: Any, /) -> int:
+        try:
+            return super().write(data)
+        except OSError as error:
+            if error.errno == errno.EINVAL and not os.path.isfile(self.fileno()):
+                raise BrokenPipeError(errno.EPIPE, "Broken pipe") from error
+            raise

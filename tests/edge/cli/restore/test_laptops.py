@@ -1,0 +1,30 @@
+"""The command, restores, the client and MCP work on a simulated Windows and macOS."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+from support.edge import TOKEN
+from support.suites import ROOT
+
+LAPTOP = ROOT / "tests/support/laptop"
+
+
+def tour(platform, *arguments):
+    variables = {"PYTHONPATH": str(LAPTOP), "SIMULATED_PLATFORM": platform, "QUOREPO_TOKEN": TOKEN}
+    command = [sys.executable, LAPTOP / "tour.py", *arguments]
+    subprocess.run(command, env=os.environ | variables, check=True)
+
+
+@pytest.mark.parametrize("platform", ["win32", "darwin"])
+def test_all_works_but_the_commands_for_a_nodes_machine(site, work, path, platform):
+    work.commit("too large for the log", {"file": os.urandom(150_000)})
+    site.push(work, path)
+    site.moment()
+    tour(platform, site.api.under_test.edge.config.listen.grpc, site.folder, path)
+
+
+@pytest.mark.slow
+def test_the_tour_of_the_workflow_needs_no_cluster():
+    tour("win32")
