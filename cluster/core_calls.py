@@ -34,6 +34,7 @@ log = logging.getLogger(__name__)
 
 NEXT_STEP_KEY = "next-step-bin"  # in the trailing metadata of a call that the core refuses
 NO_MAJORITY_STEP = "quorepo cluster health"  # what to do where no leader answers
+BEHIND = "the leader answers, but this node has not caught up with the latest writes"
 MESSAGE_BYTES_MAX: Final = 16 * 1024 * 1024
 _HEADER: Final = struct.Struct(">LLB")
 _LENGTH_BYTES: Final = 4

@@ -7,7 +7,6 @@ import contextlib
 import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -17,6 +16,7 @@ from quorepo.cluster.backup.archive.core_feed import ArchiveFeed
 from quorepo.cluster.backup.archive.faults import ArchiveRefused
 from quorepo.cluster.backup.site.fence import Fence
 from quorepo.cluster.core_calls import (
+    BEHIND,
     MESSAGE_BYTES_MAX,
     NEXT_STEP_KEY,
     NO_MAJORITY_STEP,
@@ -32,7 +32,9 @@ from quorepo.cluster.packs.replacements import ReplacementChecks, replacement_of
 from quorepo.cluster.proposals import Answer, ProposalDriver
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import ELECTIONS_KEPT, GroupStatus, Outcome, PackNeed
-from quorepo.cluster.state.commands import check_command
+from quorepo.cluster.raft.lacked_changes import Lag
+from quorepo.cluster.raft.read_index import Read
+from quorepo.cluster.state.commands import DIRECTORY_GROUP, check_command
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.tier.eviction import Evictor
 from quorepo.cluster.tier.loading import Loader
@@ -221,8 +223,11 @@ class CoreService(core_pb2_grpc.CoreServicer):
         if is_full := self.is_disk_full():  # it stores no entries, so waiting does not help
             timeout_s = min(timeout_s, _FULL_DISK_READ_S)
         deadline = time.monotonic() + timeout_s
+        partial = [
+            g for g in request.groups if g != DIRECTORY_GROUP and request.partial and not is_full
+        ]
         try:
-            asked = self._ask_together(request.groups, timeout_s)
+            asked = self._ask_together(request.groups, timeout_s, partial)
             # The storage group first: it mostly answers last, and then this task wakes only once.
             positions = [
                 await self._read_index(group, deadline, asked.get(group))
@@ -238,33 +243,42 @@ class CoreService(core_pb2_grpc.CoreServicer):
         groups = [self._host.status(group) for group in self._stores] if self._host else []
         return all(one.leader for one in groups) and any(one.role != "leader" for one in groups)
 
-    def _ask_together(self, groups: Sequence[int], timeout_s: float) -> dict[int, Future[int]]:
+    def _ask_together(
+        self, groups: Sequence[int], timeout_s: float, partial: Sequence[int]
+    ) -> dict[int, Read]:
         """Starts the first attempt for all groups in one step of the Raft thread."""
         wanted = [group for group in dict.fromkeys(groups) if group in self._stores]
         if self._host is None or not wanted:
             return {}
-        return dict(zip(wanted, self._host.read_indexes(wanted, timeout_s), strict=True))
+        return dict(zip(wanted, self._host.read_indexes(wanted, timeout_s, partial), strict=True))
 
     async def _read_index(
-        self, group: int, deadline: float, asked: Future[int] | None
+        self, group: int, deadline: float, asked: Read | None
     ) -> core_pb2.GroupPosition:
         problem = "no leader answered"
         while (left := deadline - time.monotonic()) > 0:
             if self._host is None or group not in self._stores:
                 problem = self._not_serving(group)
             else:
+                read, asked = asked or self._host.read_indexes([group], left)[0], None
                 try:
-                    attempt = asked or self._host.read_index(group, left)
-                    asked = None
-                    index = (
-                        attempt.result() if attempt.done() else await asyncio.wrap_future(attempt)
+                    future = read.future
+                    index = future.result() if future.done() else await asyncio.wrap_future(future)
+                    return core_pb2.GroupPosition(
+                        group=group,
+                        generation=self._stores[group].generation,
+                        index=index,
+                        lag=None if read.lag is None else self._lag_message(read.lag),
                     )
-                    generation = self._stores[group].generation
-                    return core_pb2.GroupPosition(group=group, generation=generation, index=index)
                 except (Unavailable, TimeoutError) as error:
+                    if read.is_confirmed and time.monotonic() >= deadline:
+                        raise Unavailable(BEHIND) from error
                     problem = str(error) or problem
             await asyncio.sleep(min(_RETRY_INTERVAL_S, max(left, 0)))
         raise Unavailable(f"group {group} has no leader that a majority confirms ({problem})")
+
+    def _lag_message(self, lag: Lag) -> core_pb2.GroupLag:
+        return core_pb2.GroupLag(applied_index=lag.applied_index, repository_ids=lag.scopes)
 
     async def ReplicatePack(
         self, request: core_pb2.ReplicatePackRequest, context: Context

@@ -14,7 +14,7 @@ from quorepo.cluster.packs.durable_packs import DurablePacks, PackLost
 from quorepo.cluster.packs.replacements import Replacement, ReplacementChecks, replacement_of
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.interface import PackNeed
-from quorepo.cluster.state.commands import command_scope, decode_command
+from quorepo.cluster.state.commands import command_scope, decode_command, read_scope
 from quorepo.cluster.state.levels import LEVEL, level_of
 from quorepo.cluster.state.pack_table import PackLocation
 from quorepo.cluster.state.shared_entries import pushed_packs
@@ -155,6 +155,9 @@ class StagedPackGate:
 
     def lost(self, group: int, needs: Sequence[PackNeed]) -> bool:
         return all(self._is_lost(group, need.digest) for need in needs)
+
+    def scope(self, data: bytes) -> str:
+        return read_scope(decode_command(data))
 
     def _is_lost(self, group: int, digest: bytes) -> bool:
         return (group, digest) in self._lost and not self._held.has(group, digest)

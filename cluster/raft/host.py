@@ -42,7 +42,7 @@ from quorepo.cluster.raft.interface import (
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.raft.poller import Connection, Poller, Stoppable
 from quorepo.cluster.raft.proposing import Attempt
-from quorepo.cluster.raft.read_index import Reads
+from quorepo.cluster.raft.read_index import Read, Reads
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.raft.wire import Message, WireError, decode_message, encode_message
 from quorepo.internal.v1 import log_pb2, peer_pb2
@@ -336,13 +336,16 @@ class RaftHost:
         The future raises Unavailable when no leader could be confirmed in time, this replica is
         too far behind, or the host stops. It waits through elections until then.
         """
-        return self.read_indexes([group], timeout_s)[0]
+        return self.read_indexes([group], timeout_s)[0].future
 
-    def read_indexes(self, groups: Sequence[int], timeout_s: float) -> list[Future[int]]:
-        """`read_index` of several groups, asked in one message where one node leads them."""
-        reads = Reads(groups, self._monotonic() + timeout_s)
+    def read_indexes(
+        self, groups: Sequence[int], timeout_s: float, partial: Sequence[int] = ()
+    ) -> list[Read]:
+        """`read_index` of several groups, asked in one message where one node leads them. The
+        reads of the groups in `partial` are partial."""
+        reads = Reads(groups, self._monotonic() + timeout_s, partial)
         self._inbox.post(self._submit_reads, reads, waiter=reads)
-        return [read.future for read in reads.by_group.values()]
+        return list(reads.by_group.values())
 
     def _submit_reads(self, reads: Reads) -> None:
         for group, read in reads.by_group.items():

@@ -16,6 +16,7 @@ from pydantic import BaseModel, ConfigDict, Field, model_validator
 from quorepo.internal.v1 import log_pb2, peer_pb2
 
 _ENTRY_BYTES_MAX = 7 * 1024**2  # nodes take messages of 8 MiB from each other (peer/clients.py)
+EVERY_SCOPE = "*"  # see `PackGate.scope`
 ELECTIONS_KEPT = 12  # of each group, in memory
 
 EntryKind = Literal["command", "noop", "configuration"]
@@ -158,6 +159,10 @@ class PackGate(Protocol):
 
     def want(self, group: int, needs: Sequence[PackNeed], from_replica: str) -> None:
         """Starts fetching; calls `RaftHost.packs_arrived(group)` afterwards. Never blocks."""
+
+    def scope(self, data: bytes) -> str:
+        """Whose readers must wait for the command: a repository's id, `EVERY_SCOPE`, or nobody's
+        if it is empty. Called on the Raft thread."""
 
 
 class DiskSpace(Protocol):

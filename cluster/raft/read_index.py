@@ -19,8 +19,11 @@ before it was sent. With three voters, the leader then needs no further message.
 
 Safety depends on no clock: reads on a paused leader wait, and are never stale. All waiting reads
 share one round, and a confirmed round also answers all older rounds. Reads change nothing, so a
-replica simply asks again if an answer is lost. A round first asks only enough voters for a
-majority, and asks all voters if those are slow.
+replica repeats a question that gets no answer, and takes the first answer however late it comes. A
+round first asks only enough voters for a majority, and asks all voters if those are slow.
+
+A partial read does not wait for entries that the replica's log lacks. It ends with the scopes that
+those entries change (`cluster/raft/lacked_changes.py`), and is linearizable for all others.
 """
 
 from __future__ import annotations
@@ -30,11 +33,12 @@ import dataclasses
 import heapq
 import itertools
 import math
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from quorepo.cluster.raft.deadlines import Wait
 from quorepo.cluster.raft.elections import Elections
 from quorepo.cluster.raft.engine import Engine, Node
+from quorepo.cluster.raft.lacked_changes import LackedChanges, Lag, list_changes
 from quorepo.cluster.raft.replication import Replication
 from quorepo.cluster.raft.wire import Message
 
@@ -48,20 +52,33 @@ _SILENT_HEARTBEATS = 2.5
 
 
 class Read(Wait[int]):
-    """A linearizable read that waits until this replica has applied its read index."""
+    """A linearizable read that waits until this replica has applied its read index.
 
-    late = "no leader that a majority confirms, or this replica is too far behind"
+    A partial read may end earlier. `lag` then has the scopes that it must not read.
+    """
 
-    def resolve(self, index: int) -> None:
+    late = "no leader that a majority confirms"
+
+    def __init__(self, deadline: float, *, partial: bool = False) -> None:
+        super().__init__(deadline)
+        self.partial = partial
+        self.lag: Lag | None = None
+        self.is_confirmed = False  # a leader has given its index
+
+    def resolve(self, index: int, lag: Lag | None = None) -> None:
         if not self.done:
+            self.lag = lag
             self.future.set_result(index)
+
+    def expire(self) -> None:
+        self._fail("this replica is too far behind" if self.is_confirmed else self.late)
 
 
 class Reads:
     """One caller's pending linearizable reads in several groups, stopped together at shutdown."""
 
-    def __init__(self, groups: Iterable[int], deadline: float) -> None:
-        self.by_group = {group: Read(deadline) for group in groups}
+    def __init__(self, groups: Iterable[int], deadline: float, partial: Container[int]) -> None:
+        self.by_group = {group: Read(deadline, partial=group in partial) for group in groups}
 
     @property
     def done(self) -> bool:
@@ -84,6 +101,16 @@ class Question:
     node: Node | None = None
     read_id: int = 0
     confirms: bool = False
+    changes_after: int = 0
+
+
+@dataclasses.dataclass(slots=True)
+class Asked:
+    """A question that this replica has sent to the leader."""
+
+    reads: list[Read]
+    changes_after: int
+    repeat_at: float = math.inf
 
 
 @dataclasses.dataclass(slots=True)
@@ -105,7 +132,10 @@ class ReadIndex:
         self._replication = replication
         self._new_reads: list[Read] = []
         self._new_reads_at = -math.inf  # not to be asked before
-        self._asked: dict[int, tuple[float, list[Read]]] = {}  # by id: time sent, reads
+        self._asked: dict[int, Asked] = {}  # by id
+        self._told_index = 0  # the highest read index that a leader gave
+        self._lacked = LackedChanges(engine)
+        self._quick: set[Node] = set()  # leader: the voters that confirmed the last round
         self._questions: list[Question] = []  # leader: not yet in a round
         self._rounds: collections.OrderedDict[int, Round] = collections.OrderedDict()
         self._last_round = 0
@@ -128,8 +158,7 @@ class ReadIndex:
         if self._rounds:
             wake_at = min(wake_at, *(round_.ask_all_at for round_ in self._rounds.values()))
         if self._asked:
-            oldest = next(iter(self._asked.values()))[0]
-            wake_at = min(wake_at, oldest + self._engine.config.election_timeout_s_min)
+            wake_at = min(wake_at, *(asked.repeat_at for asked in self._asked.values()))
         return wake_at
 
     def _can_ask_leader(self) -> bool:
@@ -152,26 +181,38 @@ class ReadIndex:
         self._new_reads = reads
         if not reads or engine.now < self._new_reads_at or not self._can_ask_leader():
             return
-        assert engine.leader is not None
         # Random, because a counter would match answers from before a restart (S6).
         read_id = engine.rng.getrandbits(64)
-        if engine.send(engine.leader, "read_index_request", read_id=read_id):
-            self._asked[read_id] = (engine.now, reads)
+        wants_list = self._told_index > engine.log.last_index and any(r.partial for r in reads)
+        asked = Asked(reads, max(1, self._lacked.known_up_to) if wants_list else 0)
+        if self._send_question(read_id, asked):
+            self._asked[read_id] = asked
             self._new_reads = []
 
+    def _send_question(self, read_id: int, asked: Asked) -> bool:
+        engine = self._engine
+        asked.repeat_at = engine.now + engine.config.election_timeout_s_min
+        return engine.leader is not None and engine.send(
+            engine.leader, "read_index_request", read_id=read_id, changes_after=asked.changes_after
+        )
+
     def _ask_again_unanswered(self) -> None:
-        """Requeues the reads whose question has had no answer for an election timeout."""
-        patience_s = self._engine.config.election_timeout_s_min
-        for read_id, (asked_at, reads) in list(self._asked.items()):
-            if asked_at + patience_s > self._engine.now:
-                return  # they are in the order of time
-            del self._asked[read_id]
-            self._new_reads.extend(reads)
+        """Repeats each question that has had no answer for an election timeout.
+
+        It keeps its id, so that a late answer counts. For the same reason no newer read joins it.
+        """
+        for read_id, asked in list(self._asked.items()):
+            if asked.repeat_at > self._engine.now:
+                continue
+            if all(read.done for read in asked.reads):
+                del self._asked[read_id]
+            else:
+                self._send_question(read_id, asked)
 
     def reads_unanswered(self) -> None:
         """Requeues the asked reads, because the leader changed or its connection broke."""
-        for _, reads in self._asked.values():
-            self._new_reads.extend(reads)
+        for asked in self._asked.values():
+            self._new_reads.extend(asked.reads)
         self._asked.clear()
         self._new_reads_at = -math.inf
 
@@ -179,19 +220,32 @@ class ReadIndex:
         asked = self._asked.pop(message["read_id"], None)
         if asked is None:
             return
-        if message["index"]:
-            self._wait_until_applied(asked[1], message["index"])
-        else:
+        if not (index := message["index"]):
             # The asked replica refused. Wait for a heartbeat, which names the current leader.
-            self._new_reads.extend(asked[1])
+            self._new_reads.extend(asked.reads)
             self._new_reads_at = self._engine.now + self._engine.config.heartbeat_interval_s
+            return
+        self._told_index = max(self._told_index, index)
+        self._lacked.add(message["changes"], message["changes_up_to"])
+        if index > self._engine.log.last_index:
+            can_list = not asked.changes_after or message["changes_up_to"]
+            self._end_partial(asked.reads, index, can_list=bool(can_list))
+        self._wait_until_applied(asked.reads, index)
+
+    def _end_partial(self, reads: Iterable[Read], index: int, *, can_list: bool) -> None:
+        """Ends the partial reads of a log that lacks `index`, or asks for what it lacks."""
+        partial = [read for read in reads if read.partial]
+        if can_list and index > self._lacked.known_up_to:
+            self._new_reads.extend(partial)
+            return
+        for read in partial:
+            read.resolve(index, self._lacked.lag(index))
 
     # ---- the leader
 
     def on_read_index_request(self, node: Node, message: Message) -> None:
-        question = Question(
-            [], node, message["read_id"], message["term"] == self._engine.current_term
-        )
+        confirms = message["term"] == self._engine.current_term
+        question = Question([], node, message["read_id"], confirms, message["changes_after"])
         if self._engine.is_leader and len(self._questions) < _QUESTIONS_MAX:
             self._questions.append(question)
         else:
@@ -219,13 +273,17 @@ class ReadIndex:
             self._ask_voters(self._likely_voters()[: (len(engine.other_voters) + 1) // 2])
 
     def _likely_voters(self) -> list[Node]:
-        """The connected voters, recently heard ones first. Otherwise the order is the same in all
-        groups, so that the questions of a node's groups travel together."""
+        """The connected voters, recently heard and quick ones first. Otherwise the order is the
+        same in all groups, so that the questions of a node's groups travel together."""
         engine = self._engine
         silent_since = engine.now - _SILENT_HEARTBEATS * engine.config.heartbeat_interval_s
         return sorted(
             engine.other_voters & engine.connected,
-            key=lambda node: (engine.heard_at.get(node, -math.inf) < silent_since, str(node)),
+            key=lambda node: (
+                engine.heard_at.get(node, -math.inf) < silent_since,
+                node not in self._quick,
+                str(node),
+            ),
         )
 
     def _ask_voters(self, nodes: Iterable[Node]) -> None:
@@ -271,6 +329,7 @@ class ReadIndex:
             if key <= number and self._engine.is_majority(round_.confirmed)
         ]
         if confirmed:
+            self._quick = self._rounds[confirmed[-1]].confirmed
             for key in [key for key in self._rounds if key <= confirmed[-1]]:
                 round_ = self._rounds.pop(key)
                 for question in round_.questions:
@@ -294,8 +353,14 @@ class ReadIndex:
     def _answer_question(self, question: Question, index: int) -> None:
         if question.node is not None:
             self._replication.note_awaited(question.node, index)
+            changes, up_to = list_changes(self._engine, question.changes_after, index)
             self._engine.send(
-                question.node, "read_index_reply", read_id=question.read_id, index=index
+                question.node,
+                "read_index_reply",
+                read_id=question.read_id,
+                index=index,
+                changes=changes,
+                changes_up_to=up_to,
             )
         elif index:
             self._wait_until_applied(question.reads, index)
@@ -318,6 +383,7 @@ class ReadIndex:
             if self._engine.applied_index >= index:
                 read.resolve(index)
             elif not read.done:
+                read.is_confirmed = True
                 heapq.heappush(self._unapplied, (index, next(self._unapplied_order), read))
 
     def release_reads(self) -> None:

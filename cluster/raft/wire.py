@@ -15,8 +15,8 @@ pysyncobj's own names where it has one:
                               disk_full, disk_low
     apply_command             request_id, command
     apply_command_response    request_id, log_idx, log_term, error (0: appended)
-    read_index_request        read_id
-    read_index_reply          read_id, index (0: not known)
+    read_index_request        read_id, changes_after
+    read_index_reply          read_id, index (0: not known), changes, changes_up_to
     leadership_ping, _pong    round
     snapshot_offer            index, index_term, configuration
 """
@@ -146,11 +146,15 @@ def _encode_forward_reply(out: peer_pb2.GroupMessage, message: Message) -> None:
 
 def _encode_read_index_request(out: peer_pb2.GroupMessage, message: Message) -> None:
     out.read_index_request.read_id = message["read_id"]
+    out.read_index_request.changes_after = message["changes_after"]
 
 
 def _encode_read_index_reply(out: peer_pb2.GroupMessage, message: Message) -> None:
     out.read_index_reply.read_id = message["read_id"]
     out.read_index_reply.index = message["index"]
+    if message["changes_up_to"]:
+        out.read_index_reply.changes.update(message["changes"])
+        out.read_index_reply.changes_up_to = message["changes_up_to"]
 
 
 def _encode_ping(out: peer_pb2.GroupMessage, message: Message) -> None:
@@ -302,11 +306,14 @@ _DECODERS: dict[str, Callable[[peer_pb2.GroupMessage], Message]] = {
     "read_index_request": lambda message: {
         "type": "read_index_request",
         "read_id": message.read_index_request.read_id,
+        "changes_after": message.read_index_request.changes_after,
     },
     "read_index_reply": lambda message: {
         "type": "read_index_reply",
         "read_id": message.read_index_reply.read_id,
         "index": message.read_index_reply.index,
+        "changes": dict(message.read_index_reply.changes),
+        "changes_up_to": message.read_index_reply.changes_up_to,
     },
     "snapshot_offer": _decode_snapshot_offer,
     "leadership_ping": lambda message: {

@@ -129,13 +129,17 @@ class Cluster:
         """A linearizable read on `node`."""
         assert node.host is not None
         began, life = self.rules.begin_read(group), node.life
-        future = node.host.read_index(group, timeout_s)
+        partial = [1] if not self.healed and self.rules.reads % 3 else []
+        [read] = node.host.read_indexes([group], timeout_s, partial)
+        future = read.future
 
         def done(answer: Future[int]) -> None:
             if isinstance(answer.exception(), QuorepoError):
                 self.count("read refused")
             elif life == node.life:
-                self.rules.end_read(node, group, began, answer.result())
+                self.rules.end_read(node, group, began, answer.result(), read.lag)
+                if read.lag:
+                    self.count("partial reads")
                 self.events.note(f"read at {node}: {answer.result()}")
 
         future.add_done_callback(done)

@@ -172,11 +172,11 @@ class Faults:
         self._after(0.0, 0.004, functools.partial(self._cut_off, leader, mode))
         return True
 
-    def _read_and_write(self, leader: Node, group: int) -> None:
+    def _read_and_write(self, reader: Node, group: int) -> None:
         if self.cluster.healed:
             return
-        if leader.life:
-            self.cluster.read(leader, group, 3.0)
+        if reader.life:
+            self.cluster.read(reader, group, 3.0)
         other = self.cluster.some_node()
         if other is not None:
             self.cluster.clients.request(other)
@@ -220,6 +220,9 @@ class Faults:
             ((0.0, 0.3 * heartbeat_s), (0.1 * heartbeat_s, heartbeat_s), (0.0, 6 * heartbeat_s))
         )
         self._after(1.0, 5.0, functools.partial(self._usual_network))
+        if reader := self.cluster.some_node():  # its questions overlap each other, and writes
+            for _ in range(40):
+                self._after(0.0, 1.5, functools.partial(self._read_and_write, reader, 1))
 
     def _usual_network(self) -> None:
         if not self.cluster.healed:

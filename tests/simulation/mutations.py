@@ -28,6 +28,7 @@ from quorepo.cluster.raft import (
     engine,
     host,
     journal,
+    lacked_changes,
     proposing,
     read_index,
     reconfiguration,
@@ -263,6 +264,21 @@ MUTATIONS: dict[str, Change] = {
     "reads do not wait for the state": source(
         _ReadIndex, "_wait_until_applied", "if self._engine.applied_index >= index:", "if True:"
     ),
+    "a new read joins a question that was sent before": source(
+        _ReadIndex,
+        "_ask_leader",
+        "read_id = engine.rng.getrandbits(64)",
+        "read_id = next(iter(self._asked), engine.rng.getrandbits(64))",
+    ),
+    "a partial read trusts a list that ends before its index": source(
+        lacked_changes.LackedChanges,
+        "add",
+        "if up_to > self._listed_up_to:",
+        "if up_to := 1 << 60:",
+    ),
+    "a list of changes replaces the list before it": source(
+        lacked_changes.LackedChanges, "add", "{**self._last_change, **changes}", "changes"
+    ),
     # members
     "two changes of members at once (S3)": source(
         _Membership,
@@ -445,6 +461,10 @@ _UNITS = "tests/unit/cluster/tier/"
 # Mutants that schedules cannot reach, or reach only through an imitation, each with a test of the
 # real code that fails with it.
 FAILING_TESTS = {
+    "a list of changes replaces the list before it": (
+        "tests/unit/cluster/raft/test_group_reads.py"
+        "::test_a_partial_read_names_what_waits_for_a_pack"
+    ),
     "tier S4: evicts by any place": f"{_UNITS}test_eviction.py::test_a_wrong_place_frees_nothing",
     "tier S5: a backlog without a limit": (
         "tests/edge/writes/test_backlog_limit.py"

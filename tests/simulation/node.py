@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, cast
 from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.interface import Entry, GroupStart, PackNeed
 from quorepo.cluster.snapshot.staging import finish_interrupted
+from quorepo.cluster.state.commands import read_scope
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.errors import FatalError
@@ -357,6 +358,9 @@ class Node(Ledger):
 
     def lost(self, group: int, needs: Sequence[PackNeed]) -> bool:
         return False
+
+    def scope(self, data: bytes) -> str:
+        return read_scope(log_pb2.Command.FromString(data))
 
     def want(self, group: int, needs: Sequence[PackNeed], from_replica: str) -> None:
         for need in needs:

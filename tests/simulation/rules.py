@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from quorepo.cluster.raft.configuration import voters_of
 from quorepo.cluster.raft.interface import Entry
+from quorepo.cluster.state.commands import command_scope
 from quorepo.cluster.state.shared_entries import commands_in, results_in
 from quorepo.internal.v1 import log_pb2
 from simulation.events import Violation
@@ -352,11 +353,25 @@ class Rules:
     def begin_read(self, group: int) -> tuple[int, int]:
         return self.acknowledged[group], self.seen[group]
 
-    def end_read(self, node: Node, group: int, began: tuple[int, int], index: int) -> None:
-        """A read sees what was acknowledged, and what other reads had seen, before it began."""
+    def end_read(self, node: Node, group: int, began: tuple[int, int], index: int, lag) -> None:
+        """A read sees what was acknowledged, and what other reads had seen, before it began.
+
+        A partial read may miss entries of the repositories that its `lag` names.
+        """
         applied = node.states[group].position.applied_index
         self.reads += 1
-        if applied < index or index < began[0] or applied < max(began):
+        misses = applied < max(index, *began)
+        if lag is not None:
+            entries = (
+                self.committed.get((group, i + 1)) for i in range(applied, max(index, *began))
+            )
+            commands = (
+                log_pb2.Command.FromString(e.data) for e in entries if e and e.kind == "command"
+            )
+            misses = "*" not in lag.scopes and bool(
+                set(map(command_scope, commands)) - lag.scopes - {""}
+            )
+        if misses or index < began[0]:
             self.fail(
                 f"linearizability: a read at {node} got index {index} and state {applied}; "
                 f"acknowledged before {began[0]}, seen by reads before {began[1]}"

@@ -480,7 +480,10 @@ class CoreReadIndexRequest(_message.Message):
 
     GROUPS_FIELD_NUMBER: _builtins.int
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    PARTIAL_FIELD_NUMBER: _builtins.int
     timeout_ms: _builtins.int
+    partial: _builtins.bool
+    """do not wait for entries that the storage group's log lacks; see `GroupPosition.lag`"""
     @_builtins.property
     def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
@@ -488,10 +491,11 @@ class CoreReadIndexRequest(_message.Message):
         *,
         groups: _abc.Iterable[_builtins.int] | None = ...,
         timeout_ms: _builtins.int = ...,
+        partial: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "partial", b"partial", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -504,24 +508,59 @@ class GroupPosition(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    LAG_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     generation: _builtins.int
     """generation of the state file that holds the index"""
     index: _builtins.int
+    @_builtins.property
+    def lag(self) -> Global___GroupLag:
+        """only if a partial read has ended before `index` was applied"""
+
     def __init__(
         self,
         *,
         group: _builtins.int = ...,
         generation: _builtins.int = ...,
         index: _builtins.int = ...,
+        lag: Global___GroupLag | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["lag", b"lag"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "group", b"group", "index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "group", b"group", "index", b"index", "lag", b"lag"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GroupPosition: _TypeAlias = GroupPosition  # noqa: Y015
+
+@_typing.final
+class GroupLag(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    APPLIED_INDEX_FIELD_NUMBER: _builtins.int
+    REPOSITORY_IDS_FIELD_NUMBER: _builtins.int
+    IS_COPYING_FIELD_NUMBER: _builtins.int
+    applied_index: _builtins.int
+    is_copying: _builtins.bool
+    """the packs that the log waits for are arriving"""
+    @_builtins.property
+    def repository_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """that lack a change; "*" stands for all"""
+
+    def __init__(
+        self,
+        *,
+        applied_index: _builtins.int = ...,
+        repository_ids: _abc.Iterable[_builtins.str] | None = ...,
+        is_copying: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "is_copying", b"is_copying", "repository_ids", b"repository_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GroupLag: _TypeAlias = GroupLag  # noqa: Y015
 
 @_typing.final
 class CoreReadIndexResponse(_message.Message):

@@ -535,15 +535,19 @@ class ReadIndexRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     READ_ID_FIELD_NUMBER: _builtins.int
+    CHANGES_AFTER_FIELD_NUMBER: _builtins.int
     read_id: _builtins.int
+    changes_after: _builtins.int
+    """not 0: also tell what the committed entries after this index change"""
     def __init__(
         self,
         *,
         read_id: _builtins.int = ...,
+        changes_after: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["read_id", b"read_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes_after", b"changes_after", "read_id", b"read_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -553,20 +557,50 @@ Global___ReadIndexRequest: _TypeAlias = ReadIndexRequest  # noqa: Y015
 class ReadIndexReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class ChangesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     READ_ID_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    CHANGES_UP_TO_FIELD_NUMBER: _builtins.int
     read_id: _builtins.int
     index: _builtins.int
     """0: not known, the receiver is not a confirmed leader"""
+    changes_up_to: _builtins.int
+    """0: not told, as by 0.7.0"""
+    @_builtins.property
+    def changes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """Each scope that the entries after `changes_after`, up to `changes_up_to`, change, with the index of its last change."""
+
     def __init__(
         self,
         *,
         read_id: _builtins.int = ...,
         index: _builtins.int = ...,
+        changes: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        changes_up_to: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "read_id", b"read_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "changes_up_to", b"changes_up_to", "index", b"index", "read_id", b"read_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -135,6 +135,9 @@ class Node:
         packs = Command.decode(data).packs
         return [PackNeed("r", pack, pack, 1, 1) for pack in packs if pack not in self.disk.packs]
 
+    def scope(self, data: bytes) -> str:
+        return Command.decode(data).name
+
     def lost(self, group: int, needs: Sequence[PackNeed]) -> bool:
         return self.cluster.lost_packs.issuperset(need.digest for need in needs)
 

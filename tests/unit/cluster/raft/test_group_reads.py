@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from support.raft.raft_cluster import Cluster, Node
+from support.raft.raft_cluster import Cluster, Command, Node
 
+from quorepo.cluster.raft import lacked_changes, read_index
 from quorepo.cluster.raft.engine import Node as RaftNode
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.storage.errors import Unavailable
@@ -162,8 +163,10 @@ def test_a_question_confirms_only_the_reads_that_it_was_sent_for() -> None:
     raft, term = leader.group(), leader.group().engine.current_term
     own = cluster.read(leader, timeout_s=60.0)
     cluster.run(0.01)
-    raft.reads.on_read_index_request(follower, {"read_id": 1, "term": term})
-    raft.reads.on_read_index_request(other, {"read_id": 2, "term": term - 1})  # says nothing of now
+    raft.reads.on_read_index_request(follower, {"read_id": 1, "term": term, "changes_after": 0})
+    raft.reads.on_read_index_request(
+        other, {"read_id": 2, "term": term - 1, "changes_after": 0}
+    )  # says nothing of now
     raft.reads.advance_reads()
     waiting = [question for round_ in raft.reads._rounds.values() for question in round_.questions]
     assert [(q.node, q.read_id) for q in waiting] == [(None, 0), (other, 2)]  # and no `follower`
@@ -176,10 +179,49 @@ def test_of_five_voters_a_question_counts_as_one() -> None:
     asker, other, *_ = (RaftNode(node.replica_id) for node in followers_of(cluster, leader))
     cluster.partition([leader], notice_s=60.0)
     raft, term = leader.group(), leader.group().engine.current_term
-    raft.reads.on_read_index_request(asker, {"read_id": 1, "term": term})
+    raft.reads.on_read_index_request(asker, {"read_id": 1, "term": term, "changes_after": 0})
     raft.reads.advance_reads()
     (number,) = raft.reads._rounds
     raft.reads.on_leadership_pong(asker, {"term": term, "round": number})  # the same voter
     assert number in raft.reads._rounds
     raft.reads.on_leadership_pong(other, {"term": term, "round": number})
     assert number not in raft.reads._rounds
+
+
+def test_an_answer_counts_however_late_it_comes() -> None:
+    cluster = Cluster(3)
+    leader = cluster.wait_for_leader()
+    index = cluster.apply(leader, "before").index
+    for tenths in range(1, 7):  # a sudden delay would look like silence
+        cluster.delay_s = (tenths / 10, tenths / 10)
+        cluster.run(1.0)
+    assert cluster.result(cluster.read(followers_of(cluster, leader)[0])) >= index
+
+
+@pytest.mark.parametrize("leader_lists", [True, False])
+def test_a_partial_read_names_what_waits_for_a_pack(monkeypatch, leader_lists) -> None:
+    monkeypatch.setattr(lacked_changes, "_ENTRIES_MAX", 2)
+    if not leader_lists:  # as 0.7.0
+        monkeypatch.setattr(read_index, "list_changes", lambda *_: ({}, 0))
+    cluster = Cluster(4)
+    cluster.pack_fetch_fails = 1.0
+    leader = cluster.wait_for_leader()
+    late, other = followers_of(cluster, leader)
+    for node in (leader, other):
+        node.disk.packs.add(b"p")
+    for command in ("earlier", Command("large", (b"p",)), "a", "b", "c"):
+        cluster.apply(leader, command)
+    cluster.run(0.5)
+
+    def lag():
+        [read] = late.host.read_indexes([1], 2.0, partial=[1])
+        cluster.poke(late)
+        cluster.result(read.future)
+        return read.lag
+
+    assert lag().scopes == ({"large", "a", "b", "c"} if leader_lists else {"*"})
+    with pytest.raises(Unavailable, match=r"^this replica is too far behind"):
+        cluster.result(cluster.read(late))
+    cluster.pack_fetch_fails = 0.0
+    cluster.run(2.0)
+    assert lag() is None

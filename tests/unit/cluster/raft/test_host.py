@@ -94,6 +94,9 @@ class ThreadNode:
     def missing(self, group: int, data: bytes) -> Sequence[PackNeed]:
         return ()
 
+    def scope(self, data: bytes) -> str:
+        return data[:1].hex()
+
     def lost(self, group: int, needs: Sequence[PackNeed]) -> bool:
         return False
 
@@ -278,7 +281,7 @@ def test_reads_of_several_groups_are_asked_in_one_message() -> None:
     assert sum(kinds.count("read_index_request") for kinds in asked) == 2
     assert len(asked) == len(set(map(id, leaders)))
     for read in reads:
-        assert cluster.result(read) > 0
+        assert cluster.result(read.future) > 0
 
 
 def test_one_sync_for_all_groups_of_a_step() -> None:

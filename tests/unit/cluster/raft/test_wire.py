@@ -81,8 +81,14 @@ EVERY_MESSAGE: list[Message] = [
     {"type": "apply_command_response", "request_id": 7, "error": Refusal.NOT_LEADER},
     {"type": "apply_command_response", "request_id": 7, "error": Refusal.DENIED},
     {"type": "apply_command_response", "request_id": 7, "error": Refusal.DISK_FULL},
-    {"type": "read_index_request", "read_id": 2**64 - 1},
-    {"type": "read_index_reply", "read_id": 5, "index": 17},
+    {"type": "read_index_request", "read_id": 2**64 - 1, "changes_after": 3},
+    {
+        "type": "read_index_reply",
+        "read_id": 5,
+        "index": 17,
+        "changes": {"a": 9},
+        "changes_up_to": 16,
+    },
     {"type": "leadership_ping", "round": 3},
     {"type": "leadership_pong", "round": 3},
     {
