@@ -9,11 +9,14 @@ what is asked.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Generic, TypeVar
 
 _Item = TypeVar("_Item")
 _Answer = TypeVar("_Answer")
+
+_OVERLAPPING_MAX = 16
 
 
 class Rounds(Generic[_Item, _Answer]):
@@ -23,11 +26,21 @@ class Rounds(Generic[_Item, _Answer]):
     """
 
     def __init__(
-        self, ask: Callable[[Sequence[_Item], float], Awaitable[Sequence[_Answer]]]
+        self,
+        ask: Callable[[Sequence[_Item], float], Awaitable[Sequence[_Answer]]],
+        *,
+        overlap_after_s: float = math.inf,
     ) -> None:
-        """`ask(items, timeout_s)` asks for all of them; one answer for each, in their order."""
+        """`ask(items, timeout_s)` asks for all of them; one answer for each, in their order.
+
+        The next call need not wait for one that is older than `overlap_after_s`, so that callers
+        on a long link pay one round trip and not two.
+        """
         self._ask = ask
-        self._is_under_way = False  # a second one would only share out those who come meanwhile
+        self._overlap_after_s = overlap_after_s
+        self._under_way = 0
+        self._next_at = math.inf  # when a call may overlap the newest one
+        self._timer: asyncio.TimerHandle | None = None
         # deadline, item, who waits
         self._waiting: list[tuple[float, _Item, asyncio.Future[_Answer]]] = []
         self._tasks: set[asyncio.Task[None]] = set()
@@ -47,11 +60,21 @@ class Rounds(Generic[_Item, _Answer]):
             return await answered
 
     def _begin(self) -> None:
-        if not self._waiting or self._is_under_way:
+        if not self._waiting or self._under_way >= _OVERLAPPING_MAX:
             return
-        waiting, self._waiting = self._waiting, []
-        self._is_under_way = True
-        task = asyncio.get_running_loop().create_task(self._round(waiting), name="round")
+        loop = asyncio.get_running_loop()
+        if not self._under_way or loop.time() >= self._next_at:
+            self._start(loop)
+        elif self._timer is None and self._next_at < math.inf:
+            self._timer = loop.call_at(self._next_at, self._start, loop)
+
+    def _start(self, loop: asyncio.AbstractEventLoop) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        waiting, self._waiting, self._timer = self._waiting, [], None
+        self._under_way += 1
+        self._next_at = loop.time() + self._overlap_after_s
+        task = loop.create_task(self._round(waiting), name="round")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -71,7 +94,7 @@ class Rounds(Generic[_Item, _Answer]):
                 if not answered.done():
                     answered.set_exception(error)
         finally:
-            self._is_under_way = False
+            self._under_way -= 1
             for _, _, answered in waiting:
                 answered.cancel()  # of those that have no answer: the loop ends
             self._begin()

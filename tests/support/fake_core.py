@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Literal
 
 from quorepo.cluster.apply import DiskActions
+from quorepo.cluster.core_calls import BEHIND
 from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.replacements import ReplacementChecks, replacement_of
 from quorepo.cluster.raft.interface import Entry
@@ -78,6 +79,7 @@ class FakeCore:
         self.ahead_ms = 0
         self.newcomers: dict[str, core_pb2.IdentifyNodeResponse] = {}
         self.read_indexes = 0
+        self.lag = None  # what a partial read finds missing
         self._access = core_pb2.CoreAccess()
         self.commands: list[log_pb2.Command] = []
         self.entries: list[Entry] = []
@@ -156,11 +158,18 @@ class FakeCore:
         self.entries.append(entry)
         return result
 
-    async def read_index(self, groups: Sequence[int], timeout_s: float) -> Mapping[int, Position]:
+    async def read_index(
+        self, groups: Sequence[int], timeout_s: float, partial: bool = False
+    ) -> Mapping[int, Position]:
         self.read_indexes += 1
         if not self.has_leader:
             raise Unavailable("group 0 has no leader that a majority confirms")
-        return {g: Position(g, s.generation, s.applied_index) for g, s in self._stores.items()}
+        if self.lag and not partial and 1 in groups:
+            raise Unavailable(BEHIND)
+        return {
+            g: Position(g, s.generation, s.applied_index, self.lag if g else None)
+            for g, s in self._stores.items()
+        }
 
     async def identify_node(
         self, node: str, peer_address: str, timeout_s: float

@@ -61,6 +61,7 @@ class Position:
     group: int
     generation: int
     index: int
+    lag: core_pb2.GroupLag | None = None  # of a partial read that ended before `index`
 
 
 class Core(Protocol):
@@ -74,7 +75,9 @@ class Core(Protocol):
     ) -> log_pb2.Result:
         """Orders one command and gives apply's result; see `CoreClient.propose`."""
 
-    async def read_index(self, groups: Sequence[int], timeout_s: float) -> Mapping[int, Position]:
+    async def read_index(
+        self, groups: Sequence[int], timeout_s: float, partial: bool = False
+    ) -> Mapping[int, Position]:
         """Waits until this node's state is linearizable; see `CoreClient.read_index`."""
 
     async def replicate_pack(
@@ -227,8 +230,12 @@ class CoreClient:
                 raise _no_core() if certainty.is_certain() else _unknown(certainty.doubt)
             await asyncio.sleep(_RETRY_PAUSE_S)
 
-    async def read_index(self, groups: Sequence[int], timeout_s: float) -> Mapping[int, Position]:
+    async def read_index(
+        self, groups: Sequence[int], timeout_s: float, partial: bool = False
+    ) -> Mapping[int, Position]:
         """Confirms with the leaders how far this node has to be, and waits until it is.
+
+        With `partial`, it does not wait for entries that the storage group's log lacks.
 
         Returns:
             The position of each group; a reader that opens its snapshot now sees at least that.
@@ -239,15 +246,19 @@ class CoreClient:
 
         async def call(deadline: _Deadline) -> core_pb2.CoreReadIndexResponse:
             answer: core_pb2.CoreReadIndexResponse = await self._calls.call(
-                core_pb2.CoreReadIndexRequest(groups=groups, timeout_ms=deadline.left_ms()),
+                core_pb2.CoreReadIndexRequest(
+                    groups=groups, timeout_ms=deadline.left_ms(), partial=partial
+                ),
                 deadline.left_s() + _ANSWER_MARGIN_S,
             )
             return answer
 
         response = await self._until_answered(call, timeout_s)
         return {
-            position.group: Position(position.group, position.generation, position.index)
-            for position in response.positions
+            one.group: Position(
+                one.group, one.generation, one.index, one.lag if one.HasField("lag") else None
+            )
+            for one in response.positions
         }
 
     async def replicate_pack(

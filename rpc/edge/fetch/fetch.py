@@ -19,7 +19,7 @@ import contextlib
 import dataclasses
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -116,6 +116,7 @@ _PARSED_AT_ONCE_BYTES = 8 * 1024
 _FORMER_WANTS_MAX = 1000  # searched for in history; a request with more is refused
 _CHECKOUT_GRACE_S = 3600.0  # for which a partial clone gets the files of a former tip
 _T = TypeVar("_T")
+Opener = Callable[[str], Awaitable[RepositoryView]]
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -157,7 +158,7 @@ class Fetches:
         """
         self.metrics.advertisements.labels(UPLOAD_PACK).inc()
         await self.reads.sources.refresh(path, "repository" if version == 2 else "refs", tell)
-        view = await (self.stale_reads if may_be_old else self.reads).open(path)
+        view = await self._unconfirmed(path, version) or await self._opener(may_be_old)(path)
         if version == 2:
             bundle_uri = self.git.bundle_uri
             capabilities = advertise_capabilities_v2(view.object_format, bundle_uri=bundle_uri)
@@ -169,6 +170,22 @@ class Fetches:
             lambda refs: preamble + advertise_upload_pack_v0(refs, version),
         )
         return Advertisement(body, view)
+
+    def _opener(self, may_be_old: bool) -> Opener:
+        return self.stale_reads.open if may_be_old else self.reads.open_alone
+
+    async def _unconfirmed(self, path: str, version: int) -> RepositoryView | None:
+        """Returns this node's view for the capabilities, if the client's next command can get the
+        read index. A node that may have no majority must say so here, where balancers see it."""
+        visit = current_visit()
+        if not (visit and visit.conversation and visit.conversation.begin()):
+            return None
+        is_fresh = time.monotonic() < self.reads.states.confirmations.fresh_until
+        if version != 2 or not is_fresh or path != path_of(path):
+            return None
+        view = await self.reads.find(path, consistency="local")
+        visit.conversation.owes_confirmation = view is not None
+        return view
 
     async def send_capabilities(self, path: str, capabilities: bytes, reply: Reply) -> None:
         """Sends the advertisement of protocol 2, and keeps it open during a mirror's first run.
@@ -229,9 +246,9 @@ class Fetches:
         """
         incoming.expect(self.limits.request_bytes_per_s_min)
         view = await self.reads.find(path_of(path), consistency="local")
-        reads = self.stale_reads if may_be_old else self.reads
+        open_current, owes = self._opener(may_be_old), _owes_confirmation()
         if view is None:
-            view = await reads.open(path_of(path))
+            view = await open_current(path_of(path))
         known: SmallReply | None = None
         try:
             if path != view.path:  # here git shows a refusal, as when a prune came since the refs
@@ -251,23 +268,23 @@ class Fetches:
             await self.reads.sources.refresh(path, "refs" if lists else "stored", tell)
             if not tell and (behind := self.reads.sources.warning(path)):
                 warning, asked, known = warning + behind, None, None
+            if lists or owes:  # the client takes `want-ref`'s answer for the refs' values too
+                view, known, asked = await open_current(path), None, None
+                if may_be_old and not tell:
+                    warning = warning or self.stale_reads.warning()
             if isinstance(request, LsRefsRequest):
-                view = await reads.open(path)
                 answer = await self._ls_refs(request, view)
             elif isinstance(request, ObjectInfoRequest):
                 answer = await self._object_info(request, view)
             elif isinstance(request, BundleUriRequest):
                 answer = await self._bundle_uri(view, has_url)
             elif request.want_refs:
-                # The client takes the answer for the refs' values: it must be as new as ls-refs.
-                view = await reads.open(path)
                 request = resolve_wanted_refs(request, view.resolve)
-                asked = None
         except (QuorepoError, asyncio.CancelledError) as caught:
             await self._refuse(error_to_tell(caught), incoming, reply)
             return view
         if isinstance(request, FetchRequest):
-            return await _Fetch(self, reads, view, request, reply, asked, warning).run(known)
+            return await _Fetch(self, open_current, view, request, reply, asked, warning).run(known)
         with Phase("send"):
             await reply.write_last(answer)
         return view
@@ -344,13 +361,23 @@ def _no_progress(_text: str) -> None:
     """Discards the progress of a negotiation."""
 
 
+def _owes_confirmation() -> bool:
+    """Notes a command; returns whether it must get the read index that the capabilities skipped."""
+    visit = current_visit()
+    if visit is None or (conversation := visit.conversation) is None:
+        return False
+    conversation.begin()
+    owes, conversation.owes_confirmation = conversation.owes_confirmation, False
+    return owes
+
+
 class _Fetch:
     """One fetch request, from its negotiation to the last byte of its pack."""
 
     def __init__(
         self,
         fetches: Fetches,
-        reads: Reads | StaleReads,
+        open_current: Opener,
         view: RepositoryView,
         request: FetchRequest,
         reply: Reply,
@@ -360,7 +387,7 @@ class _Fetch:
         """`asked`: version and bytes of the request, if they say all of it."""
         self._asked = asked
         self._fetches = fetches
-        self._reads = reads
+        self._open_current = open_current
         self._warning = warning
         self._view = view
         self._request = request
@@ -578,7 +605,7 @@ class _Fetch:
         try:
             return await self._negotiate_with(self._view)
         except (NotFound, DamagedPack):
-            self._view = await self._reads.open(self._view.address)
+            self._view = await self._open_current(self._view.address)
         try:
             return await self._negotiate_with(self._view)
         except NotFound:

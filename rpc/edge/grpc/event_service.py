@@ -23,8 +23,8 @@ from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.applied_feed import AppliedFeed
+from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.request.visits import current_visit, user_served
 from quorepo.storage.errors import LimitExceeded, Unavailable
 from quorepo.storage.logs import fields

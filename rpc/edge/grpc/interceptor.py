@@ -39,8 +39,9 @@ from quorepo.rpc.edge.grpc.call_record import address_of, answered, describe
 from quorepo.rpc.edge.grpc.error_status import Context, abort
 from quorepo.rpc.edge.health.activity import GET_ACTIVITY, SIGN_IN_SCHEME
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.reads.states import READ_INDEX_TIMEOUT_S, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.client_address import FORWARDED_FOR, TrustedProxies
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.phases import Phase

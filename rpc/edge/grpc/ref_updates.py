@@ -25,11 +25,11 @@ from quorepo.rpc.edge.grpc.error_status import NameConflict, ReferencesMismatch,
 from quorepo.rpc.edge.grpc.interceptor import caller, end_after_answer
 from quorepo.rpc.edge.grpc.read_messages import ANSWER_BYTES_MAX
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.objects import parse_oid
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.states import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.request.record import Change, RefChange, current_change
 from quorepo.rpc.edge.request.rights import Identity

@@ -16,8 +16,9 @@ from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.conversions import request_uuid, telling_request_id
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, READ_INDEX_TIMEOUT_S
+from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
 from quorepo.rpc.edge.request.origin import Origin, Origins
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
 from quorepo.storage.names import normalize_path

@@ -53,10 +53,11 @@ from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.imports.separate_forks import SeparateForks
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.archives import Archive, lfs_contents
+from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.history import HistoryReads, commit_named, head_of
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE, READ_INDEX_TIMEOUT_S
+from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Origin, Origins
 from quorepo.rpc.edge.request.rights import Action, Resource
 from quorepo.rpc.edge.request.tasks import Tasks

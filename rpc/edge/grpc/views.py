@@ -18,10 +18,11 @@ from quorepo.rpc.edge.callbacks.previews import PreviewReader
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
-from quorepo.rpc.edge.reads.states import READ_INDEX_TIMEOUT_S
+from quorepo.rpc.edge.request.record import current_change
 from quorepo.storage.errors import InvalidArgument, QuorepoError, Rejected
 from quorepo.storage.moments import normalize_address
 from quorepo.storage.names import AT
@@ -61,9 +62,7 @@ class Views:
             return self._visible_refs.shown_to(caller(), await reader.view(path))
         level = consistency.WhichOneof("level")
         if AT in path:  # a moment is the same at every level
-            if level != "local":
-                await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
-            past = await self._reads.open(path, consistency="local")
+            past = await self._open(context, path, is_local=level == "local")
             return self._visible_refs.shown_to(caller(), past)
         if level in ("local", "at_least"):
             self._tell_age(context)
@@ -72,9 +71,7 @@ class Views:
             if view is not None and _reached(view, consistency.at_least):
                 await self._check_ancestor(view, consistency.at_least)
                 return self._visible_refs.read_by(caller(), view)
-        if level != "local":
-            await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
-        found = self._reads.at_hand(path) or await self._reads.open(path, consistency="local")
+        found = await self._open(context, path, is_local=level == "local")
         view = self._visible_refs.read_by(caller(), found)
         if level == "at_least" and not _reached(view, consistency.at_least):
             wanted = consistency.at_least
@@ -85,6 +82,14 @@ class Views:
         if level == "at_least":
             await self._check_ancestor(view, consistency.at_least)
         return view
+
+    async def _open(self, context: Context, path: str, *, is_local: bool) -> RepositoryView:
+        if not is_local:
+            timeout_s = time_left_s(context, READ_INDEX_TIMEOUT_S)
+            if current_change() is None:
+                return await self._reads.open_alone(path, timeout_s)
+            await self._reads.states.confirm(timeout_s)  # quotas and kept answers span repositories
+        return await self._reads.open(path, consistency="local")
 
     async def open_page(
         self,

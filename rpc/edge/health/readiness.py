@@ -14,6 +14,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
+from quorepo.cluster.raft.interface import EVERY_SCOPE
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.health.judgement import Service, service_of
@@ -141,7 +142,12 @@ class Readiness:
         if not found.clones or own.serves_without_majority:
             return found
         try:  # as every clone and push does first
-            await self._core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S)
+            lag = (await self._core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S, True))[
+                GROUP_STORAGE
+            ].lag
+            # While a large pack arrives, the node serves the other repositories.
+            if lag and (EVERY_SCOPE in lag.repository_ids or not lag.is_copying):
+                await self._core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S)
         except QuorepoError as error:
             return Service(name, clones=False, pushes=False, why=error.message)
         return found

@@ -16,6 +16,7 @@ import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from typing import Any, Protocol
+from weakref import WeakKeyDictionary
 
 from aiohttp import HttpVersion11, StreamReader, web
 
@@ -39,6 +40,7 @@ from quorepo.rpc.edge.reads.advertisement import (
     push_client,
 )
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
+from quorepo.rpc.edge.request.conversation import Conversation
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import Change, current_change
 from quorepo.rpc.edge.request.reply import Bytes, FilePart, FileReply
@@ -65,6 +67,7 @@ PATH = "{path:(?s:.+)}"  # of any depth, and with any character: normalize_path(
 _LAST_BYTES_MAX = 512 * 1024
 # What aiohttp inflates, and gzip by its old name (RFC 9110, 8.4.1.3), which `Body` does.
 _OLD_GZIP = "x-gzip"
+_PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Proto")
 _ENCODINGS = ("identity", "gzip", "deflate", _OLD_GZIP)
 _INFLATED_BYTES_MAX = 256 * 1024  # at once
 _COMMANDS_BYTES_MAX = 16 * 1024 * 1024  # what may stand before a pack: 10,000 refs of 1 KiB
@@ -121,6 +124,8 @@ class SmartHttp:
         self._stale_reads = stale_reads
         self._metrics = metrics
         self._limits = limits
+        # By the task that serves a connection.
+        self._conversations: WeakKeyDictionary[object, Conversation] = WeakKeyDictionary()
 
     def routes(self, others: list[web.RouteDef]) -> list[web.RouteDef]:
         """git's routes, then `others`; the last route catches the rest."""
@@ -323,6 +328,10 @@ class SmartHttp:
                 change.identity, change.path = identity, asked
             with self._auditor.visit(identity, service, "http", client, change) as visit:
                 visit.phases.arrived(arrived, request.headers.get("traceparent"))
+                if not any(name in request.headers for name in _PROXY_HEADERS):
+                    visit.conversation = self._conversations.setdefault(
+                        request.task, Conversation()
+                    )
                 path = (normalize_address if service == UPLOAD_PACK else normalize_path)(asked)
                 await self._guard.authorize(_ACTIONS[service], path)
                 yield path, identity

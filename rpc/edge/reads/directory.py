@@ -25,6 +25,7 @@ from quorepo.rpc.config.sections import AuthSection, NodeSection
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.core_client.rejections import MembersTooOld
+from quorepo.rpc.edge.reads.confirmations import FRESH_S, OVERLAP_AFTER_S
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
 from quorepo.rpc.edge.reads.timestamp_file import TimestampFile
 from quorepo.rpc.edge.request.origin import Clock
@@ -38,7 +39,6 @@ log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _Arguments = TypeVarTuple("_Arguments")
 
-_FRESH_S = 0.5  # half of the second in which a revocation must reach this node
 _PATIENCE_S = 3.0  # longer than an election
 _NOTE_INTERVAL_S = 5.0
 _RETRY_INTERVAL_S = 0.2
@@ -70,11 +70,12 @@ class Directory:
         self._remembered: dict[Hashable, Any] = {}
         self._remembered_bytes = 0
         self._was_in_use = False
-        self._rounds: Rounds[None, None] = Rounds(self._ask_core)
+        self._rounds: Rounds[None, None] = Rounds(self._ask_core, overlap_after_s=OVERLAP_AFTER_S)
         self._noted = TimestampFile(node.data_dir / "directory-seen")
         self._noted_at = self._fresh_until = 0.0
         self._seen_ms = 0  # this node has every change from before this time
         self._log_time_ms = 0
+        self._timed_number: int | None = None  # of `_changes`, when log time was last read
         self._was_stale = False
         self.is_cut_off = False  # no majority answered the last question
 
@@ -168,7 +169,7 @@ class Directory:
     @property
     def is_due(self) -> bool:
         """Whether a request must wait for `confirm` before it relies on the directory."""
-        return time.monotonic() > self._fresh_until
+        return time.monotonic() > max(self._fresh_until, self._states.confirmations.fresh_until)
 
     async def confirm(self) -> None:
         """Waits until this node has every acknowledged change, or knows that it is cut off."""
@@ -180,6 +181,9 @@ class Directory:
         return BackgroundJob("age of the directory", self._watch, _RETRY_INTERVAL_S, is_vital=True)
 
     async def _watch(self) -> None:
+        self._states.confirmations.ask_ahead()
+        if self._was_in_use and not self.is_due:  # requests do not call `confirm` now
+            await self._read_log_time()
         if self.is_cut_off:
             await self._ask()
             self._tell_staleness()
@@ -226,10 +230,16 @@ class Directory:
     async def _ask_core(self, waiting: Sequence[None], timeout_s: float) -> Sequence[None]:
         asked_at, asked_ms = time.monotonic(), self._clock.now_ms()
         await self._core.read_index([GROUP_DIRECTORY], timeout_s)
-        log_time_ms = await asyncio.to_thread(self._states.newest_log_time_ms)
-        self._log_time_ms = max(self._log_time_ms, log_time_ms)
-        self._fresh_until, self._seen_ms, self.is_cut_off = asked_at + _FRESH_S, asked_ms, False
+        await self._read_log_time()
+        self._fresh_until = max(self._fresh_until, asked_at + FRESH_S)
+        self._seen_ms, self.is_cut_off = asked_ms, False
         return waiting
+
+    async def _read_log_time(self) -> None:
+        number = self._states.change_number
+        if number is None or number != self._timed_number:
+            log_time_ms = await asyncio.to_thread(self._states.newest_log_time_ms)
+            self._log_time_ms, self._timed_number = max(self._log_time_ms, log_time_ms), number
 
     def _seen_before(self) -> int:
         try:

@@ -18,6 +18,7 @@ from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, Reposito
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.core_client.rejections import foreign_request
+from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S, lacks
 from quorepo.rpc.edge.reads.forks import Forks
 from quorepo.rpc.edge.reads.loads import Loads
 from quorepo.rpc.edge.reads.ref_tables import PeeledCache, RefTables, StoredTable, to_peel
@@ -227,6 +228,37 @@ class Reads:
         view = await asyncio.shield(finding)
         if view is not None:
             note_repository(path, view.repository_id, view.row.counter)
+        return view
+
+    async def find_alone(
+        self, path: str, timeout_s: float = READ_INDEX_TIMEOUT_S
+    ) -> RepositoryView | None:
+        """A linearizable `find` that does not wait for the changes of other repositories.
+
+        So the caller may rely only on this view and on the directory.
+        """
+        if AT in path:
+            path, moment = split_address(path)
+            assert moment is not None
+            present = await self.find_alone(path, timeout_s)
+            return present and await self.at_moment(present, moment)
+        confirmations, caught_up = self.states.confirmations, ""
+        position = await confirmations.ask(timeout_s)
+        while True:  # a rename may put another repository at the path during a wait
+            view = await self.find(path, consistency="local")
+            if position.lag is None or (found := view or await self.path_row(path)) is None:
+                return view
+            if found.repository_id == caught_up or not lacks(position, found.repository_id):
+                return view
+            caught_up = found.repository_id
+            await confirmations.catch_up(position, caught_up, timeout_s)
+
+    async def open_alone(
+        self, path: str, timeout_s: float = READ_INDEX_TIMEOUT_S
+    ) -> RepositoryView:
+        """`find_alone`, but raises RepositoryNotFound in place of None."""
+        if (view := await self.find_alone(path, timeout_s)) is None:
+            raise RepositoryNotFound(path.partition(AT)[0])
         return view
 
     def _found(self, path: str, finding: asyncio.Task[RepositoryView | None]) -> None:

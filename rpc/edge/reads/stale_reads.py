@@ -12,7 +12,9 @@ The time of its last entry would make an idle cluster look old.
 
 from __future__ import annotations
 
+import asyncio
 import logging
+from typing import Any
 
 from quorepo.rpc.common.units import age_text
 from quorepo.rpc.config.git_settings import GitSection
@@ -22,7 +24,6 @@ from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.states import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.timestamp_file import MAJORITY_SEEN, TimestampFile
 from quorepo.rpc.edge.request.origin import Clock
 from quorepo.storage.errors import Unavailable
@@ -71,8 +72,11 @@ class StaleReads:
             NotFound: certainly.
             Unavailable: neither can be had.
         """
-        if await self._confirm():
-            return await self._reads.open(path, consistency="local")
+        if not self._is_allowed:
+            return await self._reads.open_alone(path)
+        opening = asyncio.create_task(self._reads.open_alone(path), name="open")
+        if await self._ends_in_time(opening):
+            return opening.result()
         view = await self._reads.find(path, consistency="local")
         if view is not None:
             self._metrics.old_reads.inc()
@@ -93,10 +97,10 @@ class StaleReads:
         age_ms = self.age_ms
         if age_ms is None:
             return ""
-        return (
-            "warning: no majority of this cluster answers: what you get may be "
-            f"{age_text(age_ms)} old\n"
-        )
+        why = "no majority of this cluster answers"
+        if self._reads.states.confirmations.is_behind:
+            why = "this node has not caught up with the latest writes"
+        return f"warning: {why}: what you get may be {age_text(age_ms)} old\n"
 
     @property
     def age_ms(self) -> int | None:
@@ -125,8 +129,11 @@ class StaleReads:
     async def _watch(self) -> None:
         if self.is_learner:
             await self._measure()
-        elif self._is_allowed and await self._confirm():
-            await self._noted.write(self._seen_ms)
+        elif self._is_allowed:
+            confirming = asyncio.create_task(self._reads.states.confirm(), name="confirm")
+            if await self._ends_in_time(confirming):
+                confirming.result()
+                await self._noted.write(self._seen_ms)
 
     async def _measure(self) -> None:
         """Waits longer than a client would, so that a slow link gives a true age too."""
@@ -139,24 +146,26 @@ class StaleReads:
         self._note_confirmed(asked_ms)
         await self._noted.write(self._seen_ms)
 
-    async def _confirm(self) -> bool:
-        """Whether this node's state is as new as every write so far; False: it may be served all
-        the same. Raises Unavailable when it may not."""
-        reads, asked_ms = self._reads, self._clock.now_ms()
-        patience_s = READ_INDEX_TIMEOUT_S
-        if self._is_allowed:
-            patience_s = _PATIENCE_AGAIN_S if self._is_old else _PATIENCE_S
+    async def _ends_in_time(self, read: asyncio.Task[Any]) -> bool:
+        """Waits for a linearizable read. Returns False, and cancels it, as soon as this node's
+        state may be served in its place."""
+        asked_ms = self._clock.now_ms()
+        patience_s = _PATIENCE_AGAIN_S if self._is_old else _PATIENCE_S
+        read.add_done_callback(lambda task: task.cancelled() or task.exception())
         try:
-            await reads.states.confirm(patience_s)
-        except Unavailable:
-            if not self._is_allowed:
-                raise
-            if await self._is_fit():
-                return False
-            # There may be a leader that this node has yet to catch up with.
-            await reads.states.confirm(READ_INDEX_TIMEOUT_S - patience_s)
-        self._note_confirmed(asked_ms)
-        return True
+            while True:
+                await asyncio.wait((read,), timeout=patience_s)
+                if read.done() and not isinstance(read.exception(), Unavailable):
+                    if not self._reads.states.confirmations.is_behind:
+                        self._note_confirmed(asked_ms)
+                    return True
+                if await self._is_fit():
+                    return False
+                if read.done():
+                    return True
+                patience_s = _PATIENCE_AGAIN_S
+        finally:
+            read.cancel()
 
     def _note_confirmed(self, asked_ms: int) -> None:
         self._seen_ms = max(self._seen_ms, asked_ms)

@@ -6,21 +6,19 @@ Must not know what a repository or a view is.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from sqlite3 import Connection
 from typing import TypeVar
 
-from quorepo.cluster.core_calls import NO_MAJORITY_STEP
 from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.nonblocking_reader import NonblockingReader
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.tier_lookups import tier_of
-from quorepo.rpc.edge.core_client.client import BehindFullDisk, Core
+from quorepo.rpc.edge.core_client.client import Core
+from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S, Confirmations
 from quorepo.rpc.edge.reads.loads import Loads, NeedsLoad
 from quorepo.rpc.edge.reads.nonblocking_reads import NonblockingReads
-from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.slots import FairThreads
-from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (
     AbsentPack,
@@ -29,7 +27,6 @@ from quorepo.storage.errors import (
 
 GROUP_DIRECTORY = 0
 GROUP_STORAGE = 1
-READ_INDEX_TIMEOUT_S = 10.0  # how long a read waits for a leader before it gives up
 
 _READER_THREADS = 4
 _LOADS_MAX = 5  # for one read, which may open two repositories
@@ -44,7 +41,6 @@ class States:
         self, core: Core, loads: Loads, layouts: Mapping[int, GroupLayout], changes: Changes | None
     ) -> None:
         """`layouts` by group id. `changes`: where the core counts its changes, if it does."""
-        self._core = core
         self._loads = loads
         self._layouts = layouts
         self.changes = changes
@@ -52,12 +48,13 @@ class States:
         self.readers = {group: StateReader(layout) for group, layout in layouts.items()}
         nonblocking = {group: NonblockingReader(layout) for group, layout in layouts.items()}
         self.nonblocking = NonblockingReads(nonblocking, GROUP_DIRECTORY, changes)
-        self._rounds: Rounds[None, None] = Rounds(self._ask_core)
+        self.confirmations = Confirmations(core, self.groups)
         self._threads = FairThreads(_READER_THREADS, "reads")
         self._without_tier_at: int | None = None  # a `change_number`
 
     def close(self) -> None:
         """Ends the reader threads, and closes the state files."""
+        self.confirmations.close()
         self._threads.close(wait=True)
         self.nonblocking.close()
         for reader in self.readers.values():
@@ -80,23 +77,11 @@ class States:
         """Waits until this node's state is at least as new as every write acknowledged so far.
 
         Raises:
-            Unavailable: no leader that a majority confirms within `timeout_s`, or no core.
+            Unavailable: no leader that a majority confirms within `timeout_s`, no core, or this
+                node does not catch up.
         """
-        try:
-            with Phase("confirm"):
-                await self._rounds.ask(None, timeout_s)
-        except BehindFullDisk:
-            raise
-        except (Unavailable, TimeoutError) as error:
-            why = error.message if isinstance(error, Unavailable) else "no answer"
-            raise Unavailable(
-                f"no leader could confirm this request within {timeout_s:g} s ({why})",
-                next_step=NO_MAJORITY_STEP,
-            ) from error
-
-    async def _ask_core(self, waiting: Sequence[None], timeout_s: float) -> Sequence[None]:
-        await self._core.read_index(sorted(self.readers), timeout_s)
-        return waiting
+        if (position := await self.confirmations.ask(timeout_s)).lag:
+            await self.confirmations.catch_up(position, None, timeout_s)
 
     async def in_thread(self, function: Callable[[], _T]) -> _T:
         """Runs a blocking read of SQLite or of packs off the event loop. If `function` asks a view

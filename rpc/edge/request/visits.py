@@ -19,6 +19,7 @@ from typing import Any, Protocol, Self
 
 from quorepo.cluster.state.commands import is_foreign
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.request.conversation import Conversation
 from quorepo.rpc.edge.request.phases import Phases, current_phases
 from quorepo.rpc.edge.request.rights import ANYONE, Action, Identity, Resource
 from quorepo.rpc.edge.request.usage import RecentUsage, Used
@@ -180,7 +181,7 @@ class Visit:
         *("allowed", "ended_by", "identity", "lacked", "messages", "request_digest", "used"),
         *("action", "client", "has_proposed", "number", "repository", "usage", "via"),
         *("may_tell_cancel", "moment", "pasts", "counters"),
-        *("_reset_phases", "failure", "phases"),
+        *("_reset_phases", "failure", "phases", "conversation", "relies_on_advertisement"),
     )
 
     def __init__(
@@ -192,6 +193,8 @@ class Visit:
         self._task: asyncio.Task[Any] | None = None
         self._last_words: asyncio.TimerHandle | None = None
         self.has_proposed = False
+        self.conversation: Conversation | None = None
+        self.relies_on_advertisement = False  # a push that got no read index of its own
         self.may_tell_cancel = False  # in the answer, because a cancel cuts none of its frames
         # For the list of running requests, which leaves out a visit without an action.
         self.number = next(_numbers)

@@ -19,6 +19,7 @@ from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK, protocol_version
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
+from quorepo.rpc.edge.request.conversation import Conversation
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.reply import Reply
 from quorepo.rpc.edge.request.rights import Identity
@@ -97,6 +98,8 @@ class GitCommand:
         reply = SshReply(streams, idle_s, metrics.bytes_sent.labels(self.service).inc)
         received = metrics.bytes_received.labels(self.service).inc
         client = Client(streams, idle_s, limits.fetch_request_bytes_max, received)
+        if (visit := current_visit()) is not None:
+            visit.conversation = Conversation()
         try:
             with metrics.in_flight.labels(self.service).track_inprogress():
                 path = normalize_address(self.path)
@@ -128,6 +131,12 @@ class GitCommand:
     def _remark(self, text: str) -> None:
         self._tell(f"remote: {text}")
 
+    def _warn(self) -> bool:
+        """Tells the client if it may get old refs, also in `git ls-remote` and an empty fetch."""
+        if warning := self._commands.stale_reads.warning():
+            self._remark(warning)
+        return bool(warning)
+
     async def _fetch(self, path: str, client: Client, reply: SshReply) -> None:
         version = self._version
         await self._commands.guard.authorize("read", path)
@@ -137,15 +146,15 @@ class GitCommand:
         await reply.write(advertised.body)
         if isinstance(visit := current_visit(), AuditedVisit):
             visit.note_read()  # the client decides how long the session lasts
-        if warning := self._commands.stale_reads.warning():
-            # Sent once, at this point, so that `git ls-remote` and an empty fetch show it too.
-            self._remark(warning)
+        warned = self._warn()
 
         async def answer(body: bytes, to: Reply) -> None:
+            nonlocal warned
             request = whole(body, self._commands.limits.request_idle_s)
             await self._commands.fetches.upload_pack(
                 path, version, request, to, may_be_old=True, tell=self._remark
             )
+            warned = warned or self._warn()
 
         if version != 2:
             await serve_stateful(client, reply, answer)

@@ -37,7 +37,7 @@ async def send_archive(
     Raises:
         NotFound, InvalidArgument, LimitExceeded, Unavailable: nothing was sent yet.
     """
-    view = await reads.open(path)
+    view = await reads.open_alone(path)
     archive = _parse(_arguments(request), view)
     stream = await history.read(
         view, lambda read: archive.stream(read, view, api.archive_bytes_max)

@@ -38,7 +38,7 @@ from quorepo.rpc.edge.core_client.rejections import RequestExpired, foreign_requ
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.advertisement import RECEIVE_PACK, Advertisement, encoded_refs
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.reads import Consistency, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.origin import Clock, Origins
@@ -50,7 +50,7 @@ from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.request.timings import timing_table
 from quorepo.rpc.edge.request.uploads import Incoming, Upload
-from quorepo.rpc.edge.request.visits import error_to_tell
+from quorepo.rpc.edge.request.visits import current_visit, error_to_tell
 from quorepo.rpc.edge.writes.landing import Landings
 from quorepo.rpc.edge.writes.push_checks import ATOMIC_FAILURE, early_refusals
 from quorepo.rpc.edge.writes.push_landings import PushLandings
@@ -158,10 +158,12 @@ class Pushes:
             return preamble + (with_haves(encoded, haves) if haves else encoded)
 
         try:
-            view = await self.reads.find(path)
+            view = await self.reads.find_alone(path)
         except Unavailable:
             self.metrics.pushes.labels("failed").inc()  # git ends here: no push comes
             raise
+        if (visit := current_visit()) and visit.conversation and visit.conversation.begin():
+            visit.conversation.expect_push(visit.identity.user, path)
         if view is not None:
             key = f"{RECEIVE_PACK} {spoken} {len(preamble)}"
             if self.push_config.land_prefix and not view.has_encoded(key):
@@ -352,9 +354,16 @@ class _Push:
 
     async def _find(self) -> tuple[RepositoryView | None, QuorepoError | None]:
         """The push's view. Without a leader or after a cancel: the local view, and the error."""
-        problem = None
+        problem, visit = None, self._origin.visit
+        consistency: Consistency = "linearizable"
+        if (
+            visit
+            and visit.conversation
+            and visit.conversation.is_expected_push(self._identity.user, self._path)
+        ):
+            visit.relies_on_advertisement, consistency = True, "local"
         try:
-            view = await self._pushes.reads.find(self._path)
+            view = await self._pushes.reads.find(self._path, consistency=consistency)
         except (Unavailable, asyncio.CancelledError) as caught:
             problem = error_to_tell(caught)
             view = await self._pushes.reads.find(self._path, consistency="local")

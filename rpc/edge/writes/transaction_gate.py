@@ -195,8 +195,20 @@ class Gate:
                 raise RepositoryNotFound(reservation.path) from None
             visit.require_reads()  # the objects may come from another repository
         callbacks = callbacks_on(directory, resource.scopes)
-        rules = rules_for(directory, visit.identity, resource)
-        return Terms(resource, rules, callbacks, uses_lfs, self._quotas.on(resource.path))
+        rules, quotas = (
+            rules_for(directory, visit.identity, resource),
+            self._quotas.on(resource.path),
+        )
+        # git-lfs uploads after the advertisement, maybe to another node. A quota also counts the
+        # repositories that the advertisement did not wait for.
+        states = self._reads.states
+        if visit.relies_on_advertisement and (
+            uses_lfs or (quotas and states.confirmations.is_behind)
+        ):
+            await states.confirm()
+            visit.relies_on_advertisement = False
+            return await self._terms(visit, proposal)
+        return Terms(resource, rules, callbacks, uses_lfs, quotas)
 
     async def _view(self, proposal: Proposal, terms: Terms) -> RepositoryView | None:
         """The repository as it is now, with all refs; None if the proposal creates it."""

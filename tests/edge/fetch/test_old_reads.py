@@ -86,6 +86,21 @@ def test_nobody_is_warned_once_a_majority_is_back(server, lost, tmp_path):
     assert "Age" not in answer.headers
 
 
+def test_a_read_that_waits_is_served_once_the_node_may_serve_old_data(server, lost, monkeypatch):
+    core, status, answers = server.core, server.core.status, iter([False])
+
+    async def fit_at_the_second_question(*arguments, **named):
+        found = await status(*arguments, **named)
+        found.serves_without_majority = next(answers, True)
+        return found
+
+    core.has_leader = True
+    monkeypatch.setattr(core, "lag", core_pb2.GroupLag(repository_ids=["*"]))
+    monkeypatch.setattr(core, "status", fit_at_the_second_question)
+    monkeypatch.setattr("quorepo.rpc.edge.reads.stale_reads._PATIENCE_S", 0.01)
+    assert request(server, "GET", f"/{lost}/info/refs?service=git-upload-pack").headers["Age"]
+
+
 def test_pushes_stay_refused(server, lost, work):
     work.commit("second")
     refused = work.git("push", server.url(lost), "main", check=False)

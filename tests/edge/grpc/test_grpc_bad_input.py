@@ -164,7 +164,7 @@ def test_the_deadline_of_a_client_reaches_the_core(
     told: list[float] = []
     read_index = core.read_index
 
-    async def recording(groups: Any, timeout_s: float) -> Any:
+    async def recording(groups: Any, timeout_s: float, partial: bool = False) -> Any:
         told.append(timeout_s)
         return await read_index(groups, timeout_s)
 
@@ -180,7 +180,7 @@ def test_the_deadline_of_a_client_reaches_the_core(
 def test_a_deadline_that_is_over_ends_the_call(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     core = api.under_test.core
 
-    async def never(groups: Any, timeout_s: float) -> Any:
+    async def never(groups: Any, timeout_s: float, partial: bool = False) -> Any:
         await asyncio.Event().wait()
 
     monkeypatch.setattr(core, "read_index", never)

@@ -105,7 +105,7 @@ def test_a_call_whose_client_leaves_while_it_waits_is_ended(
     waits = asyncio.Event()
     asked: list[float] = []
 
-    async def never(groups: Any, timeout_s: float) -> Any:
+    async def never(groups: Any, timeout_s: float, partial: bool = False) -> Any:
         asked.append(timeout_s)
         await waits.wait()
         raise Unavailable("the test is over")

@@ -78,3 +78,17 @@ async def test_who_gives_up_holds_up_nobody() -> None:
     questions.open.pop().set_result(None)
     await patient
     assert gone.cancelled()
+
+
+async def test_a_slow_question_does_not_delay_the_next_one() -> None:
+    questions = Questions()
+    rounds = Rounds(questions.ask, overlap_after_s=0.01)
+    first = asyncio.create_task(rounds.ask(1, 30))
+    await _settle()
+    second = asyncio.create_task(rounds.ask(2, 30))
+    while questions.asked < 2 and not first.done():
+        await asyncio.sleep(0)
+    questions.open[1].set_result(None)
+    assert await second == -2
+    questions.open[0].set_result(None)
+    assert await first == -1

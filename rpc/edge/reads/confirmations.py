@@ -1,0 +1,132 @@
+"""Gets the read index for the edge's requests, and waits while this node catches up.
+
+Must not know what is read. `rpc/edge/reads/DESIGN.md` says which requests need a confirmation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+import math
+import time
+from collections.abc import Sequence
+
+from quorepo.cluster.core_calls import BEHIND, NO_MAJORITY_STEP
+from quorepo.cluster.raft.interface import EVERY_SCOPE
+from quorepo.rpc.edge.core_client.client import BehindFullDisk, Core, Position
+from quorepo.rpc.edge.request.phases import Phase
+from quorepo.rpc.edge.request.visits import current_visit
+from quorepo.rpc.edge.shared_rounds import Rounds
+from quorepo.storage.errors import Unavailable
+
+READ_INDEX_TIMEOUT_S = 10.0  # how long a read waits for a leader before it gives up
+FRESH_S = 0.5  # half of the second in which a revocation must reach this node
+OVERLAP_AFTER_S = 0.02
+
+_FAR_S = 0.01  # a confirmation within one site is quicker
+_COPYING_S_MAX = 1800.0  # how long a request waits for packs that keep arriving
+_PAUSE_S_MIN, _PAUSE_S_MAX = 0.005, 0.25
+
+
+def lacks(position: Position, repository_id: str | None) -> bool:
+    """Whether this node lacks a change of a repository; with None, any entry."""
+    if position.lag is None:
+        return False
+    behind = position.lag.repository_ids
+    return repository_id is None or repository_id in behind or EVERY_SCOPE in behind
+
+
+class Confirmations:
+    """Asks the core for the read index of all groups. Lives in the edge's event loop."""
+
+    def __init__(self, core: Core, groups: Sequence[int]) -> None:
+        """The last of `groups` stores the repositories."""
+        self._core = core
+        self._groups = groups
+        self._rounds: Rounds[None, Position] = Rounds(
+            self._ask_core, overlap_after_s=OVERLAP_AFTER_S
+        )
+        self._took_s = collections.deque([0.0], maxlen=3)
+        self._ahead: set[asyncio.Task[None]] = set()
+        self._read_index = self._applied_index = 0  # the highest that the core has told
+        self.fresh_until = 0.0  # by the monotonic clock: the directory may be relied on
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether this node lacked entries at the last confirmation."""
+        return self._applied_index < self._read_index
+
+    async def ask(self, timeout_s: float) -> Position:
+        """Waits until this node has every acknowledged write, except what the result `lacks`.
+
+        Raises:
+            Unavailable: no leader that a majority confirms within `timeout_s`, or no core.
+        """
+        try:
+            with Phase("confirm"):
+                return await self._rounds.ask(None, timeout_s)
+        except BehindFullDisk:
+            raise
+        except (Unavailable, TimeoutError) as error:
+            why = error.message if isinstance(error, Unavailable) else "no answer"
+            if why == BEHIND:
+                raise _behind() from error
+            raise Unavailable(
+                f"no leader could confirm this request within {timeout_s:g} s ({why})",
+                next_step=NO_MAJORITY_STEP,
+            ) from error
+
+    async def catch_up(self, first: Position, repository_id: str | None, timeout_s: float) -> None:
+        """Waits until this node has what `first` lacks of a repository; with None, of all.
+
+        With the usual `timeout_s`, a client's time starts anew while packs or entries arrive.
+        Raises Unavailable.
+        """
+        clock, visit = asyncio.get_running_loop().time, current_visit()
+        deadline = limit = clock() + timeout_s
+        if visit is not None and timeout_s >= READ_INDEX_TIMEOUT_S:
+            limit = clock() + _COPYING_S_MAX
+        limit = min(limit, math.inf if visit is None else visit.deadline)
+        now, applied_index, pause_s = first, 0, _PAUSE_S_MIN
+        while now.lag and now.lag.applied_index < first.index and lacks(now, repository_id):
+            if now.lag.is_copying or now.lag.applied_index > applied_index:
+                deadline, applied_index = clock() + timeout_s, now.lag.applied_index
+            try:
+                async with asyncio.timeout_at(min(deadline, limit)):
+                    with Phase("confirm"):
+                        await asyncio.sleep(pause_s)
+                    now = await self.ask(timeout_s)
+            except TimeoutError:
+                raise _behind() from None
+            pause_s = min(2 * pause_s, _PAUSE_S_MAX)
+
+    def ask_ahead(self) -> None:
+        """Starts a confirmation if the majority is far, so that requests find a fresh one."""
+        if _FAR_S < min(self._took_s) < FRESH_S:
+            task = asyncio.create_task(self._ask_ahead(), name="confirm ahead")
+            self._ahead.add(task)
+            task.add_done_callback(self._ahead.discard)
+
+    async def _ask_ahead(self) -> None:
+        with contextlib.suppress(Unavailable):  # a request then asks itself, and gets the error
+            await self.ask(FRESH_S)
+
+    def close(self) -> None:
+        """Ends the confirmations that no request waits for."""
+        for task in self._ahead:
+            task.cancel()
+
+    async def _ask_core(self, waiting: Sequence[None], timeout_s: float) -> Sequence[Position]:
+        asked_at = time.monotonic()
+        position = (await self._core.read_index(self._groups, timeout_s, True))[self._groups[-1]]
+        self._took_s.append(time.monotonic() - asked_at)
+        self.fresh_until = max(self.fresh_until, asked_at + FRESH_S)
+        applied_index = position.index if position.lag is None else position.lag.applied_index
+        self._read_index = max(self._read_index, position.index)
+        self._applied_index = max(self._applied_index, applied_index)
+        return [position] * len(waiting)
+
+
+def _behind() -> Unavailable:
+    return Unavailable(BEHIND, next_step="use another node, or try again later")

@@ -1,0 +1,141 @@
+"""How many read indexes each request costs, and what a lagging node serves."""
+
+import http.client
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+from support.access import add_user, create, reading, rename
+from support.edge import TOKEN
+from support.git import git
+from support.grpc_api import serving_api
+from support.levels import raise_level
+from support.lfs_http import add_files_and_locks
+from support.raw_http import AUTHORIZATION, request
+from support.ssh import make_key, needs_openssh, with_key
+from support.waiting import eventually
+
+import quorepo
+from quorepo.internal.v1 import core_pb2
+from quorepo.rpc.edge.reads import confirmations, directory
+from quorepo.rpc.edge.request import conversation
+from quorepo.storage.errors import Unavailable
+from quorepo.types import FileAction, Signature
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("node")
+    make_key(folder / "host")
+    (folder / "tokens.toml").touch(mode=0o600)
+    (folder / "tokens.toml").write_text(f'token = "{TOKEN}"')
+    with pytest.MonkeyPatch.context() as patch:  # the counts must not depend on the machine's speed
+        patch.setattr(confirmations, "FRESH_S", 3600)
+        patch.setattr(confirmations, "_FAR_S", 3600)
+        patch.setattr(conversation, "_PUSH_FOLLOWS_S", 3600)
+        patch.setattr(directory, "_NOTE_INTERVAL_S", float("inf"))
+        with serving_api(folder / "data", ssh={"host_key_file": folder / "host"}) as api:
+            raise_level(api.under_test)
+            yield api
+
+
+@pytest.fixture(scope="module")
+def server(api):
+    return api.under_test
+
+
+@pytest.fixture
+def count(server, work, path):
+    work.commit("first")
+    work.git("push", server.url(path), "main")
+
+    def count(function, *arguments, **named):
+        before = server.core.read_indexes
+        function(*arguments, **named)
+        return server.core.read_indexes - before
+
+    return count
+
+
+@pytest.mark.parametrize("caller", ["file", "user", pytest.param("ssh", marks=needs_openssh)])
+def test_each_command_of_git_costs_one(api, server, client, count, work, path, tmp_path, caller):
+    user, via = add_user(api, "write"), {}
+    url = server.url(path, TOKEN if caller == "file" else user.token)
+    if caller == "ssh":
+        client.users.add_key(user.user, make_key(tmp_path / "key"))
+        url = f"ssh://git@{server.edge.config.listen.ssh}/{path}"
+        via = {"environment": with_key(tmp_path / "key")}
+    git("init", str(tmp_path / "empty"))
+    work.commit("second")
+    commands = [
+        ("push", url, "main"),
+        ("ls-remote", url),
+        ("fetch", url, "main"),
+        ("clone", url, str(tmp_path / "new")),
+        ("-c", "protocol.version=0", "clone", url, str(tmp_path / "old")),
+        ("-C", str(tmp_path / "empty"), "fetch", "--no-tags", url, work.head()),
+    ]
+    assert [count(work.git, *command, **via) for command in commands] == [1] * len(commands)
+
+
+def test_calls_and_pages_cost_one(api, server, endpoint, count, path):
+    change = {"message": "m", "author": Signature("Ann", "ann@example.org")}
+    with quorepo.Client(endpoint, token=add_user(api, "write").token) as client:
+        assert count(client.refs.get, path, "refs/heads/main") == 1
+        files = [FileAction("write", "a", b"a")]
+        assert count(client.operations.commit_files, path, "main", files, **change) == 1
+    assert count(request, server, "GET", f"/{path}.git/") == 1
+
+
+def test_requests_that_may_be_of_different_clients_share_none(server, count, work, path):
+    work.commit("second")
+    for command in ("push", "ls-remote"):
+        proxied = ("-c", "http.extraHeader=Via: 1.1 proxy", command, server.url(path), "main")
+        assert count(work.git, *proxied) == 2
+    with closing(http.client.HTTPConnection(server.address)) as pooled:
+
+        def capabilities():
+            headers = {"Authorization": AUTHORIZATION, "Git-Protocol": "version=2"}
+            pooled.request("GET", f"/{path}/info/refs?service=git-upload-pack", headers=headers)
+            assert pooled.getresponse().read()
+
+        assert [count(capabilities), count(capabilities)] == [0, 1]
+
+
+def test_a_push_that_comes_late_or_has_lfs_confirms_again(server, count, work, path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(conversation, "_PUSH_FOLLOWS_S", 0)
+        assert count(work.git, "push", server.url(path), "main:late") == 2
+    add_files_and_locks(server, path, 1)
+    assert count(work.git, "push", server.url(path), "main:lfs") == 2
+
+
+def test_a_far_node_keeps_its_rights_fresh_without_requests(server, count, monkeypatch):
+    monkeypatch.setattr(confirmations, "_FAR_S", -1)
+    later = time.monotonic() + confirmations.FRESH_S
+    with server.running(server.edge.directory.job()):
+        eventually(lambda: server.edge.states.confirmations.fresh_until > later)
+
+
+def test_a_lagging_node_delays_only_the_repositories_that_it_lacks(api, server, count, path):
+    large, core = f"{path}-large", server.core
+    repository_id = create(api, f"{large}-before")
+    rename(api, f"{large}-before", large)
+    core.lag = core_pb2.GroupLag(repository_ids=[repository_id], is_copying=True)
+    with ThreadPoolExecutor() as pool:
+        waiting = [
+            pool.submit(git, "ls-remote", server.url(large)),
+            pool.submit(reading, api, large, TOKEN),
+        ]
+        try:
+            eventually(lambda: len(server.edge.guard.visits) == 2)
+            assert "refs/heads/main" in git("ls-remote", server.url(path)).stdout
+            assert reading(api, path, TOKEN) == "OK"
+            assert reading(api, f"{path}-absent", TOKEN) == "NOT_FOUND"
+            with pytest.raises(Unavailable, match=r"^the leader answers, but this node has not"):
+                server.do(server.edge.states.confirm(0.5))
+            assert not any(read.done() for read in waiting)
+        finally:
+            core.lag = None
+        assert (waiting[0].result().returncode, waiting[1].result()) == (0, "OK")
