@@ -31,6 +31,7 @@ from quorepo.storage.logs import fields
 log = logging.getLogger(__name__)
 
 _TOKEN_BYTES: Final = 16
+_ACCEPT_PAUSE_S: Final = 0.5
 _HANDSHAKES_MAX: Final = 64  # at a time; more callers than that are turned away
 
 
@@ -50,7 +51,7 @@ class DirectConnections:
     """
 
     def __init__(self, credentials: Credentials, timeout_s: float, keepalive: Keepalive) -> None:
-        """`timeout_s` is for everything from the first packet to the token."""
+        """`timeout_s` limits a handshake, from the first packet to the token."""
         self._server = _context(credentials, ssl.PROTOCOL_TLS_SERVER)
         self._server.verify_mode = ssl.CERT_REQUIRED
         self._server.num_tickets = 0  # no connection is resumed
@@ -121,7 +122,7 @@ class DirectConnections:
                 continue
             except OSError as error:  # no descriptor is left, or the caller is gone already
                 log.warning("could not accept a Raft connection", extra=fields(why=str(error)))
-                await asyncio.sleep(self._timeout_s)
+                await asyncio.sleep(_ACCEPT_PAUSE_S)
                 continue
             if len(self._tasks) > _HANDSHAKES_MAX:
                 accepted.close()
@@ -134,10 +135,12 @@ class DirectConnections:
 
     async def _admit(self, accepted: socket.socket, address: str) -> None:
         with contextlib.ExitStack() as undo:
-            connection = undo.enter_context(
-                self._server.wrap_socket(accepted, server_side=True, do_handshake_on_connect=False)
-            )
             try:
+                connection = undo.enter_context(
+                    self._server.wrap_socket(
+                        accepted, server_side=True, do_handshake_on_connect=False
+                    )
+                )
                 async with asyncio.timeout(self._timeout_s):
                     _prepare(connection)
                     await _until_done(connection, connection.do_handshake)
@@ -161,11 +164,14 @@ class DirectConnections:
 
     # ---- making connections
 
-    async def dial(self, node: str, host: str, port: int, token: bytes) -> ssl.SSLSocket:
+    async def dial(
+        self, node: str, host: str, port: int, token: bytes, timeout_s: float | None = None
+    ) -> ssl.SSLSocket:
         """Opens a TLS connection to `node` and sends the token. Raises OSError or TimeoutError."""
+        timeout_s = timeout_s or self._timeout_s
         with contextlib.ExitStack() as undo:
-            async with asyncio.timeout(self._timeout_s):
-                plain = undo.enter_context(await connect(host, port, self._timeout_s))
+            async with asyncio.timeout(timeout_s):
+                plain = undo.enter_context(await connect(host, port, timeout_s))
                 connection = undo.enter_context(
                     self._client.wrap_socket(
                         plain, do_handshake_on_connect=False, server_hostname=node_dns_name(node)
@@ -173,16 +179,33 @@ class DirectConnections:
                 )
                 _prepare(connection)
                 # Where only this connection's packets are dropped, pings of the stream miss it.
-                option = socket.TCP_USER_TIMEOUT
-                connection.setsockopt(socket.IPPROTO_TCP, option, self._silence_ms)
+                # A far peer gets longer for its retransmissions, as for its handshake.
+                silence_ms = self._silence_ms + int(1000 * timeout_s)
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, silence_ms)
                 await _until_done(connection, connection.do_handshake)
                 await _until_done(connection, lambda: connection.send(token))
             undo.pop_all()
             return connection
 
 
+class _TlsSocket(ssl.SSLSocket):
+    """A TLS socket that closes itself if its connection was reset before `wrap_socket`.
+
+    `wrap_socket` takes the descriptor over and then calls `getpeername`. After a reset, Python 3.11
+    raises from there on without closing the descriptor, which the caller can no longer reach.
+    """
+
+    def getpeername(self) -> Any:
+        try:
+            return super().getpeername()
+        except OSError as error:
+            self.close()
+            raise ConnectionResetError("the peer has reset the connection") from error
+
+
 def _context(credentials: Credentials, protocol: int) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
+    context.sslsocket_class = _TlsSocket
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.load_verify_locations(cadata=credentials.ca_pem.decode("ascii"))
     with as_file(credentials.certificate_pem) as certificate, as_file(credentials.key_pem) as key:

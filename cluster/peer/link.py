@@ -18,6 +18,7 @@ import functools
 import logging
 import random
 import threading
+import time
 from collections import deque
 from collections.abc import Sequence
 from typing import Any, Protocol
@@ -53,8 +54,9 @@ class TransportLimits:
     frame_bytes_max: int = 1024 * 1024  # a larger message travels alone
     queue_bytes_max: int = 64 * 1024 * 1024
     queue_messages_max: int = 65_536
-    hello_timeout_s: float = 3.0
-    direct_timeout_s: float = 0.5  # then frames go by the stream
+    hello_timeout_s: float = 7.0  # four round trips; longer than gRPC's attempt to connect
+    direct_wait_s: float = 5.0  # for a caller's handshake
+    direct_timeout_s: float = 0.5  # plus the time that the hello took; then frames go by the stream
     backoff_s_min: float = 0.05
     backoff_s_max: float = 2.0
     keepalive: Keepalive = dataclasses.field(default_factory=Keepalive)
@@ -116,6 +118,7 @@ class PeerLink:
         self._reported = False
         self._is_undecided = True  # no attempt has ended yet, or the peer asked for another
         self._last_note = ("", "")
+        self._hello_s = 0.0  # how long the last handshake took, a measure of the distance
         self._call: Any = None
         self._wakeup = asyncio.Event()
         self._hurry = asyncio.Event()
@@ -252,11 +255,14 @@ class PeerLink:
 
     async def _connect_once(self) -> bool:
         """One stream from its start to its end; returns whether it ever was up."""
-        # A new channel each time: names are resolved anew, and no old backoff is inherited.
-        keepalive = self._limits.keepalive
+        # On a slow link, a ping needs time to be sent again.
+        usual = self._limits.keepalive
+        timeout_s = usual.timeout_s + min(self._hello_s, usual.timeout_s)
+        keepalive = dataclasses.replace(usual, timeout_s=timeout_s)
         # A peer's new address is known before the configuration changes. If nothing listens at one
         # address, the link tries the other.
         self._called = self._announced if self._try_announced else self._address
+        # A new channel each time: names are resolved anew, and no old backoff is inherited.
         async with open_channel(self._called, self._credentials, keepalive) as channel:
             method: Any = channel.stream_stream(
                 RAFT_METHOD, response_deserializer=peer_pb2.RaftHello.FromString
@@ -292,6 +298,7 @@ class PeerLink:
 
     async def _open(self, call: Any) -> str | None:
         """Introduces us and checks which replica answers; returns what is wrong, if anything."""
+        began = time.monotonic()
         try:
             async with asyncio.timeout(self._limits.hello_timeout_s):
                 await call.write(self._first_frame)
@@ -305,6 +312,7 @@ class PeerLink:
             self._note("refused", f"the peer answers as replica {hello.replica_id!r}")
             return "refused"
         self._last_note = ("", "")
+        self._hello_s = time.monotonic() - began
         if hello.direct_port:
             await self._connect_directly(hello, call)
         self._outgoing = True
@@ -330,15 +338,18 @@ class PeerLink:
     async def _connect_directly(self, hello: peer_pb2.RaftHello, call: Any) -> None:
         """Has frames go by a connection of their own, where the peer can be reached by one."""
         host = self._called.address.rpartition(":")[0].strip("[]")
+        # No longer than the peer waits: it would close a connection that looks complete here.
+        usual_s = self._limits.direct_timeout_s
+        timeout_s = min(usual_s + self._hello_s, hello.direct_wait_ms / 1000 or usual_s)
         try:
             connection = await self._direct.dial(
-                self.replica.node, host, hello.direct_port, hello.direct_token
+                self.replica.node, host, hello.direct_port, hello.direct_token, timeout_s
             )
         except (OSError, TimeoutError) as error:
             extra = fields(
                 peer=self.replica.replica_id,
                 address=f"{host}:{hello.direct_port}",
-                detail=str(error) or f"no answer within {self._limits.direct_timeout_s} s",
+                detail=str(error) or f"no answer within {timeout_s:.1f} s",
             )
             log.info(
                 "the peer's listen.raft can't be reached; Raft messages use gRPC instead",

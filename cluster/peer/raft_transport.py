@@ -84,7 +84,7 @@ class PeerTransport:
         self._on_connected = on_connected
         self._boot = peer_pb2.BootRecord()
         self._direct = DirectConnections(
-            credentials, self._limits.direct_timeout_s, self._limits.keepalive
+            credentials, self._limits.direct_wait_s, self._limits.keepalive
         )
 
         self._inbox: RaftInbox | None = None
@@ -263,6 +263,7 @@ class PeerTransport:
                     replica_id=self._replica_id,
                     direct_port=self._direct.port,
                     direct_token=expected.token,
+                    direct_wait_ms=int(self._limits.direct_wait_s * 1000),
                 )
             )
             if self._disks is not None and not self._disks.is_last_start(

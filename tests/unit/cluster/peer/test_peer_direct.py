@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
+import select
 import socket
 import ssl
+import struct
 import warnings
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import pytest_asyncio
@@ -196,3 +199,21 @@ async def test_a_close_right_behind_a_caller_leaves_no_socket_open(turns: int) -
             await asyncio.sleep(0)
             gc.collect(1)
     assert [str(warning.message) for warning in caught] == []
+
+
+@pytest.mark.parametrize("side", ["accepts", "dials"])
+async def test_a_reset_before_the_handshake_leaves_no_socket_open(side, monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        own = socket.create_connection(listening.getsockname())
+        with listening.accept()[0] as other:
+            other.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    select.select([own], [], [])
+    monkeypatch.setattr("quorepo.cluster.peer.direct.connect", mock.AsyncMock(return_value=own))
+    with own, warnings.catch_warnings(record=True, action="always") as caught:
+        if side == "accepts":
+            await caller("n1")._admit(own, "127.0.0.1")
+        else:
+            with pytest.raises(ConnectionResetError):
+                await caller("n1").dial("n2", "127.0.0.1", 1, b"")
+        gc.collect()
+    assert not caught
