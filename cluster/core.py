@@ -44,8 +44,10 @@ from quorepo.cluster.members.admission import Admission
 from quorepo.cluster.members.cluster_record import keep_filled
 from quorepo.cluster.members.committed_members import CommittedMembers
 from quorepo.cluster.members.formation import Formation, voter
+from quorepo.cluster.members.leader_placement import LeaderPlacement
 from quorepo.cluster.members.lost_majority import refuse_unfinished
 from quorepo.cluster.members.member_calls import MemberCalls
+from quorepo.cluster.members.member_watch import MemberWatch
 from quorepo.cluster.members.membership import Membership
 from quorepo.cluster.members.registration import form_before, registration
 from quorepo.cluster.node_report import NodeReport
@@ -185,6 +187,8 @@ class _Core:
             probe=self._probe,
             wrong_disk=read_wrong_disk(settings.data_dir),
             serve_without_majority=settings.serve_without_majority,
+            preferred_leaders=settings.preferred_leaders,
+            slow_round_trip_s=settings.raft.election_timeout_s_min,
         )
         self._service = CoreService(self._view.describe, self._view.metrics_text, self._members)
         self._service.is_disk_full = self._space.full
@@ -433,6 +437,22 @@ class _Core:
         )
         self._members.serve(host, GROUPS, identity.replica_id)
         self._background.spawn(self._membership.run(), "membership")
+        self._watch_members(host)
+
+    def _watch_members(self, host: RaftHost) -> None:
+        identity, preferred = self._formation.identity, self._settings.preferred_leaders
+        watch = self._view.members = MemberWatch(
+            identity.cluster_id,
+            self._clients,
+            self._members.others,
+            lambda group: host.status(group).applied_index,
+            self._metrics.peer_round_trip,
+        )
+        self._members.round_trip_s = watch.round_trip_s
+        self._background.spawn(watch.run(), "watch members")
+        for group in GROUPS:
+            placement = LeaderPlacement(host, group, identity.node, preferred, watch.answers)
+            self._background.spawn(placement.run(), f"place leader {group}")
 
     def _open_admission(
         self, stack: contextlib.AsyncExitStack, disk: NodeDisk, driver: ProposalDriver

@@ -82,6 +82,8 @@ class ClusterMetrics:
         self.raft_replica_lag = new.gauge(
             "raft_replica_lag_entries", "Entries a replica lacks; on the leader only.",
             "group", "replica_node")
+        self.apply_lag = new.gauge(
+            "apply_lag_seconds", "For how long this node has known of a commit that it lacks.")
         self.proposals = new.counter(
             "proposals_total", "Commands proposed here, by outcome.", "group", "outcome")
         self.proposal_seconds = new.histogram(
@@ -144,6 +146,8 @@ class ClusterMetrics:
             "wrong_disk", "1 while this node is out of service: its disk is the wrong one.")
         self.peer_connected = new.gauge(
             "peer_connected", "1 while Raft messages flow both ways.", "peer")
+        self.peer_round_trip = new.gauge(
+            "peer_round_trip_seconds", "The least of the last five round trips to a peer.", "peer")
         self.peer_direct = new.gauge(
             "peer_direct", "1 while Raft messages go to the peer's listen.raft.", "peer")
 

@@ -46,6 +46,7 @@ class CoreSettings:
     retention: Retention
     limits: StorageLimits
     serve_without_majority: bool  # git.serve_without_majority
+    preferred_leaders: tuple[str, ...] = ()
     fence: FenceSettings = dataclasses.field(default_factory=FenceSettings)
     changes: Changes | None = None  # shared with the edge
 

@@ -6,6 +6,7 @@ Must not know the caller, and changes nothing.
 from __future__ import annotations
 
 import dataclasses
+import math
 import time
 from collections.abc import Callable, Collection, Sequence
 
@@ -15,6 +16,7 @@ from quorepo.cluster.backup.site.fence import Fence
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.members.formation import Formation
+from quorepo.cluster.members.member_watch import MemberWatch
 from quorepo.cluster.members.membership import Membership
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.replica_upkeep import ReplicaUpkeep
@@ -44,6 +46,9 @@ class NodeReport:
     space: DiskReserve
     probe: DiskProbe
     serve_without_majority: bool
+    preferred_leaders: Sequence[str] = ()
+    slow_round_trip_s: float = math.inf
+    members: MemberWatch | None = None
     wrong_disk: WrongDisk | None = None
     host: RaftHost | None = None
     membership: Membership | None = None
@@ -101,7 +106,16 @@ class NodeReport:
             disk_full=self.space.full(),
             write_stalled_ms=int(self.probe.stalled_s() * 1000),
             clock_ms=time.time_ns() // 1_000_000,
+            preferred_leaders=self.preferred_leaders,
         )
+        if self.members is not None:
+            condition.lag_ms = int(self.members.lag_s() * 1000)
+            for peer, answer in sorted(self.members.answers.items()):
+                condition.links.add(
+                    peer=peer,
+                    round_trip_ms=round(answer.round_trip_s * 1000, 2),
+                    slow=answer.round_trip_s > self.slow_round_trip_s,
+                )
         if self.fence is not None:
             self.fence.describe(condition)
         return condition
@@ -144,6 +158,8 @@ class NodeReport:
     def metrics_text(self) -> bytes:
         """Prometheus text of this process."""
         self.metrics.disk_stalled.set(self.probe.stalled_s())
+        if self.members is not None:
+            self.metrics.apply_lag.set(self.members.lag_s())
         if self.host is not None:
             for group in self.groups:
                 self.metrics.observe_group(self.host.status(group))

@@ -64,7 +64,7 @@ The defaults of these keys suit most clusters. Change a limit when an error name
 _USUAL = {
     "node": "name data_dir",
     "cluster": "bootstrap bootstrap_expect bootstrap_secret_file join join_token_file "
-    "kubernetes_record rejoin_empty",
+    "kubernetes_record rejoin_empty preferred_leaders",
     "cluster.tls": "ca_file certificate_file key_file ca_key_file",
     "listen": "http grpc metrics peer raft ssh",
     "advertise": "host http_url public_url",

@@ -116,18 +116,18 @@ class DiskWatch:
         now = self._monotonic()
         if status.role != "leader" or now < self._handed_over_at[group] + _HAND_OVER_INTERVAL_S:
             return
-        able = [
-            replica
+        drained = {r.replica_id for r in status.configuration.replicas if not r.may_lead}
+        able = {
+            replica.replica_id: replica.node
             for replica in status.replicas
             if replica.votes and replica.connected and not replica.disk_low
-            and replica.replica_id != status.leader
-        ]  # fmt: skip
-        if not able:
+            and replica.replica_id != status.leader and replica.replica_id not in drained
+        }  # fmt: skip
+        if (target := status.successor(able)) is None:
             return
         self._handed_over_at[group] = now
-        target = max(able, key=lambda replica: replica.match_index)
-        done = await asyncio.wrap_future(self._host.transfer_leadership(group, target.replica_id))
+        done = await asyncio.wrap_future(self._host.transfer_leadership(group, target))
         log.warning(
             "leadership handed over, the disk is low or hangs",
-            extra=fields(group=group, to=target.node, done=done),
+            extra=fields(group=group, to=able[target], done=done),
         )

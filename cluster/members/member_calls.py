@@ -29,6 +29,7 @@ log = logging.getLogger(__name__)
 VerifyHere = Callable[[core_pb2.CoreVerifyRequest], Awaitable[core_pb2.CoreNodeVerification]]
 
 _STATUS_TIMEOUT_S = 1.0
+_STATUS_TIMEOUT_S_MAX = 3.0  # for a far member; the edge waits four seconds for all of them
 _VERIFY_TIMEOUT_S = 2.0
 _PAGE = 500  # repositories compared in one call: some 60 ms, more where they have many refs
 _PAGE_TIMEOUT_S = 10.0
@@ -54,6 +55,7 @@ class MemberCalls:
         self._callers: LRUCache[str, str] = LRUCache(_CALLERS_MAX)
         self._replica_id = ""
         self.verify_here: VerifyHere | None = None  # once there is something to verify
+        self.round_trip_s: Callable[[str], float] = lambda node: 0.0
         # The result of the last requested comparison: the differences, and the nodes that were left
         # out.
         self._diverged: dict[str, list[core_pb2.CorePackFault]] = {}
@@ -79,7 +81,7 @@ class MemberCalls:
         return [PeerAddress(n, a) for n, a in sorted(found.items()) if n != self._node]
 
     async def ask_peers(self, request: core_pb2.CoreStatusRequest) -> list[core_pb2.CoreStatus]:
-        """The other nodes' own views; a node that does not answer in a second is left out."""
+        """The other nodes' own views; a node that does not answer in time is left out."""
         answers = await asyncio.gather(
             *(self._ask_peer(other, request) for other in self.others()), return_exceptions=True
         )
@@ -95,7 +97,8 @@ class MemberCalls:
     ) -> core_pb2.CoreStatus:
         """One node's view, with what its clock showed against this one's."""
         asked_ms = _clock_ms()
-        answer = await self._clients.status(other, request, _STATUS_TIMEOUT_S)
+        timeout_s = _STATUS_TIMEOUT_S + 2 * self.round_trip_s(other.node)
+        answer = await self._clients.status(other, request, min(timeout_s, _STATUS_TIMEOUT_S_MAX))
         if answer.HasField("condition"):  # said in the middle between question and answer
             middle_ms = (asked_ms + _clock_ms()) // 2
             answer.condition.clock_offset_ms = answer.condition.clock_ms - middle_ms

@@ -274,16 +274,15 @@ def _promote_waiting(
 def _hand_over(status: GroupStatus, wanted: DesiredMembers, me: str) -> Step:
     may_lead = {r.replica_id for r in status.configuration.replicas if r.votes and r.may_lead}
     able = [
-        r
+        r.replica_id
         for r in status.replicas
         if r.replica_id in may_lead and r.replica_id != me and r.connected
         and r.node not in wanted.draining and not r.disk_low
     ]  # fmt: skip
     own = next((r.node for r in status.replicas if r.replica_id == me), "")
-    if not able:
+    if (target := status.successor(able)) is None:
         return Step("wait", own, reason="it leads, and no other replica can take over")
-    target = max(able, key=lambda replica: (replica.match_index, replica.replica_id))
-    return Step("transfer", own, target=target.replica_id)
+    return Step("transfer", own, target=target)
 
 
 def _why_held_back(status: GroupStatus, changed: log_pb2.Configuration) -> str:

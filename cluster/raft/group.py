@@ -168,6 +168,7 @@ class RaftGroup:
             take_commands=self.commands.take_commands,
         )
         self.has_read_news = False  # `serve_reads` or a turn has to follow
+        self.successor_ranks: Mapping[str, int] = {}
         self._connection_changes = 0
         self._transfer: Transfer | None = None
         self.due_at = engine.now  # the next turn, if nothing happens; on the monotonic clock
@@ -393,8 +394,7 @@ class RaftGroup:
     # ---- handing over the leadership
 
     def transfer(self, transfer: Transfer) -> None:
-        """Starts a transfer to `transfer.to`, or else to the voter with the longest matching log
-        (dissertation, 3.10)."""
+        """Starts a transfer to `transfer.to`, or to the best successor (dissertation, 3.10)."""
         target = self._transfer_target(transfer.to)
         busy = self._transfer is not None and not self._transfer.done
         if not self.engine.is_leader or target is None or busy:
@@ -418,7 +418,8 @@ class RaftGroup:
                 node for node, progress in self.replication.progress.items() if progress.disk_low
             }
             able = [node for node in able if node not in low]
-        return max(able, key=lambda node: (engine.match_index.get(node, 0), node.id), default=None)
+        best = self.build_status().successor([node.id for node in able])
+        return None if best is None else Node(best)
 
     def _advance_transfer(self) -> None:
         engine = self.engine
@@ -491,6 +492,7 @@ class RaftGroup:
             replicas=tuple(replicas),
             first_index=self.log.first_index,
             elections=self._won,
+            successor_ranks=self.successor_ranks,
         )
 
     def status_key(self) -> tuple[object, ...]:
@@ -502,6 +504,7 @@ class RaftGroup:
             engine.current_term,
             self.membership.configuration_version,
             self._connection_changes,
+            self.successor_ranks,
         )
 
     def status_indexes(self) -> tuple[object, ...]:

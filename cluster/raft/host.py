@@ -358,11 +358,20 @@ class RaftHost:
         return wait.future
 
     def transfer_leadership(self, group: int, to_replica: str | None = None) -> Future[bool]:
-        """True once another replica leads; None chooses the voter that is furthest. Leader only."""
+        """True once another replica leads; None chooses the best successor. Leader only."""
         deadline = self._monotonic() + self._config.election_timeout_s_max
         transfer = Transfer(deadline, to_replica)
         self._post_to(group, self._groups[group].transfer, transfer)
         return transfer.future
+
+    def rank_successors(self, group: int, ranks: Mapping[str, int]) -> None:
+        """Sets `GroupStatus.successor_ranks`. Thread-safe."""
+
+        def run() -> None:
+            self._touched.add(group)
+            self._groups[group].successor_ranks = ranks
+
+        self._inbox.post(run)
 
     def _post_to(self, group: int, action: Callable[[Any], None], waiter: Wait[Any]) -> None:
         def run() -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Literal, Protocol
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
@@ -120,6 +120,22 @@ class GroupStatus:
     replicas: tuple[ReplicaStatus, ...]
     first_index: int = 1  # where the local log begins
     elections: tuple[Election, ...] = ()  # the last ones since the start, newest first
+    successor_ranks: Mapping[str, int] = dataclasses.field(default_factory=dict)  # by node; 0: best
+
+    def successor(self, replica_ids: Collection[str]) -> str | None:
+        """Returns the best of these replicas to take over from this leader.
+
+        The rank counts only among those with all committed entries, because writes wait while the
+        successor catches up.
+        """
+
+        def merit(replica: ReplicaStatus) -> tuple[int, int, int, str]:
+            rank = self.successor_ranks.get(replica.node, len(self.replicas))
+            match = replica.match_index
+            return min(match, self.commit_index), -rank, match, replica.replica_id
+
+        able = [replica for replica in self.replicas if replica.replica_id in replica_ids]
+        return max(able, key=merit).replica_id if able else None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -539,6 +539,9 @@ class NodeCondition(_message.Message):
     SUPERSEDED_BY_FIELD_NUMBER: _builtins.int
     LEASE_PROBLEM_FIELD_NUMBER: _builtins.int
     DISK_TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    LINKS_FIELD_NUMBER: _builtins.int
+    LAG_MS_FIELD_NUMBER: _builtins.int
+    PREFERRED_LEADERS_FIELD_NUMBER: _builtins.int
     disk_free_bytes: _builtins.int
     disk_free_inodes: _builtins.int
     """Files that may still be made; not set: the file system makes inodes as it needs them."""
@@ -556,6 +559,16 @@ class NodeCondition(_message.Message):
     """Why the node has no lease (backup.lease_s) and refuses writes; empty: it has one, or needs none."""
     disk_total_bytes: _builtins.int
     """of the file system; 0: the node runs an older quorepo"""
+    lag_ms: _builtins.int
+    """for how long it has known of a commit that it has not applied"""
+    @_builtins.property
+    def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeLink]:
+        """to the members that answer it"""
+
+    @_builtins.property
+    def preferred_leaders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """its cluster.preferred_leaders"""
+
     def __init__(
         self,
         *,
@@ -568,16 +581,52 @@ class NodeCondition(_message.Message):
         superseded_by: _builtins.int = ...,
         lease_problem: _builtins.str = ...,
         disk_total_bytes: _builtins.int = ...,
+        links: _abc.Iterable[Global___NodeLink] | None = ...,
+        lag_ms: _builtins.int = ...,
+        preferred_leaders: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "clock_offset_ms", b"clock_offset_ms", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lease_problem", b"lease_problem", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "clock_offset_ms", b"clock_offset_ms", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "preferred_leaders", b"preferred_leaders", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__disk_free_inodes) -> _WhichOneofReturnType__disk_free_inodes | None: ...
 
 Global___NodeCondition: _TypeAlias = NodeCondition  # noqa: Y015
+
+@_typing.final
+class NodeLink(_message.Message):
+    """The link to another member, as a node measures it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PEER_FIELD_NUMBER: _builtins.int
+    ROUND_TRIP_MS_FIELD_NUMBER: _builtins.int
+    SLOW_FIELD_NUMBER: _builtins.int
+    NARROW_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    peer: _builtins.str
+    round_trip_ms: _builtins.float
+    """the least of the last five calls, including the time to answer"""
+    slow: _builtins.bool
+    """the round trip exceeds raft.election_timeout_s_min, or the link is narrow"""
+    narrow_bytes_per_s: _builtins.int
+    """the rate of copies in the last minute, if below 1 MB/s; otherwise 0"""
+    def __init__(
+        self,
+        *,
+        peer: _builtins.str = ...,
+        round_trip_ms: _builtins.float = ...,
+        slow: _builtins.bool = ...,
+        narrow_bytes_per_s: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["narrow_bytes_per_s", b"narrow_bytes_per_s", "peer", b"peer", "round_trip_ms", b"round_trip_ms", "slow", b"slow"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeLink: _TypeAlias = NodeLink  # noqa: Y015
 
 @_typing.final
 class ServingStatus(_message.Message):
@@ -1577,7 +1626,7 @@ class TransferLeaderRequest(_message.Message):
     group: _builtins.int
     """not set: every group"""
     to_node: _builtins.str
-    """empty: the most up-to-date voter"""
+    """empty: an up-to-date voter, if possible a preferred one or one near the majority"""
     dry_run: _builtins.bool
     def __init__(
         self,

@@ -174,11 +174,14 @@ def _condition(condition: Any) -> dict[str, Any]:
         "clock_offset_ms": condition.clock_offset_ms,
         "superseded_by": condition.superseded_by or None,
         "lease_problem": condition.lease_problem or None,
+        "round_trips_ms": {link.peer: link.round_trip_ms for link in condition.links},
+        "lag_ms": condition.lag_ms,
+        "preferred_leaders": list(condition.preferred_leaders),
     }
 
 
 def _serving_lines(document: dict[str, Any]) -> str:
-    """A line for each node that reported how it serves (the asked node), and for each store."""
+    """Returns lines on how the asked node serves, on round trips, and on each store."""
     lines = [
         "Serving at {name}: {answers_kept} responses cached ({kept_mib:.1f} of {max_mib:.0f} MiB), "
         "{jobs_running} of {workers} workers busy, {jobs_waiting} of {jobs_waiting_max} jobs wait, "
@@ -195,6 +198,10 @@ def _serving_lines(document: dict[str, Any]) -> str:
         for node in document["nodes"]
         if node.get("serving")
     ]
+    for node in document["nodes"]:
+        if trips := (node.get("condition") or {}).get("round_trips_ms"):
+            listed = ", ".join(f"{peer} {ms:.1f} ms" for peer, ms in trips.items())
+            lines.append(f"Round trips from {node['name']}: {listed}")
     if backup := document.get("backup"):
         lag = "not known" if backup["behind_s"] is None else f"{backup['behind_s']:.1f} s behind"
         lines.append(f"Backup: {lag} (quorepo backup status)")

@@ -36,6 +36,7 @@ __all__ = [
     "NewJoinToken",
     "NodeCondition",
     "NodeInfo",
+    "NodeLink",
     "NodeStatus",
     "NodeVerification",
     "PackFault",
@@ -86,6 +87,16 @@ class ServingStatus:
     pushes_waiting: int = added(0)
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class NodeLink:
+    """The link to another member, as a node measures it."""
+
+    peer: str
+    round_trip_ms: float
+    slow: bool
+    narrow_bytes_per_s: int  # the rate of recent copies, if below 1 MB/s; otherwise 0
+
+
 @with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeCondition:
@@ -100,9 +111,11 @@ class NodeCondition:
     superseded_by: int = added(0)  # a later timeline; the cluster takes no writes any more
     lease_problem: str = added("")  # why the node has no lease and refuses writes
     disk_total_bytes: int = added(0)  # 0: the node runs an older quorepo
+    links: tuple[NodeLink, ...] = added(())
+    lag_ms: int = added(0)  # for how long it has known of a commit that it has not applied
+    preferred_leaders: tuple[str, ...] = added(())
 
 
-@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class SettingVariant:
     """A node's value of a configuration key. Nodes with the same `variant` have the same value."""
@@ -111,6 +124,7 @@ class SettingVariant:
     variant: int
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeStatus:
     """The status of one node.

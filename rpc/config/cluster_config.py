@@ -35,7 +35,7 @@ class TlsSection(Section):
 class ClusterSection(Section):
     """The cluster that this node belongs to, and how it becomes a member: one of `peers`,
     `bootstrap`, `bootstrap_expect` with `join`, or `join` alone. A node that is a member ignores
-    these keys."""
+    those four keys."""
 
     peers: dict[NodeName, ReachableAddress] = Field(
         default_factory=dict,
@@ -83,6 +83,11 @@ class ClusterSection(Section):
         False,
         description="Whether this node may come back by itself as a new replica when its disk is "
         "empty. If not, it waits for `quorepo node replace` on another node.",
+    )
+    preferred_leaders: tuple[NodeName, ...] = Field(
+        (),
+        description="The nodes that should lead, in any order. Another voter leads only while "
+        "none of them can (docs/operations.md). Empty: the leader stays where it is.",
     )
 
     @model_validator(mode="after")

@@ -1,6 +1,6 @@
 """The keys that must agree on all nodes, and digests by which the nodes compare their values.
 
-These keys hide, protect or delete data, so a difference makes the result depend on the node that
+Most of them hide, protect or delete data, so a difference makes the result depend on the node that
 serves or leads. The backup and the tier compare their URLs themselves.
 """
 
@@ -20,7 +20,7 @@ SHARED_KEYS = (
     *("callbacks.allow_http", "callbacks.allow_private"),
     *("storage.prune", "storage.prune_grace_s", "storage.history_retention_s"),
     *("storage.sweep", "storage.retired_retention_s", "storage.undelete_retention_s"),
-    "backup.lease_s",
+    *("backup.lease_s", "cluster.preferred_leaders"),
 )
 
 

@@ -82,6 +82,7 @@ def _run() -> int:
                 scrub_bytes_per_s=config.storage.scrub_bytes_per_s,
             ),
             limits=config.limits,
+            preferred_leaders=config.cluster.preferred_leaders,
             serve_without_majority=config.git.serve_without_majority,
             fence=_fence_settings(config),
             changes=changes,

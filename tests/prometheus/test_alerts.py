@@ -152,6 +152,15 @@ def test_settings_that_differ_for_longer_than_a_rolling_change_are_told(tmp_path
     check_alerts(tmp_path, series, {"QuorepoSettingsDiffer": (15 * MINUTE, None)})
 
 
+def test_lasting_slowness_is_told(tmp_path):
+    for kind, alert, minutes in (
+        ("link_slow", "QuorepoLinkSlow", 10),
+        ("node_slow", "QuorepoNodeSlow", 10),
+        ("leader_misplaced", "QuorepoLeaderMisplaced", 30),
+    ):
+        check_alerts(tmp_path, node("n1") | problem("n1", kind), {alert: (minutes * MINUTE, None)})
+
+
 def test_a_learner_that_falls_behind_is_told(tmp_path):
     series = node("n1") | problem("n1", "learner_behind")
     check_alerts(tmp_path, series, {"QuorepoLearnerBehind": (MINUTE, None)})

@@ -821,6 +821,7 @@ class CoreAccess(_message.Message):
     FRESH_MS_FIELD_NUMBER: _builtins.int
     FAILING_ISSUERS_FIELD_NUMBER: _builtins.int
     FAILING_JOBS_FIELD_NUMBER: _builtins.int
+    STOPPING_FIELD_NUMBER: _builtins.int
     SETTING_DIGESTS_FIELD_NUMBER: _builtins.int
     users_digest: _builtins.bytes
     """of the meaning of the file in force; never shown to a client"""
@@ -830,6 +831,8 @@ class CoreAccess(_message.Message):
     """the answer to CoreStatusRequest.file_user"""
     fresh_ms: _builtins.int
     """Of a kept learner: it has all that was acknowledged before this time, by its own clock."""
+    stopping: _builtins.bool
+    """the node was told to stop, and should get no leadership"""
     @_builtins.property
     def failing_issuers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -848,11 +851,12 @@ class CoreAccess(_message.Message):
         fresh_ms: _builtins.int = ...,
         failing_issuers: _abc.Iterable[_builtins.str] | None = ...,
         failing_jobs: _abc.Iterable[_builtins.str] | None = ...,
+        stopping: _builtins.bool = ...,
         setting_digests: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "fresh_ms", b"fresh_ms", "has_file_user", b"has_file_user", "setting_digests", b"setting_digests", "users_digest", b"users_digest", "users_file_unusable", b"users_file_unusable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "fresh_ms", b"fresh_ms", "has_file_user", b"has_file_user", "setting_digests", b"setting_digests", "stopping", b"stopping", "users_digest", b"users_digest", "users_file_unusable", b"users_file_unusable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1114,6 +1118,9 @@ class CoreCondition(_message.Message):
     LEASE_PROBLEM_FIELD_NUMBER: _builtins.int
     DISK_TOTAL_BYTES_FIELD_NUMBER: _builtins.int
     AWAITS_ARCHIVE_FIELD_NUMBER: _builtins.int
+    LINKS_FIELD_NUMBER: _builtins.int
+    LAG_MS_FIELD_NUMBER: _builtins.int
+    PREFERRED_LEADERS_FIELD_NUMBER: _builtins.int
     disk_free_bytes: _builtins.int
     disk_free_inodes: _builtins.int
     """Files that may still be made; not set: the file system makes inodes as it needs them."""
@@ -1134,6 +1141,13 @@ class CoreCondition(_message.Message):
     disk_total_bytes: _builtins.int
     awaits_archive: _builtins.bool
     """the node has just started, and does not know yet whether it was superseded"""
+    lag_ms: _builtins.int
+    @_builtins.property
+    def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoreLink]:
+        """As in quorepo.v1.NodeCondition."""
+
+    @_builtins.property
+    def preferred_leaders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -1148,10 +1162,13 @@ class CoreCondition(_message.Message):
         lease_problem: _builtins.str = ...,
         disk_total_bytes: _builtins.int = ...,
         awaits_archive: _builtins.bool = ...,
+        links: _abc.Iterable[Global___CoreLink] | None = ...,
+        lag_ms: _builtins.int = ...,
+        preferred_leaders: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lease_problem", b"lease_problem", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "preferred_leaders", b"preferred_leaders", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015
@@ -1403,7 +1420,7 @@ class CoreTransferRequest(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     to_node: _builtins.str
-    """empty: the voter that is furthest"""
+    """empty: the best successor"""
     timeout_ms: _builtins.int
     def __init__(
         self,
@@ -1747,3 +1764,33 @@ class CorePackFault(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CorePackFault: _TypeAlias = CorePackFault  # noqa: Y015
+
+@_typing.final
+class CoreLink(_message.Message):
+    """As quorepo.v1.NodeLink."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PEER_FIELD_NUMBER: _builtins.int
+    ROUND_TRIP_MS_FIELD_NUMBER: _builtins.int
+    SLOW_FIELD_NUMBER: _builtins.int
+    NARROW_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    peer: _builtins.str
+    round_trip_ms: _builtins.float
+    slow: _builtins.bool
+    narrow_bytes_per_s: _builtins.int
+    def __init__(
+        self,
+        *,
+        peer: _builtins.str = ...,
+        round_trip_ms: _builtins.float = ...,
+        slow: _builtins.bool = ...,
+        narrow_bytes_per_s: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["narrow_bytes_per_s", b"narrow_bytes_per_s", "peer", b"peer", "round_trip_ms", b"round_trip_ms", "slow", b"slow"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CoreLink: _TypeAlias = CoreLink  # noqa: Y015

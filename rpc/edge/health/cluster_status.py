@@ -2,7 +2,7 @@
 it.
 
 The core asks the other cores how far they are; this module asks the other edges whether they serve
-clients, through the same health check that a load balancer uses. All calls share one short
+clients, through the same health check that a load balancer uses. Each call has a short
 deadline: a node that does not answer is shown as not reachable. Must not judge the status.
 """
 
@@ -36,6 +36,7 @@ from quorepo.storage.errors import Unavailable
 from quorepo.v1 import cluster_pb2, tier_pb2
 
 _PEER_TIMEOUT_S = 1.5
+_PEER_TIMEOUT_S_MAX = 3.5  # for a far node
 _IDENTIFY_TIMEOUT_S = 1.0
 
 
@@ -67,6 +68,7 @@ class ClusterStatus:
         self._node = node
         self._directory = states.reader(GROUP_DIRECTORY)
         self._fresh_at: dict[str, float] = {}  # of learners by replica id, on the monotonic clock
+        self._round_trips_ms: dict[str, float] = {}  # of the last status
         self._restored_voters = restored_voters(node.data_dir)
 
     def troubled_mirror_paths(self) -> list[str]:
@@ -87,13 +89,11 @@ class ClusterStatus:
         own_name = self._node.name
         rows = [] if this_node_only else await self._registered()
         others = [row for row in rows if row.name != own_name]
-        peer_timeout_s = min(timeout_s, _PEER_TIMEOUT_S)
         status, health = await asyncio.gather(
             self._own_status.core_status(timeout_s),
-            asyncio.gather(
-                *(self._peers.health(row.grpc_address, peer_timeout_s) for row in others)
-            ),
+            asyncio.gather(*(self._health(row, timeout_s) for row in others)),
         )
+        self._round_trips_ms = {link.peer: link.round_trip_ms for link in status.condition.links}
         nodes = [self._own_status.message(status, caught_up=self._readiness.caught_up)]
         nodes.extend(map(node_message, others, health))
         if not this_node_only:
@@ -118,6 +118,11 @@ class ClusterStatus:
             restored_voters=0 if has_removed else self._restored_voters,
             joins_by="peers" if cluster.peers else "token" if cluster.tls.ca_key_file else "join",
         )
+
+    async def _health(self, row: NodeRow, timeout_s: float) -> bool | None:
+        needed_s = _PEER_TIMEOUT_S + 2 * self._round_trips_ms.get(row.name, 0.0) / 1000
+        timeout_s = min(timeout_s, needed_s, _PEER_TIMEOUT_S_MAX)
+        return await self._peers.health(row.grpc_address, timeout_s)
 
     async def _tier(self, status: core_pb2.CoreStatus) -> tier_pb2.TierStatus:
         figures = functools.partial(stored_figures, time.time_ns() // 1_000_000)

@@ -22,18 +22,24 @@ from quorepo.cluster.disk.identity import (
 from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, MEND_THE_RECORD
 from quorepo.cluster.state.commands import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
 from quorepo.rpc.common.loopback import stays_here
+from quorepo.rpc.edge.health.problem import Problem, Severity
 from quorepo.rpc.edge.health.procedures import (
     add_new_node,
     come_back,
     go_on_alone,
     leave_old_cluster,
 )
+from quorepo.rpc.edge.health.slowness import (
+    lagging_nodes,
+    misplaced_leader,
+    round_trips,
+    slow_links,
+)
 from quorepo.rpc.edge.health.tier_status import refusing_pushes
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.v1 import cluster_pb2
 
 Verdict = Literal["healthy", "degraded", "unavailable"]
-Severity = Literal["critical", "warning", "info"]
 
 # What a problem is called by programs: the field `kind`, the label of quorepo_health_problems.
 KINDS = (
@@ -41,6 +47,7 @@ KINDS = (
     *("superseded", "no_lease"),
     *("next_failure", "node_silent", "node_not_ready", "disk_full", "disk_stalled", "clock_off"),
     *("packs_missing", "replica_behind", "learner_behind", "disconnected", "versions"),
+    *("link_slow", "link_long", "node_slow", "leader_misplaced"),
     *("users_files_differ", "users_file_unusable", "file_users_only", "issuer_keys_old"),
     *("callback_stopped", "webhook_stuck", "mirror_stuck", "job_failing", "settings_differ"),
     *("backup_behind", "backup_backlog", "backup_gap", "backup_failing", "backup_differs"),
@@ -89,20 +96,6 @@ _SUPERSEDED = "its cluster was superseded: they lack the pushes to the new clust
 _CLOCK_OFF_S = 60.0
 _CLOCK_BEHIND_S_MAX = REQUEST_WINDOW_MS / 1000
 _CLOCK_AHEAD_S_MAX = FIRST_SEEN_AHEAD_MS_MAX / 1000
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Problem:
-    """One health problem of the cluster, with the operator's next step.
-
-    `severity` is critical (something is not served, or data is at risk), warning (an operator must
-    act before the next failure) or info.
-    """
-
-    kind: str
-    severity: Severity
-    what: str
-    next_step: str
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -174,6 +167,8 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
         *_of_fences(status),
         *_of_clocks(offsets_s),
         *(problem for node in status.nodes for problem in _of_node(node, status)),
+        *slow_links(status),
+        *lagging_nodes(status),
         *_of_groups(status),
         *_of_backup(status),
         *_of_tier(status),
@@ -531,11 +526,21 @@ def _of_node(
             "node_silent",
             "warning",
             f"{node.name} does not answer at {node.grpc_address or 'its gRPC address'}",
-            f"is it running? {_how_to_start(node)}; its log says why it ended",
+            _for_a_silent_node(node, status),
         )
     elif not node.condition.superseded_by:
         yield from _of_disk(node, is_cache=status.tier.enabled)
         yield from _of_part(node, status)
+
+
+def _for_a_silent_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> str:
+    step = f"is it running? {_how_to_start(node)}; its log says why it ended"
+    if heard_by := sorted(one for one, peer in round_trips(status) if peer == node.name):
+        step += (
+            f". It answered {', '.join(heard_by)} seconds ago: if it runs, check the link between "
+            f"{status.answered_by} and {node.name}"
+        )
+    return step
 
 
 def _how_to_start(node: cluster_pb2.NodeStatus) -> str:
@@ -751,6 +756,7 @@ def _of_group(
         )
     elif len(votes.voters) == 1:
         yield from _of_a_lone_voter(votes.voters[0], status)
+    yield from misplaced_leader(group, status)
     for replica in group.replicas:
         if _answers(replica, status):
             yield from _of_replica(replica, group, status)

@@ -61,9 +61,10 @@ class NodeReports:
         self._node = config.node
         self._setting_digests = shared_digests(config)
 
-    async def report_to_core(self, status: core_pb2.CoreStatus) -> None:
+    async def report_to_core(self, status: core_pb2.CoreStatus, *, stopping: bool) -> None:
         """Sends this edge's report if the core's status shows another. Raises Unavailable."""
         own = self._own_report()
+        own.stopping = stopping
         if status.access != own:
             request = core_pb2.ReportAccessRequest(
                 access=own, file_users=list(self._users_file.users.roles)

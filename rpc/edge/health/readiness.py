@@ -87,7 +87,7 @@ class Readiness:
                 self._push_slots.drained = status.draining
                 self._stale_reads.is_learner = status.kept_learner
                 self._stale_reads.is_superseded = bool(status.condition.superseded_by)
-                await self._node_reports.report_to_core(status)
+                await self._node_reports.report_to_core(status, stopping=self.is_leaving)
                 ready = status.ready and not self.is_leaving
             if ready and not self._caught_up:
                 await self._core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S)

@@ -62,6 +62,17 @@ def condition_message(
         lease_problem=own.lease_problem,
         write_stalled_ms=own.write_stalled_ms,
         clock_offset_ms=own.clock_offset_ms,
+        links=[
+            cluster_pb2.NodeLink(
+                peer=link.peer,
+                round_trip_ms=link.round_trip_ms,
+                slow=link.slow,
+                narrow_bytes_per_s=link.narrow_bytes_per_s,
+            )
+            for link in own.links
+        ],
+        lag_ms=own.lag_ms,
+        preferred_leaders=own.preferred_leaders,
     )
 
 

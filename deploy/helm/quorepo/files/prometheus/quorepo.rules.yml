@@ -118,6 +118,27 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no connection with {{ $labels.peer }}, though that one answers"
           action: "is the peer port open both ways, and are the certificates of one CA? quorepo doctor on both"
+      - alert: QuorepoLinkSlow
+        expr: max by (job) (quorepo_health_problems{kind="link_slow"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "a link between two nodes of {{ $labels.job }} is slow: requests that cross it wait"
+          action: "quorepo cluster health names the link; check the network and the load of both nodes"
+      - alert: QuorepoNodeSlow
+        expr: max by (job) (quorepo_health_problems{kind="node_slow"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "a node of {{ $labels.job }} applies writes more than ten seconds late: requests there wait"
+          action: "quorepo cluster health names it; check its link to the leader, its disk and its load"
+      - alert: QuorepoLeaderMisplaced
+        expr: max by (job) (quorepo_health_problems{kind="leader_misplaced"}) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "a leader of {{ $labels.job }} is far from the majority, or is none of cluster.preferred_leaders"
+          action: "quorepo cluster health names a better node, or the problems of the preferred ones"
       - alert: QuorepoLearnerBehind
         expr: max by (job) (quorepo_health_problems{kind="learner_behind"}) > 0
         for: 1m

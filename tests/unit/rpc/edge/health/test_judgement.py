@@ -382,3 +382,54 @@ def test_the_exit_code_tells(run: Run):
 def test_a_superseded_cluster_does_not_promise_pushes():
     condition(0, superseded_by=2)(status := picture())
     assert judge(status).next_failure == "pushes have stopped already"
+
+
+def with_far_node(far, round_trip_ms, **values):
+    status = picture()
+    for one, voter in zip(status.nodes, status.groups[0].replicas, strict=True):
+        voter.may_lead = True
+        for peer in sorted({"n1", "n2", "n3"} - {one.name}):
+            if far in (one.name, peer):
+                one.condition.links.add(peer=peer, round_trip_ms=round_trip_ms, **values)
+            else:
+                one.condition.links.add(peer=peer, round_trip_ms=1)
+    return status
+
+
+def test_a_far_follower_is_no_problem_and_a_far_leader_is():
+    assert not judge(with_far_node("n3", 120)).problems
+    status = with_far_node("n1", 120)
+    (problem,) = judge(status).problems
+    assert "the leader n1 is 120 ms away from a majority, n2 only 1 ms" in problem.what
+    assert "transfer-leader --to n2" in problem.next_step
+    status.nodes[0].condition.preferred_leaders.append("n1")
+    assert not judge(status).problems
+
+
+@pytest.mark.parametrize(("slow", "verdict"), [(True, "degraded"), (False, "healthy")])
+def test_each_slow_link_is_named_once(slow, verdict):
+    found = judge(with_far_node("n3", 700, slow=slow))
+    assert found.verdict == verdict
+    assert [
+        problem.what.partition(" has a round trip of 700")[0] for problem in found.problems
+    ] == [
+        "the link between n1 (a leader) and n3",
+        "the link between n2 and n3",
+    ]
+
+
+@pytest.mark.parametrize(("position", "names_link"), [(0, False), (2, True)])
+def test_a_node_that_lags_by_one_entry_for_long_is_slow(position, names_link):
+    condition(position, lag_ms=25_000)(status := picture())
+    (problem,) = judge(status).problems
+    assert problem.what.startswith(f"n{position + 1} has not applied what was committed 25 s ago")
+    assert ("link between n1 and" in problem.next_step) == names_link
+
+
+@pytest.mark.parametrize(("name", "severity"), [("n2", "info"), ("typo", "warning")])
+def test_a_leader_that_is_not_preferred_is_told(name, severity):
+    status = picture()
+    status.nodes[0].condition.preferred_leaders.append(name)
+    assert [(p.kind, p.severity) for p in judge(status).problems] == [
+        ("leader_misplaced", severity)
+    ]

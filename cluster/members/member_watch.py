@@ -1,0 +1,110 @@
+"""Asks each member for its status every few seconds, which measures round trips and this node's
+lag. Must not judge the figures."""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import dataclasses
+import time
+from collections.abc import Callable, Sequence
+
+import grpc
+from prometheus_client import Gauge
+
+from quorepo.cluster.peer.clients import PeerAddress, PeerClients
+from quorepo.internal.v1 import core_pb2
+
+INTERVAL_S = 2.0
+_FIRST_INTERVAL_S = 0.1  # until a member's round trip is known
+_TIMEOUT_S = 8.0
+# The least of several samples hides a handshake, a lost packet or a busy moment.
+_SAMPLES_MIN = 3
+_SAMPLES_MAX = 5
+_COMMITS_MAX = 10_000
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class MemberAnswer:
+    """A member's last status, and the least of its recent round trips."""
+
+    status: core_pb2.CoreStatus
+    round_trip_s: float
+
+
+class MemberWatch:
+    """Keeps the last answer of each member that answers. Runs in the core's event loop."""
+
+    def __init__(
+        self,
+        cluster_id: str,
+        clients: PeerClients,
+        others: Callable[[], Sequence[PeerAddress]],
+        applied_index: Callable[[int], int],
+        round_trips: Gauge,
+        monotonic: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.answers: dict[str, MemberAnswer] = {}
+        self._cluster_id = cluster_id
+        self._clients = clients
+        self._others = others
+        self._applied_index = applied_index
+        self._round_trips = round_trips
+        self._monotonic = monotonic
+        # By group: commit indexes that are not applied here yet, and when each was first heard.
+        self._commits: dict[int, collections.deque[tuple[int, float]]] = {}
+
+    async def run(self) -> None:
+        """Follows each member in a task of its own, so that a slow one delays no other."""
+        tasks: dict[PeerAddress, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as group:
+            while True:
+                others = set(self._others())
+                for peer in tasks.keys() - others:
+                    tasks.pop(peer).cancel()
+                    self._forget(peer.node)
+                for peer in others - tasks.keys():
+                    tasks[peer] = group.create_task(self._follow(peer))
+                await asyncio.sleep(INTERVAL_S)
+
+    def round_trip_s(self, node: str) -> float:
+        """Returns the round trip to a member; 0 if it is not known."""
+        return self.answers[node].round_trip_s if node in self.answers else 0.0
+
+    def lag_s(self) -> float:
+        """Returns for how long this node has known of a commit that it has not applied."""
+        for group, commits in self._commits.items():
+            while commits and commits[0][0] <= self._applied_index(group):
+                commits.popleft()
+        now = self._monotonic()
+        return now - min((c[0][1] for c in self._commits.values() if c), default=now)
+
+    def note_commits(self, status: core_pb2.CoreStatus) -> None:
+        """Records a member's commit indexes. A node that waits for a pack does not know them."""
+        for group in status.groups:
+            commits = self._commits.setdefault(group.group, collections.deque())
+            if not commits or (commits[-1][0] < group.commit_index and len(commits) < _COMMITS_MAX):
+                commits.append((group.commit_index, self._monotonic()))
+
+    async def _follow(self, peer: PeerAddress) -> None:
+        samples: collections.deque[float] = collections.deque(maxlen=_SAMPLES_MAX)
+        while True:
+            began = self._monotonic()
+            try:
+                status = await self._clients.status(peer, core_pb2.CoreStatusRequest(), _TIMEOUT_S)
+            except grpc.RpcError:  # health reports a silent member
+                samples.clear()
+                self._forget(peer.node)
+            else:
+                samples.append(self._monotonic() - began)
+                if status.cluster_id == self._cluster_id:
+                    self.note_commits(status)
+                if len(samples) >= _SAMPLES_MIN:
+                    self.answers[peer.node] = MemberAnswer(status, min(samples))
+                    self._round_trips.labels(peer.node).set(min(samples))
+            is_new = 0 < len(samples) < _SAMPLES_MIN
+            await asyncio.sleep(_FIRST_INTERVAL_S if is_new else INTERVAL_S)
+
+    def _forget(self, node: str) -> None:
+        if self.answers.pop(node, None) is not None:
+            self._round_trips.remove(node)

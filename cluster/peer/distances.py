@@ -1,0 +1,20 @@
+"""How far each voter is from a majority, given the round trips that the nodes have measured."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+
+RoundTrips = Mapping[tuple[str, str], float]  # milliseconds, by the measuring node and its peer
+
+
+def majority_distances_ms(voters: Collection[str], trips: RoundTrips) -> dict[str, float]:
+    """Returns the round trip that each voter would need for a commit; infinite if not known."""
+
+    def between(one: str, other: str) -> float:
+        both = (trips.get(pair, math.inf) for pair in ((one, other), (other, one)))
+        return 0.0 if one == other else min(both)
+
+    return {
+        one: sorted(between(one, other) for other in voters)[len(voters) // 2] for one in voters
+    }

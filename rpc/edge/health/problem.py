@@ -1,0 +1,22 @@
+"""The result type of the health checks."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Literal
+
+Severity = Literal["critical", "warning", "info"]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Problem:
+    """One health problem of the cluster, with the operator's next step.
+
+    `severity` is critical (something is not served, or data is at risk), warning (an operator must
+    act before the next failure) or info.
+    """
+
+    kind: str
+    severity: Severity
+    what: str
+    next_step: str

@@ -1,0 +1,105 @@
+"""Finds slow links, lagging nodes and misplaced leaders in a status of the cluster."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+
+from quorepo.cluster.peer.distances import RoundTrips, majority_distances_ms
+from quorepo.rpc.edge.health.problem import Problem
+from quorepo.v1 import cluster_pb2
+
+_LAG_MS_MAX = 10_000
+_LONG_MS = 500
+_FAR_MS = 50  # a leader is far if it needs this much more than twice the best voter's round trip
+
+
+def slow_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    """Yields a problem for each slow link, however many of its ends report it."""
+    leaders = {group.leader for group in status.groups}
+    found: dict[tuple[str, ...], Problem] = {}
+    for node in status.nodes:
+        for link in node.condition.links:
+            ends = sorted((node.name, link.peer))
+            named = " and ".join(f"{end} (a leader)" if end in leaders else end for end in ends)
+            what = f"the link between {named} has a round trip of {link.round_trip_ms:.0f} ms"
+            step = f"check the network between {' and '.join(ends)}, and the load of both"
+            if link.narrow_bytes_per_s:
+                what += (
+                    f", and a recent copy to {link.peer} ran at only "
+                    f"{link.narrow_bytes_per_s * 8 / 1e6:.1f} Mbit/s"
+                )
+                step += f", and the disk of {link.peer}"
+                found[*ends] = Problem("link_slow", "warning", what, step)
+            elif link.slow:
+                what += ", more than raft.election_timeout_s_min"
+                step += "; if the distance is the cause, raise the [raft] timeouts on every node"
+                found.setdefault(tuple(ends), Problem("link_slow", "warning", what, step))
+            elif link.round_trip_ms >= _LONG_MS:
+                found.setdefault(tuple(ends), Problem("link_long", "info", what, step))
+    yield from found.values()
+
+
+def lagging_nodes(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    """Yields the nodes that apply commits late, unless another problem already gives the cause."""
+    for node in status.nodes:
+        condition = node.condition
+        is_explained = condition.disk_full or condition.write_stalled_ms or node.phase != "serving"
+        if condition.lag_ms < _LAG_MS_MAX or is_explained:
+            continue
+        leaders = sorted({group.leader for group in status.groups} - {node.name, ""})
+        links = "".join(f"the link between {leader} and {node.name}, " for leader in leaders)
+        yield Problem(
+            "node_slow",
+            "warning",
+            f"{node.name} has not applied what was committed {condition.lag_ms / 1000:.0f} s ago: "
+            "requests there may wait",
+            f"after a large push, it catches up by itself. Otherwise check {links}the disk of "
+            f"{node.name} and its load",
+        )
+
+
+def misplaced_leader(
+    group: cluster_pb2.GroupStatus, status: cluster_pb2.GetStatusResponse
+) -> Iterator[Problem]:
+    """Yields a problem if the leader is not a preferred node, or is far from the majority."""
+    nodes = {node.name: node for node in status.nodes}
+    leader, voters = group.leader, [replica.node for replica in group.replicas if replica.votes]
+    if leader not in voters or leader not in nodes:
+        return
+    preferred = nodes[leader].condition.preferred_leaders
+    if preferred and leader not in preferred:
+        what = f"{leader} leads, but cluster.preferred_leaders names {', '.join(preferred)}"
+        if set(preferred) & set(voters):
+            step = "the leadership moves by itself once a preferred node is well and has caught up"
+            yield Problem("leader_misplaced", "info", what, step)
+        else:
+            step = f"name a voter ({', '.join(voters)}) there, and restart one node at a time"
+            yield Problem("leader_misplaced", "warning", what, step)
+        return
+    distances = majority_distances_ms(voters, round_trips(status))
+    well = {node.name for node in status.nodes if node.ready and not node.condition.disk_lacks}
+    able = [
+        r.node
+        for r in group.replicas
+        if r.votes and r.may_lead and r.node in well and (not preferred or r.node in preferred)
+    ]
+    best = min(able, key=distances.__getitem__, default=leader)
+    if 2 * distances[best] + _FAR_MS < distances[leader] < math.inf:
+        yield Problem(
+            "leader_misplaced",
+            "warning",
+            f"the leader {leader} is {distances[leader]:.0f} ms away from a majority, {best} only "
+            f"{distances[best]:.0f} ms: requests at every node wait for the links of {leader}",
+            f"quorepo cluster transfer-leader --to {best}; cluster.preferred_leaders makes a "
+            "choice last",
+        )
+
+
+def round_trips(status: cluster_pb2.GetStatusResponse) -> RoundTrips:
+    """Returns the round trips that the nodes report."""
+    return {
+        (node.name, link.peer): link.round_trip_ms
+        for node in status.nodes
+        for link in node.condition.links
+    }

@@ -1,0 +1,65 @@
+"""Leaders and health in a cluster whose nodes are far apart."""
+
+import pytest
+from google.protobuf.json_format import ParseDict
+from support.nodes.sites import CALM, cluster_at_sites
+from support.waiting import eventually
+
+from quorepo.rpc.edge.health.judgement import judge
+from quorepo.rpc.edge.health.slowness import round_trips
+from quorepo.v1 import cluster_pb2
+
+pytestmark = [pytest.mark.system, pytest.mark.slow]
+
+
+def status(sites, name):
+    return ParseDict(sites.api(name, "ClusterService/GetStatus"), cluster_pb2.GetStatusResponse())
+
+
+def wait_for_problems(sites, name, *kinds):
+    def found():
+        problems = judge(status(sites, name)).problems
+        assert {problem.kind for problem in problems} == set(kinds), problems
+        return str(problems)
+
+    return eventually(found)
+
+
+def test_a_far_leader_is_told_and_a_restart_hands_over_to_the_near_node(tmp_path):
+    with cluster_at_sites(tmp_path) as sites:
+        sites.link("n1 n2 | n3", rtt_s=0.12)
+        sites.lead("n3")
+        assert "the leader n3 is 1" in wait_for_problems(sites, "n1", "leader_misplaced")
+        sites.lead("n1")
+        wait_for_problems(sites, "n1")
+        assert "Round trips from n3: n1 1" in sites.cli("n1", "status").stdout
+        for stopped, heir in (("n1", "n2"), ("n2", "n1")):
+            sites.processes[stopped].terminate()
+            sites.ended(stopped)
+            assert sites.leaders(heir) == [heir, heir]
+            sites.serve(stopped)
+            sites.wait_ready(stopped)
+
+
+def test_the_leadership_returns_to_the_preferred_node(tmp_path):
+    settings = {**CALM, "cluster.preferred_leaders": '["n1"]'}
+    with cluster_at_sites(tmp_path, settings=settings) as sites:
+        sites.kill("n1")
+        eventually(lambda: set(sites.leaders("n2")) <= {"n2", "n3"})
+        sites.serve("n1")
+        eventually(lambda: sites.leaders("n2") == ["n1", "n1"])
+        wait_for_problems(sites, "n2")
+
+
+def test_a_node_connects_at_a_round_trip_of_a_second_and_is_slow_but_not_silent(tmp_path):
+    with cluster_at_sites(tmp_path, settings={"cluster.preferred_leaders": '["n1"]'}) as sites:
+        sites.kill("n3")
+        sites.link("n1 n2 | n3", rtt_s=1.0)
+        before = len(sites.log("n3"))
+        sites.serve("n3")
+        eventually(lambda: sites.log("n3")[before:].count('"peer connected"') == 2)
+        eventually(lambda: round_trips(status(sites, "n1")).get(("n3", "n1"), 0) >= 1000)
+        for asked in ("n1", "n3"):
+            assert "n1 (a leader) and n3" in wait_for_problems(sites, asked, "link_slow")
+        assert "use gRPC instead" not in sites.log("n3")[before:]
+        assert "peer disconnected" not in sites.log("n3")[before:]

@@ -1,0 +1,113 @@
+"""Which node a leader hands over to, and when. n1 leads, n2 is near it, and n3 is far away."""
+
+import dataclasses
+
+import pytest
+
+from quorepo.cluster.members.leader_placement import LeaderPlacement
+from quorepo.cluster.members.member_watch import MemberAnswer, MemberWatch
+from quorepo.cluster.raft.interface import GroupStatus, ReplicaStatus
+from quorepo.internal.v1 import core_pb2, log_pb2
+
+NODES = ("n1", "n2", "n3")
+LINKS = [{"peer": "n1", "round_trip_ms": 1}, {"peer": "n3", "round_trip_ms": 120}]
+
+
+def group(may_lead=True, **of_n2):
+    usual = {"votes": True, "match_index": 9, "applied_index": 9, "connected": True}
+    replicas = [ReplicaStatus(f"{n}@d", n, **usual | (of_n2 if n == "n2" else {})) for n in NODES]
+    members = [
+        {"replica_id": r.replica_id, "votes": r.votes, "may_lead": may_lead or r.node != "n2"}
+        for r in replicas
+    ]
+    configuration = log_pb2.Configuration(replicas=members)
+    return GroupStatus(1, "leader", "n1@d", 1, 9, 9, 9, configuration, tuple(replicas))
+
+
+def answers(phase="serving", stopping=False, **condition):
+    n2 = core_pb2.CoreStatus(
+        node="n2",
+        phase=phase,
+        access={"stopping": stopping},
+        condition={"links": LINKS} | condition,
+    )
+    return {"n2": MemberAnswer(n2, 0.001), "n3": MemberAnswer(core_pb2.CoreStatus(), 0.12)}
+
+
+def placement(heard, *preferred):
+    return LeaderPlacement(None, 1, "n1", preferred, heard)
+
+
+def successor(placed, status):
+    ranked = dataclasses.replace(status, successor_ranks=placed.ranks(status))
+    return ranked.successor(["n2@d", "n3@d"])
+
+
+def moves(placed, status, seconds=range(100)):
+    return [second for second in seconds if placed.next_move(status, second)]
+
+
+def test_a_successor_is_up_to_date_then_well_then_preferred_then_near():
+    assert successor(placement(answers()), group()) == "n2@d"
+    assert successor(placement(answers(), "n3"), group()) == "n3@d"
+    assert successor(placement(answers(stopping=True), "n2"), group()) == "n3@d"
+    assert successor(placement(answers(), "n2"), group(match_index=8)) == "n3@d"
+
+
+def test_a_near_node_that_has_just_restarted_is_still_near():
+    placed = placement(heard := answers())
+    placed.ranks(group())
+    del heard["n2"]
+    assert successor(placed, group()) == "n2@d"
+
+
+def test_attempts_that_do_not_last_become_rare_until_a_calm_time():
+    placed = placement(answers(), "n2")
+    assert moves(placed, group(), range(2000)) == [10, 30, 70, 150, 310, 630, 1230, 1830]
+    assert not moves(placed, dataclasses.replace(group(), role="follower"), range(2000, 4000))
+    assert moves(placed, group(), range(4000, 4040)) == [4010, 4030]
+
+
+@pytest.mark.parametrize("preferred", [(), ("n2", "n1"), ("typo",)])
+def test_a_leader_stays_unless_only_other_voters_are_preferred(preferred):
+    assert not moves(placement(answers(), *preferred), group())
+
+
+@pytest.mark.parametrize(
+    ("heard", "status"),
+    [
+        ({}, group()),
+        (answers(), group(may_lead=False)),
+        (answers(), group(votes=False)),
+        (answers(), group(connected=False)),
+        (answers(), group(match_index=8)),
+        (answers(phase="drained"), group()),
+        (answers(stopping=True), group()),
+        (answers(disk_lacks="bytes"), group()),
+        (answers(write_stalled_ms=5000), group()),
+        (answers(lag_ms=5000), group()),
+        (answers(links=[]), group()),  # as 0.7.0 answers
+        (answers(links=[link | {"slow": True} for link in LINKS]), group()),
+        (answers(preferred_leaders=["n1"]), group()),  # it would hand back
+    ],
+)
+def test_a_preferred_node_that_is_not_fit_gets_no_leadership(heard, status):
+    assert not moves(placement(heard, "n2"), status)
+
+
+def test_a_node_that_comes_and_goes_gets_no_leadership():
+    placed = placement(answers(), "n2")
+    assert not any(placed.next_move(group(connected=s % 8 > 0), s) for s in range(100))
+
+
+def test_lag_is_the_age_of_the_oldest_commit_that_is_not_applied():
+    applied, now = 0, 0
+    watch = MemberWatch("", None, list, lambda _: applied, None, lambda: now)
+    for index in (1, 1, 2, 3):
+        watch.note_commits(core_pb2.CoreStatus(groups=[{"group": 1, "commit_index": index}]))
+        now += 10
+    assert watch.lag_s() == 40
+    applied = 1
+    assert watch.lag_s() == 20
+    applied = 3
+    assert watch.lag_s() == 0
