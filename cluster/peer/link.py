@@ -17,6 +17,7 @@ import dataclasses
 import functools
 import logging
 import random
+import re
 import threading
 import time
 from collections import deque
@@ -44,6 +45,7 @@ WRONG_DISK_KEY = "quorepo-wrong-disk"
 # There too: the peer lives, and will take a later attempt, as while it knows the former start.
 TRY_AGAIN_KEY = "quorepo-try-again"
 _RELEASED_TRY_AGAIN = "; try again"  # up to 0.6.0, only the end of the text said so
+_SILENCE = re.compile("ping.timeout|keepalive|timed out")  # gRPC has no status code for it
 _MESSAGES_TAG = b"\x22"  # RaftFrame.messages: field 4, length-delimited
 
 
@@ -68,6 +70,8 @@ class LinkEvents(Protocol):
     def connected(self, replica_id: str) -> None: ...
 
     def disconnected(self, replica_id: str, cause: str) -> None: ...
+
+    def fell_silent(self, replica_id: str) -> None: ...
 
     def refused_as_wrong_disk(self, replica_id: str, reason: str, detail: str) -> None: ...
 
@@ -424,6 +428,8 @@ class PeerLink:
         trailing = dict(tuple(await call.trailing_metadata() or ()))
         lives = TRY_AGAIN_KEY in trailing or (details or "").endswith(_RELEASED_TRY_AGAIN)
         self._note(cause, f"{code.name.lower()}: {details}", lives=lives)
+        if cause == "lost" and _SILENCE.search(details or ""):
+            self._events.fell_silent(self.replica.replica_id)
         if cause == "refused" and (reason := trailing.get(WRONG_DISK_KEY)):
             self._events.refused_as_wrong_disk(self.replica.replica_id, reason, details or "")
         return cause

@@ -223,6 +223,12 @@ class PeerTransport:
         if self._inbox is not None:
             self._inbox.peer_disconnected(replica_id)
 
+    def fell_silent(self, replica_id: str) -> None:
+        """Ends the stream of a peer that has missed a ping. The server's own pings wait long for
+        transfers, and the stream would keep the peer's next process out meanwhile."""
+        if (incoming := self._incoming.get(replica_id)) is not None:
+            incoming.cancel()
+
     def refused_as_wrong_disk(self, replica_id: str, reason: str, detail: str) -> None:
         """Handles a link's report that the peer knows another disk of this replica."""
         self._on_wrong_disk(reason, detail, replica_id)

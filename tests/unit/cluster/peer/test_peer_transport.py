@@ -29,7 +29,7 @@ from support.peer_nodes import (
     wait_until,
 )
 
-from quorepo.cluster.peer.clients import open_channel
+from quorepo.cluster.peer.clients import Keepalive, open_channel, server_options
 from quorepo.cluster.peer.incoming import Incoming
 from quorepo.cluster.peer.link import TRY_AGAIN_KEY, PeerLink, TransportLimits
 from quorepo.internal.v1 import log_pb2, peer_pb2, peer_pb2_grpc
@@ -164,6 +164,19 @@ async def test_silent_peer_is_noticed(lab: Lab) -> None:
     there.silent.set()
     back.silent.set()
     await wait_until(lambda: not one.inbox.connected and not two.inbox.connected)
+
+
+async def test_a_missed_ping_ends_the_stream_from_that_peer_too(lab, monkeypatch):
+    patient = server_options(Keepalive(timeout_s=3600))
+    monkeypatch.setattr("quorepo.cluster.peer.peer_server.server_options", lambda _: patient)
+    one, two = await lab.node("n1"), await lab.node("n2")
+    there = await lab.proxy(lambda: two.port)
+    connect(one, two, through=there)
+    connect(two, one)
+    await wait_until(lambda: one.inbox.connected and two.inbox.connected)
+    stream = one.transport._incoming[two.replica_id]
+    there.silent.set()
+    await wait_until(lambda: stream not in one.transport._incoming.values())
 
 
 async def test_loss_of_answers_is_reported_too(lab: Lab) -> None:
