@@ -138,7 +138,7 @@ from quorepo.rpc.edge.request.client_address import TrustedProxies
 from quorepo.rpc.edge.request.failures import Failures, exit_at_once
 from quorepo.rpc.edge.request.origin import Clock, Origins
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.slots import FetchSlots, PushSlots
+from quorepo.rpc.edge.request.slots import PushSlots, RequestSlots
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.request.timings import Timings
 from quorepo.rpc.edge.request.traces import open_traces
@@ -248,8 +248,10 @@ class Edge:
         self.tasks = Tasks()
         self.failures = Failures(self.metrics, config.node, on_fatal)
         self.stopping = asyncio.Event()  # once set, new work is refused and running work goes on
-        self.push_slots = PushSlots(queue_max, self.stopping, self.metrics, config.push)
-        self.fetch_slots = FetchSlots(
+        self.push_slots = PushSlots(
+            queue_max, self.stopping, self.metrics, config.push.waiting_max, config.push.wait_s
+        )
+        self.fetch_slots = RequestSlots(
             queue_max, self.stopping, self.metrics, config.push.waiting_max,
             config.limits.worker_timeout_s,
         )

@@ -30,7 +30,7 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.reply import FilePart
 from quorepo.rpc.edge.request.rights import ANONYMOUS
-from quorepo.rpc.edge.request.slots import FetchSlots
+from quorepo.rpc.edge.request.slots import RequestSlots
 from quorepo.rpc.edge.request.visits import Visit, note_repository
 from quorepo.rpc.edge.shared_calls import Tell
 from quorepo.storage.disk.disk_space import DiskReserve
@@ -95,7 +95,7 @@ class Bundles:
         directory: Directory,
         disk: DiskReserve,
         fetch_cache: FetchCache,
-        fetch_slots: FetchSlots,
+        fetch_slots: RequestSlots,
         guard: Guard,
         logins: Logins,
         reads: Reads,

@@ -50,7 +50,7 @@ from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.phases import Phase, spent_s
 from quorepo.rpc.edge.request.reply import Liveness, Reply
-from quorepo.rpc.edge.request.slots import FetchSlots
+from quorepo.rpc.edge.request.slots import RequestSlots
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.request.visits import current_visit, error_to_tell, note_failure
 from quorepo.rpc.edge.shared_calls import Tell
@@ -126,7 +126,7 @@ class Fetches:
     bundles: Bundles
     disk: DiskReserve
     fetch_cache: FetchCache
-    fetch_slots: FetchSlots
+    fetch_slots: RequestSlots
     fork_walks: ForkWalks
     guard: Guard
     reads: Reads

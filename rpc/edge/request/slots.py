@@ -10,10 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
-from quorepo.rpc.config.sections import PushSection
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.visits import current_visit, user_served
+from quorepo.rpc.edge.request.visits import Visit, current_visit, user_served
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.workers.shares import Shares, Slots, Waiter, admitted
 
@@ -25,11 +24,6 @@ _T = TypeVar("_T")
 
 class TakesNothing(Unavailable):
     """Raised when this node refuses new work, because it is drained or is stopping."""
-
-
-def _check_running(stopping: asyncio.Event) -> None:
-    if stopping.is_set():
-        raise TakesNothing("this node is shutting down", next_step="try again")
 
 
 class FairThreads:
@@ -80,11 +74,14 @@ class OwnSlots:
         return self._semaphores.setdefault(user_served(), asyncio.Semaphore(self._count))
 
 
-class FetchSlots:
-    """Limits how many fetches use workers at a time.
+class RequestSlots:
+    """Limits how many requests run at a time. Fetches use this class, and pushes a subclass.
 
-    The others wait, in the same order as pushes.
+    The others wait, because git does not retry. The user with the fewest slots is next, and one
+    user's requests keep their order.
     """
+
+    _ONE, _MANY, _WAIT_KEY, _OUTCOME = "fetch", "fetches", "limits.worker_timeout_s", ""
 
     def __init__(
         self,
@@ -101,16 +98,26 @@ class FetchSlots:
         self._wait_s = wait_s
 
     @property
+    def running(self) -> int:
+        """Requests that hold a slot."""
+        return self._slots.shares.taken
+
+    @property
     def waiting(self) -> int:
-        """Fetches that wait for a slot."""
-        return self._waiting.taken
+        """Requests that wait for a slot."""
+        return len(self._slots.line.waiting)
+
+    def check_open(self) -> None:
+        """Raises Unavailable when this node takes no such request, even if a slot is free."""
+        if self._stopping.is_set():
+            raise TakesNothing("this node is shutting down", next_step="try again")
 
     def check_room(self) -> None:
-        """Raises Unavailable when a fetch of the current user could neither run nor wait."""
-        _check_running(self._stopping)
+        """Raises Unavailable when a request of the current user could neither run nor wait."""
+        self.check_open()
         user = user_served()
         if not (self._slots.shares.has_room(user) or self._waiting.has_room(user)):
-            raise self._busy("push.waiting_max", f"{self.waiting} fetches wait already")
+            raise self._busy("push.waiting_max", f"{self._waiting.taken} {self._MANY} wait already")
 
     @contextlib.asynccontextmanager
     async def take(self) -> AsyncIterator[None]:
@@ -122,62 +129,57 @@ class FetchSlots:
         waiter = self._slots.ask(user_served())
         try:
             if not waiter.given.done():
-                await self._wait(waiter)
+                self._waiting.add(waiter.caller, 1)
+                try:
+                    await self._wait(waiter)
+                finally:
+                    self._waiting.give_back(waiter.caller)
             with admitted():
                 yield
         finally:
             self._slots.end(waiter)
 
     async def _wait(self, waiter: Waiter[None]) -> None:
-        self._waiting.add(waiter.caller, 1)
-        try:
-            with Phase("queue"):
-                async with asyncio.timeout(self._wait_s):
-                    while not waiter.given.done():
-                        await asyncio.wait([waiter.given], timeout=_REVIEW_INTERVAL_S)
-                        _check_running(self._stopping)
-        except TimeoutError:
-            why = f"the fetch waited {self._wait_s:g} s for its turn"
-            raise self._busy("limits.worker_timeout_s", why) from None
-        finally:
-            self._waiting.give_back(waiter.caller)
+        with Phase("queue"):
+            await self._until_given(waiter, None)
+
+    async def _until_given(self, waiter: Waiter[None], visit: Visit | None) -> None:
+        """Waits for the slot. It also checks the deadline and the rights of `visit` meanwhile."""
+        now = asyncio.get_running_loop().time
+        too_long_at = now() + self._wait_s
+        deadline = math.inf if visit is None else visit.deadline
+        while not waiter.given.done():
+            if now() >= too_long_at:
+                why = f"the {self._ONE} waited {self._wait_s:g} s for its turn"
+                raise self._busy(self._WAIT_KEY, why)
+            if now() >= deadline:
+                raise self._busy("deadline", "the call's time was over before its turn")
+            pause_s = min(_REVIEW_INTERVAL_S, too_long_at - now(), deadline - now())
+            await asyncio.wait([waiter.given], timeout=pause_s)
+            self.check_open()
+            if visit is not None:
+                visit.require_again()
 
     def _busy(self, limit: str, why: str) -> Unavailable:
         self._metrics.busy_refusals.labels(limit).inc()
-        return Unavailable(f"this node is busy: {why} ({limit})", next_step=_TRY_LATER)
+        message = f"this node is busy: {why} ({limit}){self._OUTCOME}"
+        return Unavailable(message, next_step=_TRY_LATER)
 
 
-class PushSlots:
-    """Limits how many pushes are served at a time. The others wait, because git does not retry.
+class PushSlots(RequestSlots):
+    """The slots of pushes, and of the API's commits, merges and new repositories.
 
-    The user with the fewest slots is next, and one user's pushes keep their order. The API's
-    commits, merges and new repositories count as pushes.
+    A drained or unhealthy node gives none. A caller that loses a right while it waits gets the
+    error of `Visit.require`.
     """
 
-    def __init__(
-        self, count_max: int, stopping: asyncio.Event, metrics: EdgeMetrics, config: PushSection
-    ) -> None:
-        self._slots = Slots(count_max)
-        self._waiting = Shares(config.waiting_max)
-        self._stopping = stopping
-        self._metrics = metrics
-        self._config = config
-        self.drained = False  # an operator wants no more pushes here
-        self.problem = ""  # why this node can take none, for people; empty: it can
+    _ONE, _MANY, _WAIT_KEY, _OUTCOME = "push", "pushes", "push.wait_s", "; nothing was changed"
 
-    @property
-    def running(self) -> int:
-        """Pushes that hold a slot."""
-        return self._slots.shares.taken
-
-    @property
-    def waiting(self) -> int:
-        """Pushes that wait for a slot."""
-        return len(self._slots.line.waiting)
+    drained = False  # an operator wants no more pushes here
+    problem = ""  # why this node can take none, for people; empty: it can
 
     def check_open(self) -> None:
-        """Raises Unavailable when this node takes no push, whether or not a slot is free."""
-        _check_running(self._stopping)
+        super().check_open()
         if self.drained:
             raise TakesNothing(
                 "this node is drained and takes no pushes; nothing was changed",
@@ -189,50 +191,6 @@ class PushSlots:
                 next_step="use another node, and tell its operator: quorepo cluster health",
             )
 
-    @contextlib.asynccontextmanager
-    async def take(self) -> AsyncIterator[None]:
-        """Waits for a slot and holds it. No later queue refuses the holder as busy.
-
-        Raises:
-            Unavailable: the queue is full, the wait was too long, or as `check_open`.
-            What `Visit.require` raises: the caller lost a right while it waited.
-        """
-        self.check_open()
-        waiter = self._slots.ask(user_served())
-        try:
-            if not waiter.given.done():
-                await self._wait(waiter)
-            with admitted():
-                yield
-        finally:
-            self._slots.end(waiter)
-
     async def _wait(self, waiter: Waiter[None]) -> None:
-        if not self._waiting.take(waiter.caller):
-            raise self._busy("push.waiting_max", f"{self._waiting.taken} pushes wait already")
-        try:
-            with Phase("wait", self._metrics.push_phase("wait")):
-                await self._until_given(waiter)
-        finally:
-            self._waiting.give_back(waiter.caller)
-
-    async def _until_given(self, waiter: Waiter[None]) -> None:
-        now, visit, wait_s = asyncio.get_running_loop().time, current_visit(), self._config.wait_s
-        too_long_at = now() + wait_s
-        deadline = math.inf if visit is None else visit.deadline
-        while not waiter.given.done():
-            if now() >= too_long_at:
-                raise self._busy("push.wait_s", f"the push waited {wait_s:g} s for its turn")
-            if now() >= deadline:
-                raise self._busy("deadline", "the call's time was over before its turn")
-            pause_s = min(_REVIEW_INTERVAL_S, too_long_at - now(), deadline - now())
-            await asyncio.wait([waiter.given], timeout=pause_s)
-            self.check_open()
-            if visit is not None:
-                visit.require_again()
-
-    def _busy(self, limit: str, why: str) -> Unavailable:
-        self._metrics.busy_refusals.labels(limit).inc()
-        return Unavailable(
-            f"this node is busy: {why} ({limit}); nothing was changed", next_step=_TRY_LATER
-        )
+        with Phase("wait", self._metrics.push_phase("wait")):
+            await self._until_given(waiter, current_visit())
