@@ -71,7 +71,12 @@ def apply_delta_bytes(base: bytes, delta: bytes) -> bytes:
 
     Check `delta_sizes` first: the result is allocated as declared.
     """
-    pieces = apply_delta(base, delta)
+    try:
+        pieces = apply_delta(base, delta)
+    except BaseException as error:
+        if str(error) == "PyObject pointer is null":  # pyo3 panics when Python has no memory
+            raise MemoryError from error
+        raise
     return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
 

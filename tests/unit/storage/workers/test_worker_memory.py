@@ -12,6 +12,7 @@ import pytest
 from support.repositories.packing import PackStore, PackWriter, copy, delta
 
 from quorepo.rpc.config.sections import LimitsSection, WorkersSection
+from quorepo.storage.errors import CorruptPack
 from quorepo.storage.limits import GIB, MIB, StorageLimits
 from quorepo.storage.packs.packfile import BLOB
 from quorepo.storage.sampler import FOLDER_VARIABLE
@@ -75,6 +76,19 @@ async def test_a_large_job_waits_for_a_slot_and_a_small_one_does_not(tmp_path, m
         await asyncio.to_thread(
             fcntl.lockf, slots, fcntl.LOCK_EX
         )  # the job gives all its locks back
+
+
+async def test_a_delta_that_does_not_fit_is_not_called_corrupt(tmp_path):
+    store, writer = PackStore(tmp_path), PackWriter()
+    # The native code has room for the result, but not for Python's copy of it.
+    writer.ofs_delta(writer.whole(BLOB, bytes(MIB)), delta(MIB, 64 * MIB, *[copy(0, MIB)] * 64))
+    pool = WorkerPool(1, StorageLimits(worker_memory_bytes_max=128 * MIB), 1)
+    await pool.start()
+    try:
+        with pytest.raises(CorruptPack, match="needs more memory"):
+            await pool.run(Ingest(store.upload(writer.finish()), []), store.description(), 60)
+    finally:
+        await pool.close()
 
 
 def test_a_worker_without_proc_warns_once(caplog):
