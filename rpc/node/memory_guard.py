@@ -25,6 +25,7 @@ _FILL_BYTES_PER_S = 2 * GIB  # of one core that writes to new pages
 _PAUSE_S_MIN, _PAUSE_S_MAX = 0.005, 1.0
 _AFTER_SEARCH_S = 0.02
 _VICTIM_BYTES_MIN = 32 * MIB  # a new worker is smaller, so no worker is killed again and again
+_URGENT_BYTES = -24 * MIB  # half of the safety margin is gone, so even a new worker must go
 
 
 async def guard_memory(limits: MemoryLimits, workers: int) -> None:
@@ -41,7 +42,7 @@ async def _kill_largest_job(limits: MemoryLimits) -> None:
     # The supervisor's own children are the core, the edge and the archiver.
     jobs = [pid for child in _children(os.getpid()) for pid in _descendants(child)]
     size, pid = max(((_private_bytes(pid), pid) for pid in jobs), default=(0, 0))
-    if size < _VICTIM_BYTES_MIN:
+    if not size or (size < _VICTIM_BYTES_MIN and limits.free_bytes() > _URGENT_BYTES):
         await asyncio.sleep(_AFTER_SEARCH_S)
         return
     with contextlib.suppress(ProcessLookupError):
