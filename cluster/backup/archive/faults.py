@@ -42,3 +42,14 @@ class ArchiveUnusable(Rejected):
     The key is wrong, the format is too new, the store is unsuitable, or the archive belongs to
     another cluster.
     """
+
+
+class ArchiveTooNew(ArchiveUnusable):
+    """Raised when a log has a level or a state format of a newer release at the entry `index`."""
+
+    def __init__(self, folder: str, why: str, index: int) -> None:
+        super().__init__(
+            f"{folder} cannot be applied: {why}",
+            next_step="use the quorepo that wrote the archive, or a newer one",
+        )
+        self.index = index

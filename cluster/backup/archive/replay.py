@@ -15,10 +15,10 @@ from pathlib import Path
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp
 from quorepo.cluster.backup.archive.blob_copies import Blob, download
 from quorepo.cluster.backup.archive.catalog import Catalog
-from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveTooNew, ArchiveUnusable
 from quorepo.cluster.backup.archive.timelines import groups_of, read_timeline, timeline_numbers
 from quorepo.cluster.backup.archive.vault import Archive
-from quorepo.cluster.state.commands import decode_command
+from quorepo.cluster.state.commands import DIRECTORY_GROUP, decode_command
 from quorepo.cluster.state.database import check_format, connect_writer, create_schema
 from quorepo.cluster.state.levels import LEVEL, cluster_level
 from quorepo.cluster.state.machine import Position, apply_entries, load_position
@@ -148,6 +148,7 @@ def rebuild(log: ArchivedLog, folder: Path, moment: Moment = LATEST) -> Rebuilt:
     Raises:
         NotFound: the archive does not reach back to the moment.
         ArchiveDamaged: no base before the moment is sound.
+        ArchiveTooNew: the moment needs a newer release.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     state, catalog = (folder / f"{kind}-{log.group}.sqlite3" for kind in ("state", "catalog"))
@@ -161,6 +162,7 @@ def rebuild(log: ArchivedLog, folder: Path, moment: Moment = LATEST) -> Rebuilt:
         rebuilt = Rebuilt(log, state, connect_writer(state), Catalog(catalog), passed_over=faults)
         with contextlib.ExitStack() as on_failure:
             on_failure.callback(rebuilt.close)
+            _check_base(rebuilt, stamp.log_index)
             _replay(rebuilt, moment, base.segment)
             on_failure.pop_all()
         return rebuilt
@@ -187,15 +189,26 @@ def fetch_base(log: ArchivedLog, stamp: Stamp, state: Path, catalog: Path) -> ar
     return base
 
 
-def _replay(rebuilt: Rebuilt, moment: Moment, hint: int) -> None:
+def _check_base(rebuilt: Rebuilt, index: int) -> None:
     try:
         check_format(rebuilt.state, rebuilt.path, rebuilt.log.group)
+    except FatalError as error:
+        raise ArchiveTooNew(rebuilt.log.folder, str(error), index) from error
+    _check_level(rebuilt.log, cluster_level(rebuilt.state), index)
+
+
+def _check_level(log: ArchivedLog, level: int, index: int) -> None:
+    if level > LEVEL:
+        why = f"its cluster has level {level}, and this program knows {LEVEL}"
+        raise ArchiveTooNew(log.folder, why, index)
+
+
+def _replay(rebuilt: Rebuilt, moment: Moment, hint: int) -> None:
+    try:
         rebuilt.state.execute("BEGIN")
         if not _apply_log(rebuilt, moment, hint):
             _judge_end(rebuilt, moment)
         rebuilt.state.execute("COMMIT")
-        if (level := cluster_level(rebuilt.state)) > LEVEL:
-            raise FatalError(f"its cluster has level {level}, and this program knows {LEVEL}")
     except FatalError as error:  # fatal for a replica, but this state is only a scratch file
         raise ArchiveUnusable(
             f"{rebuilt.log.folder} cannot be applied: {error}",
@@ -213,6 +226,9 @@ def _apply_log(rebuilt: Rebuilt, moment: Moment, hint: int) -> bool:
                 return False
             entries = log.entries(segment)
             due = list(itertools.takewhile(lambda e: moment.includes(e.index, e.time_ms), entries))
+            for entry in due if log.group == DIRECTORY_GROUP else ():
+                if entry.kind == "command":
+                    _check_level(log, decode_command(entry.data).raise_level.level, entry.index)
             apply_entries(rebuilt.state, due)
             rebuilt.catalog.add_segment(log.timeline, segment)
             if len(due) < len(entries):

@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 from quorepo.cluster.raft.interface import Entry, EntryKind
 from quorepo.cluster.state.commands import COMMAND_VERSION, DIRECTORY_GROUP, REQUEST_ID_BYTES
 from quorepo.cluster.state.effects import Applied
-from quorepo.cluster.state.levels import LEVEL
+from quorepo.cluster.state.levels import SINCE
 from quorepo.cluster.state.machine import apply_entry, load_position
 from quorepo.cluster.state.machine_repositories import load
 from quorepo.cluster.state.recovery_schema import purged_repositories
@@ -76,7 +76,8 @@ class Draft:
             # cut_operations.py reads the last answers, which the jump would expire.
             state.execute("UPDATE requests SET age_ms = age_ms + ?", (jump_ms,))
             self.apply(group, body)
-        self.apply(DIRECTORY_GROUP, log_pb2.RaiseLevel(level=LEVEL))
+        # The highest level of a draft's commands. The nodes raise it further, unless it is held.
+        self.apply(DIRECTORY_GROUP, log_pb2.RaiseLevel(level=SINCE["enable_tier"]))
 
     def purge(self, repository_ids: set[str]) -> list[str]:
         """Deletes and purges those of the repositories that the states have; returns their ids."""

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.catalog import Source
-from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveTooNew
 from quorepo.cluster.backup.archive.needed_files import holdings, needed_files
 from quorepo.cluster.backup.archive.replay import (
     LATEST,
@@ -22,6 +22,7 @@ from quorepo.cluster.backup.archive.replay import (
     rebuild,
     refuse_too_old,
     starts,
+    time_text,
     timeline_at,
 )
 from quorepo.cluster.backup.archive.timelines import groups_of, owner_of, timeline_numbers
@@ -30,8 +31,10 @@ from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.restore.cut_operations import Mended, mend_cut_operations
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.backup.restore.revocations import Narrowing, carry_revocations
+from quorepo.cluster.backup.restore.unread_changes import unread_changes
 from quorepo.cluster.state.access_lookups import paths_of
 from quorepo.cluster.state.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.levels import cluster_level
 from quorepo.cluster.state.lfs_lookups import live_lfs_rows
 from quorepo.cluster.state.tier_lookups import stored_among, tier_of
 from quorepo.internal.v1 import log_pb2
@@ -63,6 +66,7 @@ class Plan:
         self._wanted, self._number, self._folder, self._stack = wanted, number, folder, stack
         self.notes: list[str] = []
         self.missing: list[str] = []  # why entries up to the moment are lacking
+        self.unread: list[str] = []  # later changes of access that need a newer release
         self.timeline = wanted.timeline or self._choose_timeline()
         refuse_too_old(wanted.archive, self.timeline, wanted.moment)
         # The directory comes last: in a growing archive it then knows every repository's path.
@@ -78,6 +82,8 @@ class Plan:
         states = {group: one.state for group, one in self.groups.items()}
         self.draft = draft = Draft(states, CAUSE, time.time_ns() // 1_000_000)
         draft.begin_timeline(number, CAUSE, owner_of(wanted.archive, self.timeline) or "")
+        for one in later:  # a revocation may bring a record of its level along
+            draft.apply(DIRECTORY_GROUP, log_pb2.RaiseLevel(level=cluster_level(one.state)))
         self.voters = draft.forget_members()
         self.purged = draft.purge(wanted.archive.purged())
         self.mended: list[Mended] = mend_cut_operations(draft, later[0].state if later else None)
@@ -190,13 +196,30 @@ class Plan:
         first = self.timeline + (self._wanted.moment == LATEST)
         for number in (n for n in timeline_numbers(archive) if first <= n < self._number):
             try:
-                later = self._rebuild(ArchivedLog(archive, number, DIRECTORY_GROUP), "end", LATEST)
+                later = self._readable_end(ArchivedLog(archive, number, DIRECTORY_GROUP))
             except (NotFound, ArchiveDamaged) as error:
                 self.notes.append(f"revocations may be missing: {error.message}")
                 continue
             if later.missing:
                 self.notes.append(f"revocations may be missing: {later.missing}")
             yield later
+
+    def _readable_end(self, log: ArchivedLog) -> Rebuilt:
+        """Rebuilds the last state that this release understands, and adds the rest to `unread`."""
+        moment, rebuilt = LATEST, None
+        try:
+            while rebuilt is None:
+                try:
+                    rebuilt = self._rebuild(log, "end", moment)
+                except ArchiveTooNew as error:
+                    moment = Moment(index=error.index - 1)
+            return rebuilt
+        finally:  # also if no base is old enough
+            if moment != LATEST:
+                index = rebuilt.position.applied_index if rebuilt else 0
+                since = f" after {time_text(rebuilt.position.log_time_ms)}" if rebuilt else ""
+                self.unread.append(f"all changes of access in timeline {log.timeline}{since}")
+                self.unread += unread_changes(log, index)
 
     def _rebuild(self, log: ArchivedLog, name: str, moment: Moment) -> Rebuilt:
         rebuilt = rebuild(log, self._folder / f"{name}-{log.timeline}", moment)

@@ -62,6 +62,7 @@ class Order:
     limits: StorageLimits
     reserve_bytes: int
     allow_partial: bool
+    allow_unread_revocations: bool
     say: Callable[[str], None]
 
 
@@ -98,7 +99,7 @@ def restore(order: Order, consent: Callable[[Report], None], advance: Advance) -
 
 
 def refuse_hopeless(order: Order, report: Report) -> None:
-    """Raises Rejected if the archive lacks something, or the disk lacks room."""
+    """Raises Rejected if the archive lacks something or is too new, or the disk lacks room."""
     if not report["whole"] and not order.allow_partial:
         lines = [*report["missing"], *(f"{p}: {why}" for p, why in report["damaged"].items())]
         last = report["last_whole_moment"]
@@ -106,6 +107,13 @@ def refuse_hopeless(order: Order, report: Report) -> None:
         raise Rejected(
             "\n  ".join(["the archive cannot give a whole restore:", *lines]),
             next_step=f"{other}; --allow-partial restores what is available",
+        )
+    if report["unread_revocations"] and not order.allow_unread_revocations:
+        what = "a newer release wrote these later changes, so what they revoked would work again:"
+        raise Rejected(
+            "\n  ".join([what, *report["unread_revocations"]]),
+            next_step="restore with the newer release; or add --allow-unread-revocations, and "
+            "repeat the revocations before clients reach the cluster",
         )
     if report["needed_bytes"] + order.reserve_bytes > report["free_bytes"]:
         raise Rejected(
@@ -240,6 +248,7 @@ class _Run:
             "known_until": _time(plan.known_until_ms),
             "revocations_known_until": _time(plan.revocations_known_until_ms),
             "revoked": plan.revoked,
+            "unread_revocations": plan.unread,
             "purged": plan.purged,
             "mended": [one._asdict() for one in plan.mended],
             "notes": [*plan.notes, *self._tier_notes(plan)],

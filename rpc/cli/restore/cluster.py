@@ -52,6 +52,7 @@ class RestoreOptions:
     at: datetime.datetime | Revision | None
     timeline: int | None = None
     allow_partial: bool = False
+    allow_unread_revocations: bool = False
 
 
 def restore_cluster(
@@ -141,6 +142,7 @@ def _order(options: RestoreOptions, node: NodeConfig, *, is_rehearsal: bool = Fa
         limits=node.limits,
         reserve_bytes=node.storage.reserve_bytes,
         allow_partial=options.allow_partial,
+        allow_unread_revocations=options.allow_unread_revocations or is_rehearsal,
     )
 
 
@@ -206,6 +208,8 @@ def _summary(report: Report) -> Iterator[str]:
     yield from (f"{one['path']}: {one['what']}" for one in report["mended"])
     yield from _some([f"purged since: repository {key}" for key in report["purged"]])
     yield from _some([f"revoked since: {text}" for text in report["revoked"]])
+    # An older release may have begun this restore, and written its report.
+    yield from _some([f"NOT APPLIED: {text}" for text in report.get("unread_revocations", ())])
     yield _loss(report)
     yield f"revocations are known until {report['revocations_known_until']}; repeat later ones"
 

@@ -39,6 +39,11 @@ if TYPE_CHECKING:
     is_flag=True,
     help="In a restore of everything, take what there is if the archive lacks entries or packs.",
 )
+@click.option(
+    "--allow-unread-revocations",
+    is_flag=True,
+    help="In a restore of everything, go on without the revocations that a newer release wrote.",
+)
 @click.option("--dry-run", is_flag=True, help="Show the plan and change nothing.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @common_options
@@ -51,6 +56,7 @@ def command(
     new_path: str | None,
     config: str | None,
     allow_partial: bool,
+    allow_unread_revocations: bool,
     dry_run: bool,
     yes: bool,
     settings: Settings,
@@ -81,11 +87,12 @@ def command(
         if new_path is not None:
             raise click.UsageError("--as needs --repository PATH or --below PATH.")
         source = located(source, config, settings) if config else source
-        choice = RestoreOptions(source, at, timeline, allow_partial)
+        choice = RestoreOptions(source, at, timeline, allow_partial, allow_unread_revocations)
         restore_cluster(choice, config, dry_run=dry_run, yes=yes, output=settings.output)
         return
-    if allow_partial:
-        raise click.UsageError("--allow-partial is only for a restore of everything.")
+    if allow_partial or allow_unread_revocations:
+        option = "--allow-partial" if allow_partial else "--allow-unread-revocations"
+        raise click.UsageError(f"{option} is only for a restore of everything.")
 
     if repository is not None and below is not None:
         raise click.UsageError("--repository and --below exclude each other.")

@@ -9,6 +9,9 @@ import pytest
 from support.backup.lost_cluster import LostCluster, id_of
 
 from quorepo.cluster.state.access_lookups import GrantRow
+from quorepo.cluster.state.database import FORMAT_VERSION
+from quorepo.cluster.state.levels import LEVEL
+from quorepo.cluster.state.migrations import migrate
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.open_past import past_change
 from quorepo.rpc.edge.callbacks.records import record_of
@@ -225,3 +228,31 @@ def test_webhooks_and_mirrors_that_were_removed_stay_removed(lost, node):
         ("webhook", "changed", b"new"),
         ("webhook", "kept", b"old"),
     ]
+
+
+@pytest.mark.parametrize("base", ["none", "of a newer level", "of a newer format"])
+def test_revocations_of_a_newer_release_are_named_and_need_consent(lost, node, base):
+    lost.directory.apply(log_pb2.RaiseLevel(level=LEVEL - 1))
+    for name in ("early", "late"):
+        lost.add_user(name)
+    lost.create("app")
+    moment = lost.save()
+    lost.access(remove_user={"user": "early"})
+    lost.directory.apply(log_pb2.RaiseLevel(level=LEVEL + 1))
+    lost.access(remove_user={"user": "late"})
+    lost.access(set_signing_key={"key": b"s" * 32, "replace": True})
+    lost.save()
+    if base != "none":
+        if base == "of a newer format":
+            migrate(lost.directory.connection, FORMAT_VERSION)
+            lost.directory.connection.execute("PRAGMA user_version = 99")
+        lost.directory.write_base()
+    consent = "--allow-unread-revocations"
+    assert "or a newer one" in node.refusal("--yes", consent)
+    refusal = node.refusal("--at", moment, "--yes", "--allow-partial")
+    assert "remove user user=late" in refusal
+    assert "set signing key replace=True, by" in refusal
+    report = node.restore("--at", moment, consent)
+    assert (report["revoked"], len(report["unread_revocations"])) == (["user early is removed"], 3)
+    assert (node.rows("SELECT name FROM users"), list(node.paths())) == ([("late",)], ["app"])
+    assert node.rows("SELECT level FROM cluster_level") == [(LEVEL - 1,)]
