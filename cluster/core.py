@@ -335,7 +335,9 @@ class _Core:
         loader = self._service.loader = Loader(cached, evictor, packs, self._pack_sources)
         self._service.storer = Storer(cached, cluster_id)
         if settings.tier_stores is not None:
-            self._service.tier = TierState(evictor, self._metrics, settings.tier_url)
+            self._service.tier = TierState(
+                evictor, self._metrics, settings.tier_url, settings.data_dir
+            )
             packs.make_room = loader.make_room
         elif settings.retention.sweep:
             assert self._host is not None

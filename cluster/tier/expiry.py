@@ -10,7 +10,8 @@ import time
 from collections.abc import Callable, Iterable, Sequence, Set
 
 from quorepo.cluster.backup.archive.blob_copies import LFS, PACKS
-from quorepo.cluster.backup.archive.bucket import INCOMING, Listed
+from quorepo.cluster.backup.archive.bucket import INCOMING, RETAINED, Listed
+from quorepo.cluster.backup.archive.faults import ArchiveRefused
 from quorepo.cluster.backup.archive.tier_store import CLUSTERS, Position, TierStore, copy_of
 from quorepo.cluster.backup.archive.upkeep.marked_objects import delete_pieces, listed_copies
 from quorepo.cluster.backup.archive.vault import MARKS, side_by_side
@@ -45,6 +46,7 @@ class OwnCluster:
     cluster_id: str
     position: Callable[[], Position]  # includes all that was acknowledged before the call
     processes: Callable[[], Set[str]]  # the ids with which its running nodes answer a roll call
+    was_outdated: Callable[[], bool] = lambda: False  # a node has found a twin ahead of it
 
 
 class Expiry:
@@ -63,6 +65,7 @@ class Expiry:
         self._store, self._own, self._wait_s = store, own, wait_s
         self._cluster_id = own.cluster_id
         self._silent: set[str] = set()  # for whom a roll call has passed
+        self.retained: set[bytes] = set()  # unneeded files that the bucket does not give up yet
 
     def plan(self, rows: Iterable[tuple[bytes, bool]]) -> Unneeded:
         """Lists the tier's unneeded files; changes nothing.
@@ -91,6 +94,12 @@ class Expiry:
     def run(self, plan: Unneeded, release: Release) -> list[bytes]:
         """Deletes the planned files that the cluster still does not need, and returns them."""
         store, names, deleted = self._store, sorted(plan.files), []
+
+        def delete(name: bytes) -> None:
+            for copy in plan.files[name].items():
+                if not _unless_retained(delete_pieces, store, *copy):
+                    self.retained.add(name)
+
         if names:
             self.refuse_running()
         for start in range(0, len(names), _FILES_AT_ONCE):
@@ -100,10 +109,9 @@ class Expiry:
             list(side_by_side(lambda copy: store.mark(copy, "expired"), copies))  # D1
             released = sorted(set(release(batch)).intersection(batch))  # D2
             self._refuse_company()  # D3
-            marked = (one for name in released for one in plan.files[name].items())
-            list(side_by_side(lambda one: delete_pieces(store, *one), marked))  # D4
-            deleted += released
-        list(side_by_side(store.bucket.delete, plan.leftovers))
+            list(side_by_side(delete, released))  # D4
+            deleted += (name for name in released if name not in self.retained)
+        list(side_by_side(lambda name: _unless_retained(store.bucket.delete, name), plan.leftovers))
         return deleted
 
     def check_forgettable(self, other: str, *, is_forced: bool = False) -> None:
@@ -111,7 +119,7 @@ class Expiry:
         others = self._others()
         if other == self._cluster_id:
             raise Rejected(f"{other} is the cluster that answers, and it needs the tier")
-        is_newer_twin = other == copy_of(self._cluster_id) and self._is_behind()
+        is_newer_twin = other == copy_of(self._cluster_id) and _is_outdated(self._store, self._own)
         if other not in others and not is_newer_twin:  # its record may be yet to come
             raise NotFound(
                 f"the tier knows no cluster {other[:80]!a}",
@@ -155,21 +163,9 @@ class Expiry:
             )
         self._silent.add(other)
 
-    def _is_behind(self) -> bool:
-        """Whether the tier records a later position than this cluster's (rule D5). Reads the store
-        first, because the cluster may advance meanwhile."""
-        if not (recorded := self._store.positions(self._cluster_id)):
-            return False
-        if not (own := self._own.position()).epoch:
-            raise Rejected(
-                "the node that answers runs an older quorepo than other nodes that use this tier",
-                next_step="finish the upgrade, or give an endpoint of an upgraded node",
-            )
-        return recorded[-1] > own
-
     def _refuse_company(self) -> None:
         others, twin = self._others(), copy_of(self._cluster_id)
-        if twin in others or self._is_behind():
+        if twin in others or _is_behind(self._store, self._own):
             raise Rejected(
                 "two clusters with this id have used the tier: one was started from copies of the "
                 "other's disks",
@@ -199,3 +195,43 @@ class Expiry:
                 "quorepo tier status",
             )
         return sorted(clusters - {own})
+
+
+def refuse_outdated(store: TierStore, own: OwnCluster) -> None:
+    """Raises Rejected for the older of two twins, which a new epoch would put ahead (rule D5)."""
+    if _is_outdated(store, own):
+        raise Rejected(
+            "another cluster with this id has stored or expired files that this one does not know",
+            next_step=f"{_IF_A_COPY}. Only if the other will never run again: quorepo tier forget "
+            f"{copy_of(own.cluster_id)} --force",
+        )
+
+
+def _is_outdated(store: TierStore, own: OwnCluster) -> bool:
+    """Whether this cluster is behind a twin, or was until its own uploads overtook the twin."""
+    has_twin = copy_of(own.cluster_id) in store.clusters()
+    return _is_behind(store, own) or (has_twin and own.was_outdated())
+
+
+def _is_behind(store: TierStore, own: OwnCluster) -> bool:
+    """Whether the tier records a later position than this cluster's (rule D5). Reads the store
+    first, because the cluster may advance meanwhile."""
+    if not (recorded := store.positions(own.cluster_id)):
+        return False
+    if not (position := own.position()).epoch:
+        raise Rejected(
+            "the node that answers runs an older quorepo than other nodes that use this tier",
+            next_step="finish the upgrade, or give an endpoint of an upgraded node",
+        )
+    return recorded[-1] > position
+
+
+def _unless_retained(delete: Callable[..., None], *arguments: object) -> bool:
+    """Deletes, and returns False if the bucket's retention refuses. A later expiry tries again."""
+    try:
+        delete(*arguments)
+    except ArchiveRefused as refusal:
+        if refusal.cause != RETAINED:
+            raise
+        return False
+    return True

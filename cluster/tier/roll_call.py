@@ -6,6 +6,7 @@ The caller creates `calls/<token>`. Each archiver lists that folder, and answers
 
 from __future__ import annotations
 
+import contextlib
 import secrets
 import socket
 import time
@@ -79,5 +80,7 @@ def call_roll(
                 )
             time.sleep(_POLL_S)
     finally:
-        for name in (call, *answers):
-            store.bucket.delete(name)
+        # A bucket may keep young objects. A later expiry deletes them as leftovers.
+        with contextlib.suppress(ArchiveUnavailable):
+            for name in (call, *answers):
+                store.bucket.delete(name)

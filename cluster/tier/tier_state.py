@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 from prometheus_client import Counter
 
@@ -13,6 +14,7 @@ from quorepo.cluster.tier.cached_disk import StoreFails
 from quorepo.cluster.tier.eviction import Evictor
 from quorepo.internal.v1 import archiver_pb2, core_pb2
 
+OUTDATED = "tier-outdated"  # a file in the data directory: a twin was ahead of this cluster
 _SUSPECTS_MAX = 100
 _FAILURE_SHOWN_S = 300.0
 
@@ -20,7 +22,8 @@ _FAILURE_SHOWN_S = 300.0
 class TierState:
     """Collects this node's tier counters and problems for its status, in the core's event loop."""
 
-    def __init__(self, evictor: Evictor, metrics: ClusterMetrics, url: str) -> None:
+    def __init__(self, evictor: Evictor, metrics: ClusterMetrics, url: str, data_dir: Path) -> None:
+        self._outdated = data_dir / OUTDATED
         self._evictor, self._metrics = evictor, metrics
         self._status = archiver_pb2.CoreTier(url=url)
         self._called_at = time.monotonic()
@@ -55,6 +58,7 @@ class TierState:
         tier = archiver_pb2.CoreTier(
             silent_ms=int((time.monotonic() - self._called_at) * 1000),
             eviction_problem=self._evictor.problem,
+            was_outdated=self._outdated.exists(),
             loads=_total(metrics.tier_loads.labels("loaded")),
             failed_loads=_total(metrics.tier_loads.labels("failed")),
             loaded_bytes=_total(metrics.tier_loaded_bytes),

@@ -20,9 +20,10 @@ from quorepo.cluster.tier.cached_disk import StoreFails
 from quorepo.cluster.tier.checking import Check, Lost, follow_holders
 from quorepo.cluster.tier.roll_call import ANSWER_INTERVAL_S, Responder
 from quorepo.cluster.tier.stores import TierAndArchive, for_everybody, position_of
+from quorepo.cluster.tier.tier_state import OUTDATED
 from quorepo.cluster.tier.uploader import Uploader
 from quorepo.internal.v1 import archiver_pb2
-from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout, fsync_dir
 from quorepo.storage.disk.lfs_files import described
 from quorepo.storage.errors import QuorepoError
 
@@ -64,6 +65,7 @@ class TierTasks:
         self._responder, self._answers_for = Responder(), ""  # a cluster's id
         self._answer_due_at = -math.inf
         self._has_copied_cluster: bool | None = None  # None: the positions were not compared yet
+        self._outdated = layout.data_dir / OUTDATED
         self._id_due_at = self._peers_due_at = self._check_due_at = -math.inf
         self._check: Check | None = None  # under way
         self._checked_in = (0, 0)  # the term and the epoch
@@ -134,11 +136,15 @@ class TierTasks:
         if later:
             self._node.read_index(group)  # this node may only lag
             if (own := self._node.read(group, tier_of)) and later[-1] > position_of(own):
+                self._outdated.touch()  # this cluster's own uploads may soon hide it
+                fsync_dir(self._outdated.parent)
                 with for_everybody():
                     store.register(twin)
         self._stores.note_position(role.cluster_id, role.tier)
         with for_everybody():
             self._has_copied_cluster = store.bucket.exists(f"{CLUSTERS}/{twin}")
+        if not self._has_copied_cluster:  # `tier forget` has settled which cluster stays
+            self._outdated.unlink(missing_ok=True)
 
     def upload(self) -> bool:
         if not (role := self._role) or not role.leading_term:

@@ -390,6 +390,7 @@ class TierNode(_message.Message):
     EVICTED_BYTES_FIELD_NUMBER: _builtins.int
     BACKLOG_BYTES_MAX_FIELD_NUMBER: _builtins.int
     PROCESS_ID_FIELD_NUMBER: _builtins.int
+    WAS_OUTDATED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     loads: _builtins.int
     failed_loads: _builtins.int
@@ -400,6 +401,8 @@ class TierNode(_message.Message):
     """0: not known"""
     process_id: _builtins.str
     """with it the node answers the roll call of `quorepo tier expire`; empty: it does not answer"""
+    was_outdated: _builtins.bool
+    """it has found another cluster with this id ahead of its own"""
     def __init__(
         self,
         *,
@@ -411,10 +414,11 @@ class TierNode(_message.Message):
         evicted_bytes: _builtins.int = ...,
         backlog_bytes_max: _builtins.int = ...,
         process_id: _builtins.str = ...,
+        was_outdated: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_bytes_max", b"backlog_bytes_max", "evicted_bytes", b"evicted_bytes", "evictions", b"evictions", "failed_loads", b"failed_loads", "loaded_bytes", b"loaded_bytes", "loads", b"loads", "name", b"name", "process_id", b"process_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_bytes_max", b"backlog_bytes_max", "evicted_bytes", b"evicted_bytes", "evictions", b"evictions", "failed_loads", b"failed_loads", "loaded_bytes", b"loaded_bytes", "loads", b"loads", "name", b"name", "process_id", b"process_id", "was_outdated", b"was_outdated"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from quorepo.rpc.client.added_fields import with_added_fields
+from quorepo.rpc.client.added_fields import added, with_added_fields
 
 __all__ = ["NodeEviction", "TierFiles", "TierNode", "TierPlace", "TierProblem", "TierStatus"]
 
@@ -25,6 +25,7 @@ class TierNode:
     evicted_bytes: int
     backlog_bytes_max: int
     process_id: str = ""  # with it the node answers the roll call of `quorepo tier expire`
+    was_outdated: bool = added(False)  # it has found another cluster with this id ahead of its own
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

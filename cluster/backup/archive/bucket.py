@@ -51,6 +51,7 @@ _CREDENTIALS = (
     "correct the credentials in the environment (a node reads them when it starts); for an AWS "
     "profile or SSO: aws configure export-credentials --format env"
 )
+RETAINED = "a retention rule or a hold of the bucket keeps the object"
 # The first pattern that matches gives the cause and the next step.
 _REFUSALS = (
     (
@@ -90,6 +91,11 @@ _REFUSALS = (
         "give the store more room, or raise its quota; delete none of its objects by hand",
     ),
     (r"RequestTimeTooSkewed", "this machine's clock differs from the store's", "set the clock"),
+    (
+        r"(?i)RetentionPolicyNotMet|ObjectUnderActiveHold|ObjectLockedByBucket|BlobImmutableDueTo",
+        RETAINED,
+        "repeat the command when the object is older than the bucket's retention",
+    ),
     (
         r"403 Forbidden|AccessDenied",
         "the store denies access: the credentials are wrong or lack this right",
@@ -225,6 +231,8 @@ class Bucket:
         with self._doing(f"list {folder}/ in"):
             for page in obstore.list(self._store, folder or None, offset=after, chunk_size=1000):
                 for one in page:
+                    if one["path"] == folder:  # S3's console makes an empty object for a folder
+                        continue
                     yield Listed(
                         one["path"], one["size"], int(one["last_modified"].timestamp() * 1000)
                     )

@@ -601,6 +601,7 @@ class CoreTier(_message.Message):
     EVICTED_BYTES_FIELD_NUMBER: _builtins.int
     URL_FIELD_NUMBER: _builtins.int
     SUSPECTS_FIELD_NUMBER: _builtins.int
+    WAS_OUTDATED_FIELD_NUMBER: _builtins.int
     silent_ms: _builtins.int
     """since the archiver's last call; it calls every few seconds"""
     eviction_problem: _builtins.str
@@ -615,6 +616,8 @@ class CoreTier(_message.Message):
     evicted_bytes: _builtins.int
     url: _builtins.str
     """without options"""
+    was_outdated: _builtins.bool
+    """this node has found another cluster with this id ahead of its own"""
     @_builtins.property
     def report(self) -> Global___TierReport:
         """not set before the archiver's first call"""
@@ -638,10 +641,11 @@ class CoreTier(_message.Message):
         evicted_bytes: _builtins.int = ...,
         url: _builtins.str = ...,
         suspects: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        was_outdated: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["report", b"report"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted_bytes", b"evicted_bytes", "eviction_problem", b"eviction_problem", "evictions", b"evictions", "failed_loads", b"failed_loads", "load_failed_ms", b"load_failed_ms", "load_problem", b"load_problem", "loaded_bytes", b"loaded_bytes", "loads", b"loads", "report", b"report", "silent_ms", b"silent_ms", "suspects", b"suspects", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted_bytes", b"evicted_bytes", "eviction_problem", b"eviction_problem", "evictions", b"evictions", "failed_loads", b"failed_loads", "load_failed_ms", b"load_failed_ms", "load_problem", b"load_problem", "loaded_bytes", b"loaded_bytes", "loads", b"loads", "report", b"report", "silent_ms", b"silent_ms", "suspects", b"suspects", "url", b"url", "was_outdated", b"was_outdated"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,7 +24,7 @@ from quorepo.storage.errors import Rejected
 if TYPE_CHECKING:
     from quorepo import Client
     from quorepo.cluster.backup.archive.tier_store import TierStore
-    from quorepo.cluster.tier.expiry import Expiry
+    from quorepo.cluster.tier.expiry import Expiry, OwnCluster
     from quorepo.rpc.client.tier_types import TierFiles, TierPlace
 
 _AGAIN = "repeat the command with --yes"
@@ -102,13 +102,15 @@ def expire(settings: Settings, wait_s: float, dry_run: bool, yes: bool, **where:
                     expiry.refuse_running()
                 with under_way("the expiry"):
                     names = expiry.run(plan, functools.partial(_release, client, place))
-    size, kept = plan.size_bytes(names), len(plan.files) - len(names)
+    size, retained = plan.size_bytes(names), len(expiry.retained)
+    kept = len(plan.files) - len(names) - retained
     text = f"{'would delete' if dry_run else 'deleted'}: {len(names):,} files, {size:,} bytes"
     text += f"; {kept:,} more are needed again, and stay" if kept else ""
+    text += f"; the bucket's retention keeps {retained:,} for a later run" if retained else ""
     if dry_run and names:
         note("a real run first asks whether another cluster uses the tier, and may then refuse")
     document = {"dry_run": dry_run, "deleted": len(names), "deleted_bytes": size, "kept": kept}
-    emit_done(document, settings.output, text)
+    emit_done(document | {"retained": retained}, settings.output, text)
 
 
 @click.command("forget")
@@ -165,12 +167,15 @@ def refill(settings: Settings, wait: bool, dry_run: bool, yes: bool, **where: An
 
     The leader copies each stored file from the backup or from a node's disk; `quorepo tier status`
     names the files that are lost. Never run this for a folder that is merely unmounted. If the id
-    is still there, the command just starts a check of the tier.
+    is still there, the command just starts a check of the tier. An outdated copy of the cluster
+    is refused.
 
     \b
     Example:
       quorepo tier refill --from file:///mnt/tier
     """
+    from quorepo.cluster.tier.expiry import refuse_outdated
+
     with api_client(settings) as client:
         place = client.tier.files().place
         with _store(place, dry_run, **where) as store:
@@ -198,6 +203,8 @@ def refill(settings: Settings, wait: bool, dry_run: bool, yes: bool, **where: An
                 question = f"Is {location} the store that all nodes use, and is it mounted on all?"
                 confirm(question, yes=yes, again=_AGAIN)
                 store.restore_id(bytes.fromhex(place.tier_id))
+            refuse_outdated(store, _own_cluster(client, place))  # only now: `forget` needs the id
+            if not dry_run:
                 client.tier.release(place, [])  # a new epoch begins with a check
         text = f"the cluster {'would refill' if dry_run else 'refills'} {location}"
         if location != used:
@@ -250,13 +257,9 @@ def _release(client: Client, place: TierPlace, names: Sequence[bytes]) -> list[b
     return [bytes.fromhex(one) for one in released]
 
 
-@contextlib.contextmanager
-def _opened(
-    client: Client, place: TierPlace, wait_s: float, dry_run: bool, **where: Any
-) -> Iterator[Expiry]:
+def _own_cluster(client: Client, place: TierPlace) -> OwnCluster:
     from quorepo.cluster.backup.archive.tier_store import Position
-    from quorepo.cluster.tier.expiry import Expiry, OwnCluster
-    from quorepo.cluster.tier.roll_call import WAIT_S
+    from quorepo.cluster.tier.expiry import OwnCluster
 
     def position() -> Position:
         now = _page(client, place, _AFTER_ALL_FILES).place
@@ -265,9 +268,22 @@ def _opened(
     def processes() -> set[str]:
         return {node.process_id for node in client.tier.status().nodes if node.process_id}
 
+    def was_outdated() -> bool:
+        return any(node.was_outdated for node in client.tier.status().nodes)
+
+    return OwnCluster(place.cluster_id, position, processes, was_outdated)
+
+
+@contextlib.contextmanager
+def _opened(
+    client: Client, place: TierPlace, wait_s: float, dry_run: bool, **where: Any
+) -> Iterator[Expiry]:
+    from quorepo.cluster.tier.expiry import Expiry
+    from quorepo.cluster.tier.roll_call import WAIT_S
+
     if wait_s < WAIT_S:
         note(f"warning: with a --wait below {WAIT_S:g}s, a running cluster may lose its cold data")
-    own = OwnCluster(place.cluster_id, position, processes)
+    own = _own_cluster(client, place)
     with _store(place, dry_run, **where) as store:
         yield Expiry(store, bytes.fromhex(place.tier_id), own, wait_s)
 

@@ -82,6 +82,7 @@ def add_reports(
             evicted_bytes=node_tier.evicted_bytes,
             backlog_bytes_max=node_tier.report.backlog_bytes_max,
             process_id=node_tier.report.process_id,
+            was_outdated=node_tier.was_outdated,
         )
         tier.problems.extend(_of_node(view, for_admin))
     checks = [view.tier.report.check for view in views]  # several nodes may know one loss

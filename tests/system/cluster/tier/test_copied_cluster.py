@@ -73,6 +73,23 @@ def test_a_copy_expires_nothing_beside_the_real_cluster_and_after_its_end(cluste
     assert "deleted: 0 files" in real.cli(*EXPIRE).stdout
 
 
+def test_an_outdated_copy_needs_force_whatever_it_does_next(clusters, work):
+    real, copy = clusters
+    push_and_evict(real, work, "later")
+    forget = ("tier", "forget", f"{real.status()['cluster_id']}-copy", "--yes", "--wait=0s")
+    real.kill("n1")
+    start(copy)
+    assert "another cluster with this id" in refusal(copy, "tier", "refill", "--yes")
+    eventually(lambda: "copies of the disks" in copy.cli("tier", "status").stderr, what="health")
+    for path in ("one", "two"):  # now it has stored more than the real cluster
+        push_and_evict(copy, work, path)
+    copy.kill("n1")
+    start(copy)
+    assert "would lose them" in refusal(copy, *forget)
+    copy.cli(*forget, "--force")
+    copy.cli("tier", "refill", "--yes")
+
+
 @pytest.mark.slow
 def test_a_trial_of_a_recovery_forgets_the_real_cluster_only_after_its_end(clusters, tmp_path):
     real, copy = clusters

@@ -3,7 +3,9 @@
 import contextlib
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 
+import obstore
 import pytest
 from support.backup.archives import ArchivedGroup
 from support.state.state_log import REPOSITORY, update
@@ -307,3 +309,34 @@ def test_silence_proves_nothing_if_the_own_nodes_are_silent_too(cluster, monkeyp
     with pytest.raises(ArchiveUnavailable, match="no node has answered"):
         cluster.expiry_of("own", 0.01, ["mine"]).run(cluster.plan(), cluster.release)
     assert len(cluster.pieces()) == 2
+
+
+@pytest.mark.parametrize("code", ["RetentionPolicyNotMet", "ObjectLockedByBucketPolicy"])
+def test_a_buckets_retention_keeps_only_its_young_objects(cluster, monkeypatch, code):
+    def delete(store, name, real=obstore.delete):
+        if not name.startswith("packs/"):
+            raise OSError(f"403 Forbidden: <Error><Code>{code}</Code></Error>")
+        real(store, name)
+
+    for position in (Position(1, 0), cluster.position()):
+        cluster.store.note_position("own", position)
+    cluster.delete()
+    cluster.expiry = cluster.expiry_of("own", wait_s=1e-9)
+    with monkeypatch.context() as patch:
+        patch.setattr(obstore, "delete", delete)
+        assert cluster.expire() == [cluster.pack.digest]
+    (young,) = cluster.expiry.retained
+    cluster.expiry = cluster.expiry_of("own")
+    assert (cluster.expire(), cluster.pieces()) == ([young], [])
+
+
+def test_the_object_that_a_console_makes_for_a_folder_is_no_content(tmp_path, monkeypatch):
+    store = TierStore.open(tmp_path.as_uri())
+
+    def listed(store, prefix, real=obstore.list, **options):
+        yield [{"path": prefix or "", "size": 0, "last_modified": datetime.now(UTC)}]
+        yield from real(store, prefix, **options)
+
+    monkeypatch.setattr(obstore, "list", listed)
+    store.claim("own")
+    assert store.clusters() == {"own"}

@@ -543,12 +543,12 @@ def test_a_new_leader_names_a_lost_file_with_its_repositories_until_it_is_back(n
     assert not node.tasks.report().check.lost_files
 
 
-def test_a_follower_reports_a_loss_after_a_load_and_until_the_purge(node):
+def test_a_follower_reports_a_loss_after_a_load_and_until_the_purge(tmp_path, node):
     name = node.push()
     node.enable(backup=True).run()
     node.lose(name)
     node.told.groups[0].role = "voter"
-    core = TierState(mock.Mock(problem=""), ClusterMetrics(CollectorRegistry()), "")
+    core = TierState(mock.Mock(problem=""), ClusterMetrics(CollectorRegistry()), "", tmp_path)
     core.note_failed_load(core_pb2.LoadResponse(problem="lost", lost_names=[name]))
     node.told.tier.CopyFrom(core.describe())
     assert not node.told.tier.load_failed_ms  # that finding would advise another try
