@@ -65,6 +65,7 @@ from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.cluster.replica_upkeep import ReplicaUpkeep
+from quorepo.cluster.state.levels import HELD, STARTING
 from quorepo.cluster.state.member_levels import Levels, refuse_older_program
 from quorepo.cluster.tier.cached_disk import CachedDisk
 from quorepo.cluster.tier.eviction import Evictor
@@ -517,16 +518,27 @@ class _Core:
     # ---- work in the background
 
     async def _register(self, driver: ProposalDriver) -> None:
-        """Tells the directory where this node can be reached."""
+        """Tells the directory where this node can be reached, and when the level may rise."""
+        holds = self._settings.holds_level
+        await self._register_as(driver, HELD if holds else STARTING)
+        log.info("serving", extra=fields(replica=self._formation.identity.replica_id))
+        await self._service.has_served.wait()
+        if self._levels.cluster >= self._levels.own:
+            return
+        if holds:
+            log.info("this node holds the cluster's level", extra=fields(at=self._levels.cluster))
+        else:
+            await self._register_as(driver, "")
+
+    async def _register_as(self, driver: ProposalDriver, wait: str) -> None:
         settings, identity = self._settings, self._formation.identity
         is_applied = False
         while not is_applied:
-            command = registration(identity, settings.formation.peer_address, settings)
+            command = registration(identity, settings.formation.peer_address, settings, wait)
             answer = await driver.propose_own(GROUP_DIRECTORY, command, _REGISTER_TIMEOUT_S)
             is_applied = answer.outcome is Outcome.APPLIED
             # Full disks take no entry for long, and reads need none.
             self._view.registered |= is_applied or answer.reason == "disk-full"
-        log.info("serving", extra=fields(replica=identity.replica_id))
 
     def _pack_sources(self, group: int, from_replica: str) -> Sequence[PeerAddress]:
         """The peers to ask for a pack: the sender of its entry, then connected peers, then the

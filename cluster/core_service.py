@@ -35,6 +35,7 @@ from quorepo.cluster.raft.interface import ELECTIONS_KEPT, GroupStatus, Outcome,
 from quorepo.cluster.raft.lacked_changes import Lag
 from quorepo.cluster.raft.read_index import Read
 from quorepo.cluster.state.commands import DIRECTORY_GROUP, check_command
+from quorepo.cluster.state.levels import FINISH_UPGRADE
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.tier.eviction import Evictor
 from quorepo.cluster.tier.loading import Loader
@@ -66,7 +67,7 @@ _TIER_FAILS = grpc.StatusCode.ABORTED  # the edge would repeat the call after UN
 _ENABLE_TIER = log_pb2.Command(enable_tier=log_pb2.EnableTier())
 _ADD_LFS_FILES = log_pb2.Command(add_lfs_files=log_pb2.AddLfsFiles())
 _TRY_AGAIN = "try again"
-_UPGRADE = "install the newer quorepo on the nodes that quorepo node list shows with an older level"
+
 # The message and the next step for each reason of the engine (`raft.interface.Proposal`).
 _FULL_DISK_READ_S = 1.0
 _FULL_DISK = (
@@ -137,6 +138,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         self.fence: Fence | None = None
         self.is_disk_full: Callable[[], bool] = lambda: False
         self._reported = core_pb2.ReportAccessRequest()
+        self.has_served = asyncio.Event()  # the edge was ready for clients
         self.admission: Admission | None = None
         self.lfs: LfsCopies | None = None
         self.storer: Storer | None = None
@@ -424,6 +426,8 @@ class CoreService(core_pb2_grpc.CoreServicer):
         self, request: core_pb2.ReportAccessRequest, context: Context
     ) -> core_pb2.ReportAccessResponse:
         self._reported = request
+        if request.access.has_served:
+            self.has_served.set()
         return core_pb2.ReportAccessResponse()
 
     async def AwaitBackup(
@@ -535,7 +539,7 @@ def _response(answer: Answer) -> core_pb2.ProposeResponse:
         )
     if answer.needs_level:
         message = f"{answer.reason}; nothing was changed"
-        return _not_applied(message, _UPGRADE, core_pb2.OBSTACLE_MEMBERS_TOO_OLD)
+        return _not_applied(message, FINISH_UPGRADE, core_pb2.OBSTACLE_MEMBERS_TOO_OLD)
     if answer.reason == "too-large":
         message = "the request is too large for one log entry"
         return _not_applied(message, "", core_pb2.OBSTACLE_TOO_LARGE)

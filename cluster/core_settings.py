@@ -47,6 +47,7 @@ class CoreSettings:
     limits: StorageLimits
     serve_without_majority: bool  # git.serve_without_majority
     preferred_leaders: tuple[str, ...] = ()
+    holds_level: bool = False  # QUOREPO_HOLD_LEVEL
     fence: FenceSettings = dataclasses.field(default_factory=FenceSettings)
     changes: Changes | None = None  # shared with the edge
 

@@ -179,11 +179,15 @@ class Membership:
         self._metrics.level_cluster.set(self._levels.cluster)
 
     async def _raise_level(self) -> None:
-        """Raises the cluster's level once all members know a higher one. Only the directory's
-        leader does."""
+        """Raises the cluster's level once all members have served with a higher one. Only the
+        directory's leader does."""
         level = self._levels.may_rise_to()
         if not level or not self._leads(DIRECTORY_GROUP):
             return
+        try:  # a new leader may not have applied the last registrations yet
+            await asyncio.wrap_future(self._host.read_index(DIRECTORY_GROUP, _READ_TIMEOUT_S))
+        except Unavailable:
+            return  # the next look tries again
         await self._read()
         if self._levels.may_rise_to() != level:
             return

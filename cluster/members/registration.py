@@ -46,7 +46,9 @@ async def form_before(forming: Coroutine[Any, Any, object], stopping: asyncio.Ev
     return True
 
 
-def registration(identity: NodeIdentity, peer_address: str, reached: Reachable) -> log_pb2.Command:
+def registration(
+    identity: NodeIdentity, peer_address: str, reached: Reachable, wait: str
+) -> log_pb2.Command:
     """Builds the command that registers this node. Its request id is new, so the latest wins."""
     return log_pb2.Command(
         version=COMMAND_VERSION,
@@ -60,6 +62,6 @@ def registration(identity: NodeIdentity, peer_address: str, reached: Reachable) 
             http_url=reached.http_url,
             grpc_address=reached.grpc_address,
             metrics_url=reached.metrics_url,
-            version=registered_version(reached.version, reached.formation.level),
+            version=registered_version(reached.version, reached.formation.level, wait),
         ),
     )

@@ -34,6 +34,14 @@ SINCE: Mapping[str, int] = {
     "end_retention": 13,
 }
 
+# Why a member keeps the cluster from rising to its level.
+HELD = "held"  # an operator must finish the upgrade
+STARTING = "starting"  # it has not served since it started
+
+FINISH_UPGRADE = (
+    "upgrade all nodes; if `quorepo status` shows a hold: quorepo cluster finish-upgrade"
+)
+
 _MARK = "+level."
 
 
@@ -44,9 +52,14 @@ def level_of(command: log_pb2.Command) -> int:
     return max(command.level, SINCE.get(kind, LEVEL_MIN), *members)
 
 
-def registered_version(version: str, level: int) -> str:
-    """What a node registers as its version: `0.1.0+level.2`."""
-    return f"{version}{_MARK}{level}"
+def registered_version(version: str, level: int, wait: str = "") -> str:
+    """What a node registers as its version: `0.1.0+level.2`, or `0.8.0+held+level.13`."""
+    return f"{version}{wait and '+'}{wait}{_MARK}{level}"
+
+
+def registered_wait(registered: str) -> str:
+    """Returns HELD or STARTING if a node registered that, and else an empty string."""
+    return next((wait for wait in (HELD, STARTING) if f"+{wait}{_MARK}" in registered), "")
 
 
 def parse_version(registered: str) -> tuple[str, int]:
@@ -54,7 +67,7 @@ def parse_version(registered: str) -> tuple[str, int]:
     version, mark, level = registered.partition(_MARK)
     if not mark or not (level.isascii() and level.isdigit()):
         return registered, LEVEL_MIN
-    return version, int(level)
+    return version.removesuffix(f"+{registered_wait(registered)}"), int(level)
 
 
 def cluster_level(connection: sqlite3.Connection) -> int:

@@ -9,7 +9,16 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterable, Mapping
 
-from quorepo.cluster.state.levels import LEVEL, LEVEL_MIN, cluster_level, level_of, parse_version
+from quorepo.cluster.state.levels import (
+    HELD,
+    LEVEL,
+    LEVEL_MIN,
+    STARTING,
+    cluster_level,
+    level_of,
+    parse_version,
+    registered_wait,
+)
 from quorepo.cluster.state.members import DesiredMembers
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
@@ -21,7 +30,7 @@ class LevelWait:
     """The reason why a command is held back: not all members are known to support it yet."""
 
     reason: str
-    passes: bool  # waiting may help: no member is known to be too old
+    passes: bool  # waiting may help: no member is known to be too old, or to hold the level
 
 
 class Levels:
@@ -51,8 +60,8 @@ class Levels:
         self._busy = wanted.running is not None and wanted.running.comes
 
     def may_rise_to(self) -> int:
-        """The level that all members know; 0 if the cluster cannot rise now."""
-        if self._silent or self._busy or not self._levels:
+        """The level that all members know; 0 if the cluster cannot rise by itself now."""
+        if self._silent or self._busy or not self._levels or self._waiting(HELD, STARTING):
             return 0
         common = min(self.own, *self._levels.values())
         return common if common > self.cluster else 0
@@ -71,6 +80,12 @@ class Levels:
                 f"this needs level {needed} of every member, and {names} run an older quorepo",
                 passes=False,
             )
+        if held := self._waiting(HELD):
+            reason = f"this needs level {needed}, and level {self.cluster} is held by {held}"
+            return LevelWait(reason, passes=False)
+        if starting := self._waiting(STARTING):
+            reason = f"this needs level {needed}, and {starting} did not serve with it yet"
+            return LevelWait(reason, passes=True)
         if not self._levels or self._silent:
             who = ", ".join(self._silent) or "the members"
             return LevelWait(
@@ -79,6 +94,14 @@ class Levels:
                 passes=True,
             )
         return LevelWait("the cluster's level is about to rise", passes=True)
+
+    def _waiting(self, *waits: str) -> str:
+        """Names the members that registered one of these waits."""
+        if self.cluster == LEVEL_MIN:  # a new cluster has no release to go back to
+            return ""
+        return ", ".join(
+            sorted(n for n, v in self._versions.items() if registered_wait(v) in waits)
+        )
 
 
 def refuse_older_program(stores: Mapping[int, StateStore], own: int) -> None:

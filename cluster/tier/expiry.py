@@ -93,7 +93,8 @@ class Expiry:
 
     def run(self, plan: Unneeded, release: Release) -> list[bytes]:
         """Deletes the planned files that the cluster still does not need, and returns them."""
-        store, names, deleted = self._store, sorted(plan.files), []
+        store, names = self._store, sorted(plan.files)
+        deleted: list[bytes] = []
 
         def delete(name: bytes) -> None:
             for copy in plan.files[name].items():

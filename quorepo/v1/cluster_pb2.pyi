@@ -44,6 +44,48 @@ MEMBERSHIP_CHANGE_STATE_CANCELLED: MembershipChangeState.ValueType  # 4
 Global___MembershipChangeState: _TypeAlias = MembershipChangeState  # noqa: Y015
 
 @_typing.final
+class FinishUpgradeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    dry_run: _builtins.bool
+    def __init__(
+        self,
+        *,
+        dry_run: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FinishUpgradeRequest: _TypeAlias = FinishUpgradeRequest  # noqa: Y015
+
+@_typing.final
+class FinishUpgradeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEVEL_FIELD_NUMBER: _builtins.int
+    FORMER_LEVEL_FIELD_NUMBER: _builtins.int
+    level: _builtins.int
+    former_level: _builtins.int
+    """the same: there was nothing to finish"""
+    def __init__(
+        self,
+        *,
+        level: _builtins.int = ...,
+        former_level: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["former_level", b"former_level", "level", b"level"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FinishUpgradeResponse: _TypeAlias = FinishUpgradeResponse  # noqa: Y015
+
+@_typing.final
 class CutHistoryRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -330,6 +372,7 @@ class NodeStatus(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
+    LEVEL_WAIT_FIELD_NUMBER: _builtins.int
     REPLICA_ID_FIELD_NUMBER: _builtins.int
     REACHABLE_FIELD_NUMBER: _builtins.int
     READY_FIELD_NUMBER: _builtins.int
@@ -364,6 +407,10 @@ class NodeStatus(_message.Message):
     OF_OTHER_SITE_FIELD_NUMBER: _builtins.int
     DIFFERING_SETTINGS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    level_wait: _builtins.str
+    """Why this member keeps the cluster from rising to its level: held (until FinishUpgrade) or
+    starting (it has not served yet). Empty: it does not.
+    """
     replica_id: _builtins.str
     reachable: _builtins.bool
     """answered just now"""
@@ -454,6 +501,7 @@ class NodeStatus(_message.Message):
         self,
         *,
         name: _builtins.str = ...,
+        level_wait: _builtins.str = ...,
         replica_id: _builtins.str = ...,
         reachable: _builtins.bool = ...,
         ready: _builtins.bool = ...,
@@ -490,7 +538,7 @@ class NodeStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "condition", b"condition", "serving", b"serving"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "condition", b"condition", "differing_settings", b"differing_settings", "draining", b"draining", "failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "grpc_address", b"grpc_address", "http_url", b"http_url", "level", b"level", "member", b"member", "metrics_url", b"metrics_url", "missing_bytes", b"missing_bytes", "name", b"name", "of_other_site", b"of_other_site", "other_cluster_id", b"other_cluster_id", "other_cluster_removed_us", b"other_cluster_removed_us", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "reachable", b"reachable", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "serving", b"serving", "ssh_address", b"ssh_address", "stopped_callbacks", b"stopped_callbacks", "stuck_webhooks", b"stuck_webhooks", "users_file_unusable", b"users_file_unusable", "users_file_variant", b"users_file_variant", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "condition", b"condition", "differing_settings", b"differing_settings", "draining", b"draining", "failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "grpc_address", b"grpc_address", "http_url", b"http_url", "level", b"level", "level_wait", b"level_wait", "member", b"member", "metrics_url", b"metrics_url", "missing_bytes", b"missing_bytes", "name", b"name", "of_other_site", b"of_other_site", "other_cluster_id", b"other_cluster_id", "other_cluster_removed_us", b"other_cluster_removed_us", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "reachable", b"reachable", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "serving", b"serving", "ssh_address", b"ssh_address", "stopped_callbacks", b"stopped_callbacks", "stuck_webhooks", b"stuck_webhooks", "users_file_unusable", b"users_file_unusable", "users_file_variant", b"users_file_variant", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__behind_s: _TypeAlias = _typing.Literal["behind_s"]  # noqa: Y015
     _WhichOneofArgType__behind_s: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s"]  # noqa: Y015

@@ -129,6 +129,11 @@ class ClusterServiceStub:
                 request_serializer=quorepo_dot_v1_dot_cluster__pb2.CutHistoryRequest.SerializeToString,
                 response_deserializer=quorepo_dot_v1_dot_cluster__pb2.CutHistoryResponse.FromString,
                 _registered_method=True)
+        self.FinishUpgrade = channel.unary_unary(
+                '/quorepo.v1.ClusterService/FinishUpgrade',
+                request_serializer=quorepo_dot_v1_dot_cluster__pb2.FinishUpgradeRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_cluster__pb2.FinishUpgradeResponse.FromString,
+                _registered_method=True)
 
 
 class ClusterServiceServicer:
@@ -269,6 +274,14 @@ class ClusterServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def FinishUpgrade(self, request, context):
+        """Raises a held level to the one that all members know. Older releases then no longer start on the
+        cluster's data. All members must serve. Only for admins. A repeat changes nothing.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ClusterServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -366,6 +379,11 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.CutHistory,
                     request_deserializer=quorepo_dot_v1_dot_cluster__pb2.CutHistoryRequest.FromString,
                     response_serializer=quorepo_dot_v1_dot_cluster__pb2.CutHistoryResponse.SerializeToString,
+            ),
+            'FinishUpgrade': grpc.unary_unary_rpc_method_handler(
+                    servicer.FinishUpgrade,
+                    request_deserializer=quorepo_dot_v1_dot_cluster__pb2.FinishUpgradeRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_cluster__pb2.FinishUpgradeResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -881,6 +899,33 @@ class ClusterService:
             '/quorepo.v1.ClusterService/CutHistory',
             quorepo_dot_v1_dot_cluster__pb2.CutHistoryRequest.SerializeToString,
             quorepo_dot_v1_dot_cluster__pb2.CutHistoryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FinishUpgrade(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.ClusterService/FinishUpgrade',
+            quorepo_dot_v1_dot_cluster__pb2.FinishUpgradeRequest.SerializeToString,
+            quorepo_dot_v1_dot_cluster__pb2.FinishUpgradeResponse.FromString,
             options,
             channel_credentials,
             insecure,

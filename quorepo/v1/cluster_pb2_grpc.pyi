@@ -77,6 +77,10 @@ class ClusterServiceStub:
     """Removes the ref logs, events and audited changes before a time, for good. It keeps the last
     storage.prune_grace_s, and at least 26 hours. Only for admins. A repeat goes on with the rest.
     """
+    FinishUpgrade: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.FinishUpgradeRequest, _cluster_pb2.FinishUpgradeResponse]
+    """Raises a held level to the one that all members know. Older releases then no longer start on the
+    cluster's data. All members must serve. Only for admins. A repeat changes nothing.
+    """
 
 @_typing.type_check_only
 class ClusterServiceAsyncStub(ClusterServiceStub):
@@ -126,6 +130,10 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     CutHistory: _aio.UnaryUnaryMultiCallable[_cluster_pb2.CutHistoryRequest, _cluster_pb2.CutHistoryResponse]  # type: ignore[assignment]
     """Removes the ref logs, events and audited changes before a time, for good. It keeps the last
     storage.prune_grace_s, and at least 26 hours. Only for admins. A repeat goes on with the rest.
+    """
+    FinishUpgrade: _aio.UnaryUnaryMultiCallable[_cluster_pb2.FinishUpgradeRequest, _cluster_pb2.FinishUpgradeResponse]  # type: ignore[assignment]
+    """Raises a held level to the one that all members know. Older releases then no longer start on the
+    cluster's data. All members must serve. Only for admins. A repeat changes nothing.
     """
 
 class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -287,6 +295,16 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_cluster_pb2.CutHistoryResponse, _abc.Awaitable[_cluster_pb2.CutHistoryResponse]]:
         """Removes the ref logs, events and audited changes before a time, for good. It keeps the last
         storage.prune_grace_s, and at least 26 hours. Only for admins. A repeat goes on with the rest.
+        """
+
+    @_abc_1.abstractmethod
+    def FinishUpgrade(
+        self,
+        request: _cluster_pb2.FinishUpgradeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.FinishUpgradeResponse, _abc.Awaitable[_cluster_pb2.FinishUpgradeResponse]]:
+        """Raises a held level to the one that all members know. Older releases then no longer start on the
+        cluster's data. All members must serve. Only for admins. A repeat changes nothing.
         """
 
 def add_ClusterServiceServicer_to_server(servicer: ClusterServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -104,6 +104,7 @@ def status_document(answer: Any) -> dict[str, Any]:
                 "ssh": node.ssh_address or None,
                 "version": node.version,
                 "level": node.level,
+                "level_wait": node.level_wait or None,
                 "member": node.member or None,
                 "draining": node.draining,
                 "catch_up": node.catch_up.doing or None,
@@ -202,6 +203,8 @@ def _serving_lines(document: dict[str, Any]) -> str:
         if trips := (node.get("condition") or {}).get("round_trips_ms"):
             listed = ", ".join(f"{peer} {ms:.1f} ms" for peer, ms in trips.items())
             lines.append(f"Round trips from {node['name']}: {listed}")
+    if upgrade := _upgrade_text(document):
+        lines.append(f"Upgrade: {upgrade}")
     if backup := document.get("backup"):
         lag = "not known" if backup["behind_s"] is None else f"{backup['behind_s']:.1f} s behind"
         lines.append(f"Backup: {lag} (quorepo backup status)")
@@ -209,6 +212,25 @@ def _serving_lines(document: dict[str, Any]) -> str:
         stored, backlog = size_text(tier["stored_bytes"]), size_text(tier["backlog_bytes"])
         lines.append(f"Tier: {stored} stored, {backlog} in the backlog (quorepo tier status)")
     return "\n".join(textwrap.fill(line, _COLUMNS, subsequent_indent="  ") for line in lines)
+
+
+def _upgrade_text(document: dict[str, Any]) -> str:
+    """Says what the level waits for; empty if no upgrade is under way."""
+    members = [node for node in document["nodes"] if node.get("member") in ("voter", "learner")]
+    level, newest = document.get("level", 0), max((n.get("level", 0) for n in members), default=0)
+    if not 1 < level < newest:  # a new cluster has level 1
+        return ""
+    if held := ", ".join(n["name"] for n in members if _is_held(n)):
+        return f"level {level} is held by {held} (quorepo cluster finish-upgrade)"
+    late = ", ".join(n["name"] for n in members if n["level"] < newest or n["level_wait"])
+    return f"level {level} is not held, and rises to {newest} by itself" + (
+        late and f" once the new release has served on {late}"
+    )
+
+
+def _is_held(node: dict[str, Any]) -> bool:
+    """Whether a node holds the level. Releases up to 0.7.0 show that as part of its version."""
+    return bool(node["level_wait"] == "held" or node["version"].endswith("+held"))
 
 
 def _ages(serving: dict[str, Any]) -> str:

@@ -173,6 +173,7 @@ class NodeStatus:
     failing_jobs: tuple[str, ...] = added(())  # background jobs that keep failing
     stopped_callbacks: int = added(0)  # only of the node that answers
     differing_settings: tuple[SettingVariant, ...] = added(())  # keys that must agree, and do not
+    level_wait: str = added("")  # held or starting: it keeps the cluster below its own level
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

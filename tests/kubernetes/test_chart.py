@@ -403,6 +403,15 @@ def test_a_new_configuration_restarts_the_pods_and_a_new_size_does_not(offline):
     assert template({"config": {"workers": {"count": 4}}}) != usual
 
 
+def test_the_hold_adds_one_variable_and_no_key_that_an_older_image_refuses(offline):
+    usual, held = (
+        only(offline.render(values), "StatefulSet")["spec"]["template"]
+        for values in ({}, {"holdLevel": True})
+    )
+    held["spec"]["containers"][0]["env"].remove({"name": "QUOREPO_HOLD_LEVEL", "value": "1"})
+    assert held == usual
+
+
 def test_only_nodes_get_traffic_and_count_for_the_budget(everything):
     selectors = [one["spec"]["selector"] for key, one in everything.items() if key[0] == "Service"]
     budget = only(everything, "PodDisruptionBudget")["spec"]

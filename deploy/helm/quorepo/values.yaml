@@ -15,6 +15,9 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
+# After each new release, `helm rollback` works until you run `quorepo cluster finish-upgrade`.
+holdLevel: false
+
 # The nodes' names and addresses follow from these two. Never change them after the install.
 fullnameOverride: ""  # at most 29 characters; default: RELEASE-quorepo
 clusterDomain: cluster.local

@@ -818,6 +818,7 @@ class CoreAccess(_message.Message):
     USERS_FILE_UNUSABLE_FIELD_NUMBER: _builtins.int
     FILE_USERS_ONLY_FIELD_NUMBER: _builtins.int
     HAS_FILE_USER_FIELD_NUMBER: _builtins.int
+    HAS_SERVED_FIELD_NUMBER: _builtins.int
     FRESH_MS_FIELD_NUMBER: _builtins.int
     FAILING_ISSUERS_FIELD_NUMBER: _builtins.int
     FAILING_JOBS_FIELD_NUMBER: _builtins.int
@@ -829,6 +830,8 @@ class CoreAccess(_message.Message):
     file_users_only: _builtins.bool
     has_file_user: _builtins.bool
     """the answer to CoreStatusRequest.file_user"""
+    has_served: _builtins.bool
+    """this edge has been ready for clients"""
     fresh_ms: _builtins.int
     """Of a kept learner: it has all that was acknowledged before this time, by its own clock."""
     stopping: _builtins.bool
@@ -848,6 +851,7 @@ class CoreAccess(_message.Message):
         users_file_unusable: _builtins.bool = ...,
         file_users_only: _builtins.bool = ...,
         has_file_user: _builtins.bool = ...,
+        has_served: _builtins.bool = ...,
         fresh_ms: _builtins.int = ...,
         failing_issuers: _abc.Iterable[_builtins.str] | None = ...,
         failing_jobs: _abc.Iterable[_builtins.str] | None = ...,
@@ -856,7 +860,7 @@ class CoreAccess(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "fresh_ms", b"fresh_ms", "has_file_user", b"has_file_user", "setting_digests", b"setting_digests", "stopping", b"stopping", "users_digest", b"users_digest", "users_file_unusable", b"users_file_unusable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "fresh_ms", b"fresh_ms", "has_file_user", b"has_file_user", "has_served", b"has_served", "setting_digests", b"setting_digests", "stopping", b"stopping", "users_digest", b"users_digest", "users_file_unusable", b"users_file_unusable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

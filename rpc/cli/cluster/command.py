@@ -104,6 +104,38 @@ def cut_history(before: datetime, yes: bool, settings: Settings) -> None:
     emit_done({"rows": cut.rows, "before": reached}, settings.output, done)
 
 
+@command.command("finish-upgrade")
+@click.option("--dry-run", is_flag=True, help="Only check that the upgrade can be finished.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@common_options
+def finish_upgrade(dry_run: bool, yes: bool, settings: Settings) -> None:
+    """Raises a held level, which turns new features on and ends the way back.
+
+    Nodes that start with QUOREPO_HOLD_LEVEL=1 hold the level. All members must serve with the new
+    release.
+
+    \b
+    Example:
+      quorepo cluster finish-upgrade
+    """
+    from quorepo.v1 import cluster_pb2
+
+    with api_client(settings) as client:
+        plan = client.call(cluster_pb2.FinishUpgradeRequest(dry_run=True))
+        rise = f"from {plan.former_level} to {plan.level}"
+        if plan.level == plan.former_level:
+            done = f"the cluster is at level {plan.level} already: nothing was changed"
+        elif dry_run:
+            done = f"the level would rise {rise}: nothing was changed"
+        else:
+            question = f"Raise the level {rise}? No node can go back to its former release then"
+            confirm(question, yes=yes, again="quorepo cluster finish-upgrade --yes")
+            client.call(cluster_pb2.FinishUpgradeRequest())
+            done = f"done: the level rose {rise}"
+    document = {"dry_run": dry_run, "level": plan.level, "former_level": plan.former_level}
+    emit_done(document, settings.output, done)
+
+
 @command.command("transfer-leader")
 @click.option("--group", type=click.IntRange(min=0), help="One group; default: all.")
 @click.option(

@@ -5,6 +5,7 @@ Keeps no state: each round asks the cluster what is left to do, so a killed run 
 
 from __future__ import annotations
 
+import dataclasses
 import re
 import time
 from collections.abc import Sequence
@@ -22,11 +23,12 @@ from quorepo.rpc.cli.common.failures import (
     NeedsForce,
 )
 from quorepo.rpc.cli.common.options import Settings, common_options
-from quorepo.rpc.cli.common.output import emit_done
+from quorepo.rpc.cli.common.output import emit_done, note
 from quorepo.rpc.cli.node.change_dialog import carry_out, wait_for_end
 
 _VOTERS_MIN = 3
 _RETRY_INTERVAL_S = 1.0
+_LEVEL_TIMEOUT_S = 10.0
 _HEALTH_SAYS_HOW = "quorepo cluster health says how"
 
 
@@ -36,7 +38,8 @@ _HEALTH_SAYS_HOW = "quorepo cluster health says how"
 @click.option(
     "--statefulset",
     metavar="NAME",
-    help="In a pod: do nothing, and ask no node, unless this StatefulSet has more replicas.",
+    help="In a pod: remove nothing unless this StatefulSet has more replicas, and fail if this "
+    "release is too old for the cluster.",
 )
 @click.option("--dry-run", is_flag=True, help="Name the nodes, change nothing.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
@@ -55,7 +58,10 @@ def shrink(
       quorepo node shrink --to 3 --prefix git-quorepo-
     """
     names: list[str] = []
-    if statefulset is None or _replicas_of(statefulset) > to:
+    replicas = None if statefulset is None else _replicas_of(statefulset)
+    if replicas:
+        _refuse_older_image(settings)
+    if replicas is None or replicas > to:
         names, _ = _surplus(settings, prefix, to)
     if not names:
         sentence = "no member has to go: nothing was changed"
@@ -70,6 +76,26 @@ def shrink(
             "volumes: a removed node joins again only with a new volume"
         )
     emit_done({"nodes": names}, settings.output, sentence)
+
+
+def _refuse_older_image(settings: Settings) -> None:
+    """Stops a rollback to an image whose pods would exit. A cluster that does not answer stops
+    nothing, because the rollout may be its cure."""
+    from quorepo.cluster.state.levels import LEVEL
+
+    try:
+        with api_client(dataclasses.replace(settings, timeout_s=_LEVEL_TIMEOUT_S)) as client:
+            level = client.cluster.status().level
+    except Failure as failure:
+        note(f"the cluster's level was not checked: {failure.cause}")
+        return
+    if level > LEVEL:
+        raise Failure(
+            f"the cluster is at level {level}, and this image knows level {LEVEL}",
+            conclusion="nothing was changed",
+            next_step="keep the newer image: a finished upgrade has no way back",
+            exit_code=EXIT_REFUSED,
+        )
 
 
 def _replicas_of(statefulset: str) -> int:

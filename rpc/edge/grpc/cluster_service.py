@@ -289,6 +289,15 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             rows=rows, before=timestamp(before_ms) if before_ms else None
         )
 
+    async def FinishUpgrade(
+        self, request: cluster_pb2.FinishUpgradeRequest, context: Context
+    ) -> cluster_pb2.FinishUpgradeResponse:
+        await self._guard.authorize("admin")
+        status = await self._status(context, this_node_only=False)
+        asked = MemberRequest(caller().user, dry_run=request.dry_run)
+        former, level = await self._members.finish_upgrade(status.nodes, asked)
+        return cluster_pb2.FinishUpgradeResponse(level=level, former_level=former)
+
     async def _asked(self, request: _Change) -> MemberRequest:
         await self._guard.authorize("admin")
         return MemberRequest(

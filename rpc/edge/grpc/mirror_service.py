@@ -10,6 +10,7 @@ import shlex
 import msgspec
 
 from quorepo.cluster.state.access_schema import MIRROR, MIRROR_ASKED, OUTSIDE_LEVEL
+from quorepo.cluster.state.levels import FINISH_UPGRADE
 from quorepo.cluster.state.mirror_lookups import mirrors_below
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.config.sections import ImportsSection
@@ -119,7 +120,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
         if self.directory.level < OUTSIDE_LEVEL:
             raise MembersTooOld(
                 "mirrors cannot be added while a member runs a quorepo before 0.6.0",
-                next_step="upgrade all nodes; `quorepo status` shows their versions",
+                next_step=FINISH_UPGRADE,
             )
         return MirrorRecord(
             url=given.url,

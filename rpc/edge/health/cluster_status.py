@@ -28,7 +28,12 @@ from quorepo.rpc.edge.health.node_reports import NodeReports
 from quorepo.rpc.edge.health.own_status import OwnStatus
 from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.health.tier_status import add_reports, stored_figures
-from quorepo.rpc.edge.members.member_views import fill_in, group_message, node_message
+from quorepo.rpc.edge.members.member_views import (
+    add_level_waits,
+    fill_in,
+    group_message,
+    node_message,
+)
 from quorepo.rpc.edge.members.peer_channels import PeerChannels
 from quorepo.rpc.edge.mirrors.runner import MirrorRunner
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
@@ -98,6 +103,7 @@ class ClusterStatus:
         nodes.extend(map(node_message, others, health))
         if not this_node_only:
             fill_in(nodes, status, await self._draining())
+            add_level_waits(nodes, rows, status.cluster_level)
             self._add_ages(nodes[1:], status)
             await self._find_strangers(nodes, status)
             await self._mark_other_site([node for node in nodes if node.member == "removed"])

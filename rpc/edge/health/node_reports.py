@@ -60,6 +60,7 @@ class NodeReports:
         self._users_file = users_file
         self._node = config.node
         self._setting_digests = shared_digests(config)
+        self.has_served = False  # the level rises only after all nodes have
 
     async def report_to_core(self, status: core_pb2.CoreStatus, *, stopping: bool) -> None:
         """Sends this edge's report if the core's status shows another. Raises Unavailable."""
@@ -118,6 +119,7 @@ class NodeReports:
     def _own_report(self) -> core_pb2.CoreAccess:
         directory = self._directory
         return core_pb2.CoreAccess(
+            has_served=self.has_served,
             users_digest=self._users_file.users.digest,
             users_file_unusable=bool(self._users_file.problem),
             file_users_only=directory.is_stale and directory.is_in_use,

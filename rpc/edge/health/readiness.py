@@ -91,7 +91,7 @@ class Readiness:
                 ready = status.ready and not self.is_leaving
             if ready and not self._caught_up:
                 await self._core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S)
-                self._caught_up = True
+                self._caught_up = self._node_reports.has_served = True
         except QuorepoError:
             ready = False
         if not ready:

@@ -10,7 +10,7 @@ import contextlib
 import dataclasses
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 
-from quorepo.cluster.state.levels import SINCE
+from quorepo.cluster.state.levels import FINISH_UPGRADE, SINCE
 from quorepo.cluster.state.lfs_lookups import lfs_files_among
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.guard import Guard
@@ -297,7 +297,7 @@ class LfsFiles:
         if self.directory.level < SINCE["add_lfs_files"]:
             raise MembersTooOld(
                 "the cluster takes no LFS files while a member runs a quorepo before 0.4.0",
-                next_step="upgrade all nodes; `quorepo status` shows their versions",
+                next_step=FINISH_UPGRADE,
             )
 
     def _check_backlog(self) -> None:

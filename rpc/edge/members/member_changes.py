@@ -338,6 +338,19 @@ class Members:
         result = await self._propose(asked, level=level, begin_membership_change=begin)
         return plan, await self.change(result.membership.change_id)
 
+    async def finish_upgrade(
+        self, nodes: Sequence[cluster_pb2.NodeStatus], asked: MemberRequest
+    ) -> tuple[int, int]:
+        """Raises the level to that of the members; returns the former level and the new one."""
+        await self._confirm()
+        wanted, status = await self.desired_members(), await self.status()
+        level = max([wanted.level, *(node.level for node in nodes if node.member != "removed")])
+        if level > wanted.level:
+            _refuse_rise(level, nodes, status, wanted)
+            if not asked.dry_run:
+                await self._propose(asked, raise_level=log_pb2.RaiseLevel(level=level))
+        return wanted.level, level
+
     async def _repeated(self, asked: MemberRequest) -> ChangeRow | None:
         """The change that this very request began before."""
         if not asked.request_id or asked.dry_run:
@@ -382,6 +395,27 @@ class Members:
 
     async def _read(self, group: int, function: Callable[..., T]) -> T:
         return await self._reads.states.in_group(group, function)
+
+
+def _refuse_rise(
+    level: int,
+    nodes: Sequence[cluster_pb2.NodeStatus],
+    status: core_pb2.CoreStatus,
+    wanted: DesiredMembers,
+) -> None:
+    """Raises Rejected unless all members serve with this level now. Registrations do not prove
+    that: a stopped node may be on its way back to the former release."""
+    members = {replica.node for group in status.groups for replica in group.replicas}
+    levels = {view.node: view.level for view in status.views}
+    if absent := sorted(members - {node.name for node in nodes if node.ready}.intersection(levels)):
+        why, step = f"not serving: {', '.join(absent)}", "start, undrain or remove these nodes"
+    elif older := sorted(name for name in members if levels[name] < level):
+        why, step = f"an older quorepo runs on {', '.join(older)}", "upgrade these nodes"
+    elif wanted.running is not None and wanted.running.comes:
+        why, step = f"node {wanted.running.node!r} is joining", "wait until it has joined"
+    else:
+        return
+    raise Rejected(f"level {level} needs every member; {why}; nothing was changed", next_step=step)
 
 
 def _refuse(plan: cluster_pb2.MembershipPlan, asked: MemberRequest, cluster_id: str) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from quorepo.cluster.state.levels import parse_version
+from quorepo.cluster.state.levels import LEVEL_MIN, parse_version, registered_wait
 from quorepo.cluster.state.members import ChangeRow, ConfigurationRow, JoinTokenRow
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.internal.v1 import core_pb2, log_pb2
@@ -43,6 +43,16 @@ def node_message(row: NodeRow, ready: bool | None) -> cluster_pb2.NodeStatus:
         version=version,
         level=level,
     )
+
+
+def add_level_waits(
+    nodes: Iterable[cluster_pb2.NodeStatus], rows: Iterable[NodeRow], cluster_level: int
+) -> None:
+    """Marks the members that keep the cluster from rising to their level."""
+    waits = {row.name: registered_wait(row.version) for row in rows}
+    for node in nodes:
+        if node.member in ("voter", "learner") and LEVEL_MIN < cluster_level < node.level:
+            node.level_wait = waits.get(node.name, "")
 
 
 def condition_message(

@@ -15,7 +15,7 @@ from collections.abc import Callable, Hashable, Sequence
 from sqlite3 import Connection
 from typing import Any, TypeVar, TypeVarTuple
 
-from quorepo.cluster.state.levels import cluster_level
+from quorepo.cluster.state.levels import FINISH_UPGRADE, cluster_level
 from quorepo.cluster.state.lookups import path_in
 from quorepo.cluster.state.nonblocking_reader import Moment, NonblockingReader
 from quorepo.cluster.state.path_lookups import renamed_from
@@ -143,9 +143,7 @@ class Directory:
         if self.level < level:
             await self.confirm()  # it may have risen a moment ago
         if self.level < level:
-            raise MembersTooOld(
-                refusal, next_step="upgrade all nodes; `quorepo status` shows their versions"
-            )
+            raise MembersTooOld(refusal, next_step=FINISH_UPGRADE)
 
     @property
     def timeline(self) -> int:

@@ -119,6 +119,9 @@ env:
     {{- end }}
   - name: QUOREPO_ADVERTISE__HOST
     value: $(QUOREPO_NODE__NAME).{{ include "quorepo.peersHost" $ }}
+  {{- if $.Values.holdLevel }}
+  - {name: QUOREPO_HOLD_LEVEL, value: "1"}
+  {{- end }}
   {{- with $.Values.extraEnv }}
   {{- toYaml . | nindent 2 }}
   {{- end }}

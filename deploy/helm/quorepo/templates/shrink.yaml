@@ -1,5 +1,5 @@
 {{- /*
-Before Kubernetes touches a pod, this Job lets the new image judge the new configuration, and then
+Before Kubernetes touches a pod, this Job lets the new image judge the new configuration and the level, and then
 removes the surplus members. The Job itself compares `replicas` with the running StatefulSet, because
 a rollback and Argo CD use a rendering that cannot know it. The last Job stays, for its log.
 */ -}}

@@ -53,6 +53,7 @@ WITHOUT_REQUEST_ID = {
     "AccessService/MintToken": "a signed token is not stored",
     "ClusterService/CreateJoinToken": "each call makes a secret of its own; an unused one expires",
     "ClusterService/CutHistory": "a repeat cuts what is left",
+    "ClusterService/FinishUpgrade": "a repeat finds the level reached",
     "ClusterService/TransferLeader": "changes who leads, and nothing that is stored",
     "BackupService/BackupNow": "only waits for the archive; see test_archiving_nodes.py",
     "ClusterService/Verify": "joins the pass that runs",

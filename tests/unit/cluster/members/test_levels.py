@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from quorepo.cluster.state.levels import LEVEL, SINCE, parse_version, registered_version
+from quorepo.cluster.state.levels import (
+    HELD,
+    LEVEL,
+    SINCE,
+    STARTING,
+    parse_version,
+    registered_version,
+)
 from quorepo.cluster.state.member_levels import Levels
 from quorepo.cluster.state.members import DesiredMembers
 from quorepo.internal.v1 import log_pb2
@@ -27,8 +34,8 @@ def new_kind(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SINCE, "set_head", LEVEL)
 
 
-def registered(name: str, level: int = LEVEL) -> tuple[str, str, str]:
-    return name, f"{name}@a", registered_version("0.1.0", level)
+def registered(name: str, level: int = LEVEL, wait: str = "") -> tuple[str, str, str]:
+    return name, f"{name}@a", registered_version("0.1.0", level, wait)
 
 
 def levels(
@@ -132,3 +139,17 @@ def test_the_node_that_holds_the_level_down_can_be_got_rid_of(
         found = levels(registered("n1"), registered("n2"), *third)
         assert found.held_back(begin) is None
         assert found.held_back(NEW) is not None
+
+
+@pytest.mark.parametrize("wait", [HELD, STARTING])
+@pytest.mark.usefixtures("new_kind")
+def test_one_member_keeps_the_level_down_unless_the_cluster_is_new(wait: str) -> None:
+    rows = registered("n1"), registered("n2"), registered("n3", wait=wait)
+    assert parse_version(rows[2][2]) == ("0.1.0", LEVEL)
+    upgraded = levels(*rows, reached=LEVEL - 1)
+    assert upgraded.may_rise_to() == 0
+    held = upgraded.held_back(NEW)
+    assert held is not None
+    assert ("n3" in held.reason, held.passes) == (True, wait == STARTING)
+    assert levels(*rows).may_rise_to() == LEVEL
+    assert levels(*rows, members=("n1", "n2"), reached=LEVEL - 1).may_rise_to() == LEVEL

@@ -9,6 +9,7 @@ import pytest
 from support.cli import runner
 from support.kubernetes_api import in_a_pod
 
+from quorepo.cluster.state.levels import LEVEL
 from quorepo.errors import ApiError
 from quorepo.rpc.cli.common.failures import EXIT_PARTLY, EXIT_REFUSED, Failure, NeedsForce
 from quorepo.rpc.cli.node import shrink as module
@@ -26,11 +27,24 @@ def test_only_a_larger_statefulset_needs_the_cluster(tmp_path, monkeypatch, repl
         if replicas is not None:
             api.put(STATEFULSET, spec={"replicas": replicas})
         done = run(*shrink)
-        assert (done.exit_code != 0, "no-token" in done.stderr) == (asks, asks)
+        assert (done.exit_code != 0, "no-token" in done.stderr) == (asks, bool(replicas))
+        assert ("level was not checked" in done.stderr) == bool(replicas)
         api.token = "another"
         refused = run(*shrink)
     assert refused.exit_code == 1
     assert "HTTP 401" in refused.stderr
+
+
+@pytest.mark.parametrize(("level", "code"), [(LEVEL, 0), (LEVEL + 1, EXIT_REFUSED)])
+def test_the_hook_refuses_an_image_below_the_clusters_level(tmp_path, monkeypatch, level, code):
+    client = Mock(**{"cluster.status.return_value.level": level})
+    monkeypatch.setattr(module, "api_client", lambda _: contextlib.nullcontext(client))
+    with in_a_pod(tmp_path / "account", monkeypatch) as api:
+        api.put(STATEFULSET, spec={"replicas": 3})
+        run = runner(tmp_path, f"127.0.0.1:{api.server_port}")
+        assert (
+            run("node", "shrink", "--to=3", "--prefix=git-", "--statefulset=git").exit_code == code
+        )
 
 
 @pytest.fixture

@@ -1,0 +1,141 @@
+"""Until the level rises, all nodes can go back to the last release."""
+
+import os
+import random
+import shutil
+
+import pytest
+from support.git import WorkTree, clone, refs_in
+from support.nodes.membership import restart_log
+from support.waiting import eventually
+
+from quorepo.cluster.state.levels import LEVEL
+from released.mixed import MixedDemo
+from released.program import OURS, RELEASES, provide
+from released.test_rolling_upgrade import PATH, Pusher, return_with_a_new_disk
+
+pytestmark = pytest.mark.system
+
+FORMER = RELEASES[-1]
+FINISH = ("cluster", "finish-upgrade", "--yes")
+
+
+@pytest.fixture
+def former(pytestconfig):
+    return provide(FORMER, pytestconfig.cache.mkdir("released"))
+
+
+def grow(demo, work, count):
+    """Pushes versions of one file, whole, so that a merge has deltas to make."""
+    for _ in range(count):
+        work.commit("more", {"large": random.Random(0).randbytes(200_000) + os.urandom(9)})
+        work.git("push", "-q", "--no-thin", demo.url("n1", "kept"), "main")
+
+
+def files(demo, pattern):
+    return [path for node in demo.nodes.values() for path in node.data_dir.rglob(pattern)]
+
+
+def restore(program, demo, *options, **environment):
+    shutil.rmtree(demo.nodes["n1"].data_dir)
+    config = f"--config={demo.directory}/config/n1.toml"
+    program.run("-m", "quorepo", "restore", config, "--yes", *options, **environment)
+
+
+def maintain(demo, work, folder):
+    """Optimizes, prunes and purges, and waits until the disks show it."""
+    grow(demo, work, 3)
+    demo.cli("repo", "optimize", "kept")
+    eventually(lambda: files(demo, "*.searched"), what="a pack that was searched for deltas")
+    dead = WorkTree(folder)
+    dead.commit("dead", {"secret": os.urandom(100)})
+    for path, refspec in (("kept", "main:dead"), ("kept", ":dead"), ("gone", "main")):
+        dead.git("push", "-q", demo.url("n1", path), refspec)
+    assert "nothing to prune" not in demo.cli("repo", "prune", "kept", "--grace=0", "--yes").stdout
+    erase = demo.cli("repo", "prune", "kept", "--erase", "--yes", check=False)
+    assert "finish-upgrade" in erase.stderr
+    segments = files(demo, "*.segment")
+    assert segments
+    demo.cli("repo", "delete", "gone", "--yes")
+    demo.cli("repo", "purge", "gone", "--yes")
+    eventually(lambda: not any(path.exists() for path in segments), what="wiped journals")
+
+
+@pytest.mark.parametrize("has_tier", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_all_nodes_go_back_with_all_that_was_written_meanwhile(former, tmp_path, has_tier):
+    archive = tmp_path / "archive"
+    settings = [f"backup.url={archive.as_uri()}", "storage.sweep_interval_s=1"]
+    settings += [f"tier.url={(tmp_path / 'tier').as_uri()}"] * has_tier
+    with MixedDemo(tmp_path / "demo", former, *(f"--set={one}" for one in settings)) as demo:
+        demo.settings["QUOREPO_HOLD_LEVEL"] = "1"
+        if has_tier:
+            demo.cli("tier", "enable", "--yes")
+        work = WorkTree(tmp_path / "work")
+        grow(demo, work, 1)
+        pusher = Pusher(demo.url("n3", PATH), WorkTree(tmp_path / "pushes"), "p")
+        pusher.start()
+        try:
+            demo.switch("n1", OURS)
+            assert f"level {FORMER.level} is held by n1" in demo.cli("status", node="n2").stdout
+            assert "older quorepo runs on n2, n3" in demo.cli(*FINISH, check=False).stderr
+            demo.switch("n2", OURS)
+            demo.switch("n3", OURS)
+            pusher.wait_for_another()
+            maintain(demo, work, tmp_path / "dead")
+            assert "is held by n1, n2, n3" in demo.cli("status").stdout
+            demo.cli("backup", "now", "--base")
+            if not has_tier:
+                demo.kill("n1")
+                demo.restart("n1", **demo.settings, QUOREPO_STORAGE__RESERVE_BYTES=str(2**60))
+                eventually(lambda: "merged packs removed early" in restart_log(demo, "n1"))
+            for name in demo.nodes:
+                demo.switch(name, former)
+                pusher.wait_for_another()
+        finally:
+            pusher.finish()
+        demo.kill("n3")
+        return_with_a_new_disk(demo, "n3", former, leader="n1")
+        if has_tier:
+            demo.cli("tier", "evict", "kept", "--yes")
+        grow(demo, work, 1)
+        demo.cli("repo", "optimize", "kept")
+        kept = {"refs/heads/main": work.git("rev-parse", "main").stdout.strip()}
+        for name in demo.nodes:
+            for path, refs in (("kept", kept), (PATH, pusher.acknowledged)):
+                copy = clone(demo.url(name, path), tmp_path / name / path, "--mirror")
+                assert refs_in(copy).items() >= refs.items()
+        demo.cli("cluster", "verify")
+        demo.cli("backup", "now")
+    former.run("-m", "quorepo", "backup", "verify", "--all", "--from", str(archive))
+    restore(former, demo)
+
+
+@pytest.mark.expects_traceback("does not load here")
+def test_the_level_waits_for_a_node_that_never_served_and_for_the_operator(former, tmp_path):
+    (tmp_path / "broken").mkdir()
+    (tmp_path / "broken/aiohttp.py").write_text("raise ImportError('does not load here')")
+    archive = tmp_path / "archive"
+    with MixedDemo(
+        tmp_path / "demo", former, f"--set=backup.url={archive.as_uri()}", nodes=2
+    ) as demo:
+        demo.switch("n1", OURS)
+        demo.kill("n2")
+        demo.nodes["n2"].argv[0] = str(OURS.python)
+        demo.restart("n2", PYTHONPATH=f"{tmp_path / 'broken'}:{OURS.tree}")
+        eventually(lambda: demo.status()["nodes"][1]["level_wait"] == "starting", what="its core")
+        assert "is not held" in demo.cli("status", check=False).stdout
+        assert "not serving: n2" in demo.cli(*FINISH, check=False).stderr
+        demo.switch("n2", former)
+
+        demo.settings["QUOREPO_HOLD_LEVEL"] = "1"
+        demo.switch("n2", OURS)
+        eventually(lambda: not demo.cli(*FINISH, "--dry-run", check=False).returncode, what="all")
+        assert demo.levels("n1")[0] == FORMER.level
+        demo.cli("backup", "now")
+        shutil.copytree(archive, tmp_path / "copy", ignore=shutil.ignore_patterns("incoming"))
+        assert f"rose from {FORMER.level} to {LEVEL}" in demo.cli(*FINISH).stdout
+        eventually(lambda: demo.levels("n2")[0] == LEVEL, what="the new level")
+        assert "Upgrade:" not in demo.cli("status", node="n2").stdout
+        assert "nothing was changed" in demo.cli(*FINISH).stdout
+        assert "FinishUpgrade" in restart_log(demo, "n1")
+    restore(former, demo, f"--from={tmp_path / 'copy'}", QUOREPO_BACKUP__URL=f"{archive.as_uri()}2")
