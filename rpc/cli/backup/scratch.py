@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import shutil
 import sys
@@ -33,8 +34,13 @@ def scratch_folder(parent: Path) -> Iterator[Path]:
 
 if sys.platform == "win32":
 
-    def _locked(folder: Path) -> contextlib.AbstractContextManager[object]:
-        return (folder / "in-use").open("xb")
+    @contextlib.contextmanager
+    def _locked(folder: Path) -> Iterator[None]:
+        with (folder / "in-use").open("xb"):
+            try:
+                yield
+            finally:
+                gc.collect()  # unmaps the packs, so that the folder can go
 
     def _remove_unless_locked(folder: Path) -> None:
         (folder / "in-use").unlink(missing_ok=True)  # fails while the file is open
