@@ -17,7 +17,7 @@ def tour(platform, *arguments):
     subprocess.run(command, env=os.environ | variables, check=True)
 
 
-@pytest.mark.parametrize("platform", ["win32", "darwin"])
+@pytest.mark.parametrize("platform", ["win32", pytest.param("darwin", marks=pytest.mark.slow)])
 def test_all_works_but_the_commands_for_a_nodes_machine(site, work, path, platform):
     work.commit("too large for the log", {"file": os.urandom(150_000)})
     site.push(work, path)
