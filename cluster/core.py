@@ -59,7 +59,7 @@ from quorepo.cluster.peer.clients import PeerAddress, PeerClients
 from quorepo.cluster.peer.expiry import watch_certificate
 from quorepo.cluster.peer.peer_server import PeerServer
 from quorepo.cluster.peer.raft_transport import PeerTransport
-from quorepo.cluster.peer.roster import Roster
+from quorepo.cluster.peer.roster import Roster, node_of_replica
 from quorepo.cluster.proposals import ProposalDriver
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.cluster.raft.host import RaftHost
@@ -258,6 +258,7 @@ class _Core:
             on_fatal=_end_process,
             check_replacement=checks.check_staged,
             check_space=disk.space.check_taken_over,
+            is_unreached=lambda node: node in map(node_of_replica, transport.unreached()),
         )
         apply = ApplyThread(disk.stores, disk.layouts, _end_process, self._metrics, disk.held)
         handshake.on_change = apply.on_change = settings.on_change

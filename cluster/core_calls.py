@@ -7,7 +7,7 @@ must not know what they mean.
 
     frame    bytes that follow u32, number of the call u32, kind u8, body
     kind     of a question: which of METHODS; of an answer: 0, or the gRPC status code of an error,
-             whose text is the body
+             whose text is the body; or 255: the answer waits for a transfer, so wait longer
 
 Calls are never cancelled on the wire, because every request carries its own deadline. A broken
 connection ends its calls with UNAVAILABLE, and their outcome is unknown.
@@ -17,10 +17,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import itertools
 import logging
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final, NoReturn, cast
 
@@ -36,6 +37,10 @@ NEXT_STEP_KEY = "next-step-bin"  # in the trailing metadata of a call that the c
 NO_MAJORITY_STEP = "quorepo cluster health"  # what to do where no leader answers
 BEHIND = "the leader answers, but this node has not caught up with the latest writes"
 MESSAGE_BYTES_MAX: Final = 16 * 1024 * 1024
+# A proposal with a shorter timeout has its client's deadline, and does not wait for transfers.
+PATIENT_S_MIN: Final = 8.0
+_EXTEND: Final = 255
+_EXTENSION_S: Final = 6.0
 _HEADER: Final = struct.Struct(">LLB")
 _LENGTH_BYTES: Final = 4
 _RECONNECT_S: Final = 0.05
@@ -120,6 +125,14 @@ class _Frames(asyncio.Protocol):
 # ---- the core's end
 
 
+_extend: contextvars.ContextVar[Callable[[], None]] = contextvars.ContextVar("extend")
+
+
+def extend_call() -> None:
+    """Makes the edge wait some more seconds for the call that this task answers, if any."""
+    _extend.get(lambda: None)()
+
+
 class _AbortedError(Exception):
     def __init__(self, code: grpc.StatusCode, details: str) -> None:
         super().__init__(details)
@@ -149,6 +162,7 @@ class _Session(_Frames):
 
     async def _answer(self, call: int, kind: int, body: bytes) -> None:
         code, answer = 0, b""
+        _extend.set(lambda: self.send(call, _EXTEND, b""))
         try:
             name, request, _ = METHODS[kind]
             method = getattr(self._servicer, name)
@@ -201,11 +215,15 @@ class _Connection(_Frames):
     def __init__(self) -> None:
         super().__init__()
         self.waiting: dict[int, asyncio.Future[tuple[int, bytes]]] = {}
+        self.timeouts: dict[int, asyncio.Timeout] = {}
 
     def data_received(self, data: bytes) -> None:
         for call, kind, body in self.frames(data):
-            answer = self.waiting.pop(call, None)
-            if answer is not None and not answer.done():
+            if kind == _EXTEND:
+                if (timeout := self.timeouts.get(call)) and not timeout.expired():
+                    later = asyncio.get_running_loop().time() + _EXTENSION_S
+                    timeout.reschedule(max(later, timeout.when() or 0))
+            elif (answer := self.waiting.pop(call, None)) and not answer.done():
                 answer.set_result((kind, body))
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -265,12 +283,13 @@ class CoreCalls:
         connection.waiting[call] = answered
         connection.send(call, kind, body)
         try:
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout(timeout_s) as connection.timeouts[call]:
                 code, answer = await answered
         except TimeoutError:
             raise _error(grpc.StatusCode.DEADLINE_EXCEEDED, "the core did not answer") from None
         finally:
             connection.waiting.pop(call, None)
+            del connection.timeouts[call]
         if code:
             raise _error(_CODES[code], answer.decode())
         return METHODS[kind][2].FromString(answer)

@@ -8,28 +8,32 @@ it. Must not know which repository gets a file.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import logging
 import os
 import re
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 
+from quorepo.cluster.packs.copies import Copies
 from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.packs.gate import lfs_need, pack_header
+from quorepo.cluster.packs.transfers import Progress
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.proposals import ProposalDriver
-from quorepo.internal.v1 import core_pb2, peer_pb2
+from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import InvalidArgument, QuorepoError, Unavailable
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
 
-_LEAD_BYTES_MAX = 16 * 1024 * 1024  # by which an upload may be ahead of its slowest stream
-_STALLED_S = 5.0  # a voter that takes nothing for this long loses its stream, if others suffice
+_LEAD_BYTES_MAX = 16 * 1024 * 1024  # by which an upload may be ahead of a majority's streams
+# The end of an upload is not slowed down. It may be in socket buffers, and a client that already
+# waits for the answer would hang up before this node has the file.
+_TAIL_BYTES = 32 * 1024 * 1024
+_POLL_S = 0.01
 _SILENT_S = 120.0  # an upload without news for this long has lost its edge
 _READ_BYTES = 1024 * 1024
 _UPLOAD_NAME = re.compile(r"upload-(?:[0-9]+-)?[0-9a-f]{32}\.tmp")
@@ -45,10 +49,12 @@ class LfsCopies:
         self._packs = packs
         self._layouts = layouts
         self._uploads: dict[str, _Upload] = {}
+        # git-lfs uploads again after 30 s without an answer. That upload joins these copies.
+        self._finishing: dict[tuple[int, bytes], Copies] = {}
 
     async def close(self) -> None:
         """Ends the streams."""
-        streams = [stream for one in self._uploads.values() for stream in one.streams.values()]
+        streams = [c.task for one in self._uploads.values() for c in one.copies.running.values()]
         for name in list(self._uploads):
             self._end(name)
         await asyncio.gather(*streams, return_exceptions=True)
@@ -57,9 +63,8 @@ class LfsCopies:
         """Stores small files here and on a majority, at the same time. Raises QuorepoError."""
         files = peer_pb2.StageLfsFilesRequest(group=request.group, files=request.files)
         copy = functools.partial(self._packs.stage_lfs_files, request=files)
-        elsewhere = asyncio.ensure_future(
-            self._driver.replicate(request.group, copy, request.timeout_ms / 1000, what="LFS file")
-        )
+        copies = self._driver.copies(request.group, "LFS file", copy)
+        elsewhere = asyncio.ensure_future(self._driver.replicate(copies, request.timeout_ms / 1000))
         try:
             await self._packs.keep_lfs_files(files)
             await elsewhere
@@ -68,7 +73,7 @@ class LfsCopies:
             await asyncio.gather(elsewhere, return_exceptions=True)
 
     async def replicate_upload(self, request: core_pb2.ReplicateLfsUploadRequest) -> None:
-        """Returns when the streams are close behind the readable bytes. If the whole file is
+        """Returns when a majority is close behind the readable bytes. If the whole file is
         readable, returns when a majority holds it. Raises QuorepoError."""
         name, readable = request.upload, request.readable_bytes
         if not _UPLOAD_NAME.fullmatch(name):
@@ -76,51 +81,49 @@ class LfsCopies:
         if request.abandoned:
             self._end(name)
             return
-        deadline = time.monotonic() + request.timeout_ms / 1000
+        timeout_s = request.timeout_ms / 1000
         header = pack_header(request.group, lfs_need("", request.file))
-        if readable < request.file.size:
+        if readable >= request.file.size:
+            await self._finish(name, header, timeout_s)
+        elif name in self._uploads or (header.group, header.digest) not in self._finishing:
             upload = self._uploads.get(name) or self._begin(name, header)
             upload.offer(readable)
             upload.idle_timer.cancel()
             upload.idle_timer = asyncio.get_running_loop().call_later(_SILENT_S, self._end, name)
-            await upload.caught_up(readable - _LEAD_BYTES_MAX, deadline)
-            upload.check_majority()
-            return
-        try:
-            await self._packs.adopt(header)
-            holders = await self._finish(name, readable, deadline)
-        finally:
-            self._end(name)
-        copy = functools.partial(self._packs.stage, header=header)
-        left_s = deadline - time.monotonic()
-        await self._driver.replicate(request.group, copy, left_s, holders, what="LFS file")
+            await upload.caught_up(time.monotonic() + timeout_s)
 
     def _begin(self, name: str, header: peer_pb2.PackHeader) -> _Upload:
         idle_timer = asyncio.get_running_loop().call_later(_SILENT_S, self._end, name)
-        path = self._layouts[header.group].quarantine / name
-        is_majority = functools.partial(self._driver.is_majority, header.group)
-        upload = self._uploads[name] = _Upload(path, self._packs, is_majority, idle_timer)
-        for replica, peer in self._driver.other_voters(header.group).items():
-            upload.stream_to(replica, peer, header)
+        copies = self._driver.copies_of(header, "LFS file")
+        upload = self._uploads[name] = _Upload(header, self._packs, copies, idle_timer)
+        for replica in copies.status().configuration.replicas:
+            if replica.votes and replica.stores_packs and replica.replica_id not in copies.holders:
+                upload.stream_to(replica, self._layouts[header.group].quarantine / name)
         return upload
 
-    async def _finish(self, name: str, size: int, deadline: float) -> list[str]:
-        """The replicas whose streams reached the end. Waits for all that move, because a voter
-        without the file would hold up its log."""
-        upload = self._uploads.get(name)
-        if upload is None:  # this core has started since the upload began
-            return []
-        upload.idle_timer.cancel()
-        upload.offer(size)
-        await upload.caught_up(size + 1, deadline)
-        upload.check_majority()
-        return upload.holders
+    async def _finish(self, name: str, header: peer_pb2.PackHeader, timeout_s: float) -> None:
+        """Waits until a majority has the whole file. Slower streams go on in the background."""
+        await self._packs.adopt(header)
+        key = header.group, header.digest
+        if (upload := self._uploads.get(name)) is None:  # repeated, or this core has just started
+            copies = self._finishing.get(key) or self._driver.copies_of(header, "LFS file")
+        else:
+            upload.check_majority()
+            del self._uploads[name]
+            upload.idle_timer.cancel()
+            upload.offer(header.pack_bytes)
+            copies = upload.copies
+        self._finishing[key] = copies
+        try:
+            await self._driver.replicate(copies, timeout_s)
+        finally:
+            self._finishing.pop(key, None)
 
     def _end(self, name: str) -> None:
         if (upload := self._uploads.pop(name, None)) is not None:
             upload.idle_timer.cancel()
-            for stream in upload.streams.values():
-                stream.cancel()
+            for stream in upload.copies.running.values():
+                stream.task.cancel()
 
 
 class _Upload:
@@ -128,96 +131,82 @@ class _Upload:
 
     def __init__(
         self,
-        path: Path,
+        header: peer_pb2.PackHeader,
         packs: PackExchange,
-        is_majority: Callable[[Iterable[str]], bool],
+        copies: Copies,
         idle_timer: asyncio.TimerHandle,
     ) -> None:
-        self._path = path
+        self._header = header
         self._packs = packs
-        self._is_majority = is_majority
-        self._failures: list[str] = []
         self._readable = 0
-        self._sent: dict[str, int] = {}  # of the streams that run, by replica
-        self._changed = asyncio.Event()
+        self._grew = asyncio.Event()
+        self.copies = copies
         self.idle_timer = idle_timer
-        self.streams: dict[str, asyncio.Task[None]] = {}
-        self.holders: list[str] = []
 
-    def stream_to(self, replica: str, peer: PeerAddress, header: peer_pb2.PackHeader) -> None:
+    def stream_to(self, replica: log_pb2.Replica, path: Path) -> None:
         """Opens the file at once, because the edge renames it at the end."""
         try:
-            descriptor = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
+            descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:
             raise Unavailable(f"the upload cannot be read here: {error.strerror}") from error
 
         def ended(_: object) -> None:
             # The last close of an abandoned upload frees its gigabytes, which takes seconds.
             asyncio.get_running_loop().run_in_executor(None, os.close, descriptor)
-            self._sent.pop(replica, None)
-            self._tell()
 
-        self._sent[replica] = 0
-        self.streams[replica] = asyncio.create_task(self._stream(replica, peer, header, descriptor))
-        self.streams[replica].add_done_callback(ended)
+        self.copies.start(replica, functools.partial(self._stream, descriptor))
+        self.copies.running[replica.replica_id].task.add_done_callback(ended)
 
     def offer(self, readable: int) -> None:
         """Tells the streams that the file's first `readable` bytes can be sent."""
         self._readable = max(self._readable, readable)
-        self._tell()
+        self._grew.set()
+        self._grew.clear()
 
-    async def caught_up(self, position: int, deadline: float) -> None:
-        """Waits until each stream has sent so many bytes, has ended, or has stalled."""
-        while (left_s := deadline - time.monotonic()) > 0:
-            before = dict(self._sent)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(min(left_s, _STALLED_S)):
-                    while any(sent < position for sent in self._sent.values()):
-                        await self._changed.wait()
+    async def caught_up(self, deadline: float) -> None:
+        """Waits until the streams of a majority, and the leader's, are close behind the upload."""
+        copies = self.copies
+        while True:
+            self.check_majority()
+            close = copies.with_copy(self._is_close)
+            leader_lags = copies.status().leader in copies.running.keys() - close
+            if (copies.is_majority(close) and not leader_lags) or time.monotonic() >= deadline:
                 return
-            stalled = {one for one, sent in self._sent.items() if sent == before[one] < position}
-            if left_s >= _STALLED_S and self._is_majority({*self._sent, *self.holders} - stalled):
-                for replica in stalled:
-                    log.warning(
-                        "stopped streaming an LFS file to a stalled voter",
-                        extra=fields(peer=replica),
-                    )
-                    self.streams[replica].cancel()
+            await asyncio.sleep(_POLL_S)
 
     def check_majority(self) -> None:
         """Raises Unavailable if too few streams are left, before the client has sent gigabytes."""
-        if not self._is_majority([*self._sent, *self.holders]):
-            causes = "; ".join(self._failures)
+        self.copies.update()
+        if not self.copies.is_majority(self.copies.with_copy()):
+            causes = self.copies.causes()
             raise Unavailable(f"no majority takes the LFS file ({causes}); nothing was changed")
 
-    def _tell(self) -> None:
-        self._changed.set()
-        self._changed.clear()
+    def _is_close(self, stream: Progress) -> bool:
+        is_tail = self._header.pack_bytes - self._readable < _TAIL_BYTES
+        return is_tail or self._readable - stream.sent_bytes <= _LEAD_BYTES_MAX
 
-    async def _stream(
-        self, replica: str, peer: PeerAddress, header: peer_pb2.PackHeader, descriptor: int
-    ) -> None:
+    def _is_grown(self) -> bool:
+        return self._readable == self._header.pack_bytes
+
+    async def _stream(self, descriptor: int, peer: PeerAddress, progress: Progress) -> None:
+        batches = self._read(descriptor)
         try:
-            await self._packs.stream(peer, header, self._read(replica, descriptor, header))
+            await self._packs.stream(peer, self._header, batches, progress, self._is_grown)
         except QuorepoError as error:
             log.info(
                 "could not stream an LFS file to a peer",
-                extra=fields(peer=replica, error=str(error)),
+                extra=fields(peer=peer.node, error=str(error)),
             )
-            self._failures.append(f"{peer.node}: {error.message}")
-        else:
-            self.holders.append(replica)
+            raise
 
-    async def _read(
-        self, replica: str, descriptor: int, header: peer_pb2.PackHeader
-    ) -> AsyncIterator[bytes]:
-        while (sent := self._sent[replica]) < header.pack_bytes:
+    async def _read(self, descriptor: int) -> AsyncIterator[bytes]:
+        sent = 0
+        while sent < self._header.pack_bytes:
             while self._readable <= sent:
-                await self._changed.wait()
+                await self._grew.wait()
             size = min(self._readable - sent, _READ_BYTES)
             batch = await self._packs.read_file(os.pread, descriptor, size, sent)
             if not batch:
                 raise Unavailable("the upload became shorter while it was read")
             yield batch
-            self._sent[replica] = sent + len(batch)
-            self._tell()
+            sent += len(batch)

@@ -13,15 +13,18 @@ import functools
 import logging
 import sys
 import time
-from collections.abc import Callable, Coroutine, Iterable, Sequence
-from typing import Any, Protocol
+from collections.abc import Callable, Sequence
+from typing import Protocol
 
 from quorepo.cluster.client_request import asked_as, requests_in
+from quorepo.cluster.core_calls import PATIENT_S_MIN, extend_call
+from quorepo.cluster.packs.copies import Copies, Copying, Send
 from quorepo.cluster.packs.gate import pack_header, pack_needs, packs_inside
 from quorepo.cluster.packs.inline_packs import without_bytes
+from quorepo.cluster.packs.transfers import Progress
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.host import RaftHost
-from quorepo.cluster.raft.interface import GroupStatus, Outcome, PackNeed
+from quorepo.cluster.raft.interface import Outcome, PackNeed, Proposal
 from quorepo.cluster.state.member_levels import Levels
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.certainty import Certainty
@@ -35,14 +38,16 @@ _REPLACEMENT_ATTEMPTS = 4
 _REPLACEMENT_RETRY_S = 0.5
 # The longest wait for one attempt. A lost leader is noticed much earlier.
 _ATTEMPT_TIMEOUT_S = 5.0
+# While this node's log waits for files, a write waits too: until they have paused for so long ...
+_FETCH_PAUSE_S = 10.0
+_BEHIND_FETCHES_S_MAX = 1800.0  # ... and at most so long
+_LOOK_INTERVAL_S = 1.0
 # A leader whose disk is full hands over to another, if there is one with room.
 _DISK_FULL_RETRIED_S = 2.0
 # The most copies to one replica that continue after their request has ended. Each holds 1 to 2 MiB
 # and two files, for half a minute or more if the replica hangs.
 _LEFT_COPIES_MAX = 8
 _NOT_RETRIED = frozenset({"too-large", "denied", "stopped"})
-
-Copy = Callable[[PeerAddress], Coroutine[Any, Any, None]]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -64,7 +69,19 @@ class PackStager(Protocol):
 
     async def keep(self, header: peer_pb2.PackHeader, data: bytes) -> None: ...
 
-    async def stage(self, peer: PeerAddress, header: peer_pb2.PackHeader) -> None: ...
+    async def stage(
+        self, peer: PeerAddress, header: peer_pb2.PackHeader, progress: Progress
+    ) -> None: ...
+
+    async def pull(
+        self,
+        peer: PeerAddress,
+        source: PeerAddress,
+        progress: Progress,
+        header: peer_pb2.PackHeader,
+    ) -> None: ...
+
+    def fetched_at(self, group: int) -> float: ...
 
 
 class ProposalObserver(Protocol):
@@ -162,6 +179,7 @@ class ProposalDriver:
         held = None
         reason = "no leader"
         started = time.monotonic()
+        patient_until = started + _BEHIND_FETCHES_S_MAX * (deadline - started >= PATIENT_S_MIN)
         while (left := deadline - time.monotonic()) > 0:
             if self._levels is not None and (held := self._levels.held_back(command)):
                 reason = held.reason
@@ -169,9 +187,12 @@ class ProposalDriver:
                     break
                 await asyncio.sleep(_RETRY_INTERVAL_S)
                 continue
-            attempt = await asyncio.wrap_future(
-                self._host.propose(group, payload, min(left, _ATTEMPT_TIMEOUT_S))
-            )
+            if self._is_fetching(group) and time.monotonic() < patient_until:
+                attempt = await self._attempt_behind_fetches(group, payload, patient_until)
+            else:
+                attempt = await asyncio.wrap_future(
+                    self._host.propose(group, payload, min(left, _ATTEMPT_TIMEOUT_S))
+                )
             if attempt.outcome is Outcome.APPLIED:
                 return Answer(Outcome.APPLIED, attempt.result, attempt.index)
             reason = attempt.reason
@@ -182,59 +203,70 @@ class ProposalDriver:
             ):
                 break
             elif reason == "packs-missing":
-                await self._replicate_again(group, command, deadline)
+                is_copied = await self._replicate_again(group, command, deadline)
+                if is_copied and deadline < time.monotonic() < patient_until:
+                    deadline = time.monotonic() + _ATTEMPT_TIMEOUT_S
+                    patient_until = 0  # a slow copy earns one more attempt
             await asyncio.sleep(_RETRY_INTERVAL_S)
         outcome = Outcome.NOT_APPLIED if certainty.is_certain() else Outcome.UNKNOWN
         return Answer(outcome, reason=reason, needs_level=held is not None)
 
-    async def _replicate_again(self, group: int, command: log_pb2.Command, deadline: float) -> None:
-        """A new leader may lack the packs: brings them there before the next attempt."""
+    def _is_fetching(self, group: int) -> bool:
+        return time.monotonic() < self._stager.fetched_at(group) + _FETCH_PAUSE_S
+
+    async def _attempt_behind_fetches(self, group: int, payload: bytes, ends: float) -> Proposal:
+        """Makes one attempt, and waits for it while files arrive. This node learns the result only
+        after the earlier entries, and another attempt would only queue behind this one."""
+        began = time.monotonic()
+        attempt = asyncio.wrap_future(self._host.propose(group, payload, ends - began))
+        while not (await asyncio.wait([attempt], timeout=_LOOK_INTERVAL_S))[0]:
+            goes_on = self._is_fetching(group) and self._host.status(group).leader is not None
+            if time.monotonic() > (ends if goes_on else began + _ATTEMPT_TIMEOUT_S):
+                return Proposal(Outcome.UNKNOWN, reason="timeout")
+            extend_call()
+        return attempt.result()
+
+    async def _replicate_again(self, group: int, command: log_pb2.Command, deadline: float) -> bool:
+        """Brings the packs to a new leader that lacks them; returns whether that worked."""
         for need in pack_needs(command):
             try:
                 await self.replicate_pack(group, need, deadline - time.monotonic())
             except Unavailable as error:
                 log.warning("pack not replicated", extra=fields(group=group, error=str(error)))
+                return False
+        return True
 
     async def replicate_pack(self, group: int, need: PackNeed, timeout_s: float) -> Sequence[str]:
         """Copies a pack of this node to a majority of the group's voters, the leader among them.
 
         Returns the names of the nodes that hold it; copies to slower replicas go on in the
-        background, a few to each. Raises Unavailable when no majority took it in `timeout_s`
-        seconds: nothing was changed.
+        background, a few to each. Raises Unavailable if after `timeout_s` seconds no majority has
+        it or is receiving it: nothing was changed.
         """
-        copy = functools.partial(self._stager.stage, header=pack_header(group, need))
-        return await self.replicate(group, copy, timeout_s)
+        return await self.replicate(self.copies_of(pack_header(group, need), "pack"), timeout_s)
 
-    async def replicate(
-        self,
-        group: int,
-        copy: Copy,
-        timeout_s: float,
-        holders: Iterable[str] = (),
-        what: str = "pack",
-    ) -> Sequence[str]:
-        """Runs `copy` for peers until a majority has the data, like `replicate_pack`. The replicas
-        in `holders` have it already."""
-        tasks: dict[str, asyncio.Task[object]] = {}
+    async def replicate(self, copies: Copies, timeout_s: float) -> Sequence[str]:
+        """Runs `copies` until a majority has the data, like `replicate_pack`."""
         try:
-            deadline = time.monotonic() + timeout_s
-            held = {self._replica_id, *holders}
-            return await self._replicate(group, copy, deadline, tasks, held, what)
+            return await copies.to_majority(timeout_s, extend_call)
         finally:
-            for replica, task in tasks.items():
-                self._leave(replica, task)
+            for replica, copy in copies.running.items():
+                self._leave(replica, copy.task)
 
-    def other_voters(self, group: int) -> dict[str, PeerAddress]:
-        """The other replicas that count for a majority and store packs, by id."""
-        return {
-            replica.replica_id: PeerAddress(replica.node, replica.peer_address)
-            for replica in self._host.status(group).configuration.replicas
-            if replica.votes and replica.stores_packs and replica.replica_id != self._replica_id
-        }
+    def copies(self, group: int, what: str, send: Send) -> Copies:
+        """Returns the copies that `send` will make of something that only this replica has."""
+        status = functools.partial(self._host.status, group)
+        return Copies(status, self._spawn, {self._replica_id}, what, send)
 
-    def is_majority(self, group: int, others: Iterable[str]) -> bool:
-        """Whether this replica and the `others` are a majority of the group's voters."""
-        return _is_majority(self._host.status(group), {self._replica_id, *others})
+    def copies_of(self, header: peer_pb2.PackHeader, what: str) -> Copies:
+        """Returns the copies of a file, which replicas may also pull from each other."""
+        stager = self._stager
+        copies = self.copies(
+            header.group, what, lambda peer, sent: stager.stage(peer, header, sent)
+        )
+        copies.pull = lambda peer, source, sent: stager.pull(peer, source, sent, header)
+        copies.size_bytes = header.pack_bytes
+        return copies
 
     def refusal_by_level(self, command: log_pb2.Command) -> Answer | None:
         """The answer for a command that a member is known to be too old for; else None."""
@@ -253,108 +285,59 @@ class ProposalDriver:
             left.add(copy)
             copy.add_done_callback(left.discard)
 
-    async def _replicate(
-        self,
-        group: int,
-        copy: Copy,
-        deadline: float,
-        tasks: dict[str, asyncio.Task[object]],
-        holders: set[str],
-        what: str,
-    ) -> Sequence[str]:
-        """Copies until a majority with the leader has the data. `tasks` gets the running copies."""
-        failures: dict[str, str] = {}
-        while True:
-            status = self._host.status(group)
-            if _enough(status, holders):
-                names = {r.replica_id: r.node for r in status.configuration.replicas}
-                return sorted(names[h] for h in holders if h in names)
-            if (left := deadline - time.monotonic()) <= 0:
-                raise Unavailable(_why_not_enough(status, holders, failures, what))
-            self._start_copies(status, copy, holders, tasks)
-            pending = list(tasks.values())
-            if pending:
-                await asyncio.wait(
-                    pending, timeout=min(left, 0.1), return_when=asyncio.FIRST_COMPLETED
-                )
-            else:
-                await asyncio.sleep(min(left, 0.05))
-            for replica, task in list(tasks.items()):
-                if task.done():
-                    del tasks[replica]
-                    if (error := task.exception()) is None:
-                        holders.add(replica)
-                    else:
-                        failures[replica] = str(error)
-                        await asyncio.sleep(_RETRY_INTERVAL_S)
-
     async def replicate_replacement(
         self, group: int, need: PackNeed, command: log_pb2.Command, timeout_s: float
     ) -> Sequence[str]:
         """Copies a replacement pack to every reachable replica. Each replica checks the pack before
-        it answers, so that `command` does not hold up its log later.
+        it answers, so that `command` does not hold up its log later. Once a majority has checked
+        it, a copy over a slow link goes on in the background.
 
         Returns the names of the nodes that hold it. Raises Rejected when a replica finds it wrong,
-        Unavailable when no majority with the leader has it in `timeout_s` seconds. Either way
-        nothing was changed.
+        and Unavailable as `replicate_pack` does. Either way nothing was changed.
         """
         header = pack_header(group, need)
         header.replacement = command.SerializeToString(deterministic=True)
-        replicas = {r.replica_id: r for r in self._host.status(group).configuration.replicas}
-        tasks = {
-            replica_id: asyncio.create_task(
-                self._stage_patiently(PeerAddress(replica.node, replica.peer_address), header)
-            )
-            for replica_id, replica in replicas.items()
-            if replica.stores_packs and replica_id != self._replica_id
-        }
+        copies = self.copies(group, "pack", functools.partial(self._stage_patiently, header))
+        deadline = time.monotonic() + timeout_s
+
+        def is_worth_waiting() -> bool:
+            in_time = time.monotonic() < deadline
+            if copies.is_enough(copies.holders):
+                return in_time and not all(c.progress.is_slow for c in copies.running.values())
+            return in_time or copies.may_succeed()
+
+        copies.start_missing()
         try:
-            if tasks:
-                await asyncio.wait(tasks.values(), timeout=timeout_s)
+            while copies.running and is_worth_waiting():
+                await copies.wait()
+            for replica, error in copies.failures.items():
+                if isinstance(error, InvalidArgument):
+                    raise Rejected(f"replica {replica} refuses the new pack: {error}")
+            holders = copies.result()
+            for replica in list(copies.running):
+                self._leave(replica, copies.running.pop(replica).task)
+            return holders
         finally:
-            for task in tasks.values():
-                task.cancel()
-            await asyncio.gather(*tasks.values(), return_exceptions=True)
-        holders, failures = {self._replica_id}, {}
-        for replica_id, task in tasks.items():
-            error = None if task.cancelled() else task.exception()
-            if isinstance(error, InvalidArgument):
-                raise Rejected(f"replica {replica_id} refuses the new pack: {error}")
-            if task.cancelled() or error is not None:
-                failures[replica_id] = str(error or "no answer in time")
-            else:
-                holders.add(replica_id)
-        status = self._host.status(group)
-        if not _enough(status, holders):
-            raise Unavailable(_why_not_enough(status, holders, failures))
-        return sorted(replicas[holder].node for holder in holders if holder in replicas)
+            for copy in copies.running.values():
+                copy.task.cancel()
 
-    def _start_copies(
-        self,
-        status: GroupStatus,
-        copy: Copy,
-        holders: set[str],
-        tasks: dict[str, asyncio.Task[object]],
+    def _spawn(self, copying: Copying) -> asyncio.Task[None]:
+        task = asyncio.create_task(copying)
+        self._background.add(task)
+        task.add_done_callback(self._finished)
+        return task
+
+    async def _stage_patiently(
+        self, header: peer_pb2.PackHeader, peer: PeerAddress, progress: Progress
     ) -> None:
-        for replica in status.configuration.replicas:
-            wanted = replica.stores_packs and replica.replica_id not in holders
-            if wanted and replica.replica_id not in tasks:
-                task: asyncio.Task[object] = asyncio.create_task(
-                    copy(PeerAddress(replica.node, replica.peer_address))
-                )
-                tasks[replica.replica_id] = task
-                self._background.add(task)
-                task.add_done_callback(self._finished)
-
-    async def _stage_patiently(self, peer: PeerAddress, header: peer_pb2.PackHeader) -> None:
         """Stages a pack on a peer, with retries: a lagging peer cannot check a replacement yet."""
         for _ in range(_REPLACEMENT_ATTEMPTS - 1):
             try:
-                await self._stager.stage(peer, header)
+                await self._stager.stage(peer, header, progress)
                 return
             except Unavailable:
                 await asyncio.sleep(_REPLACEMENT_RETRY_S)
-        await self._stager.stage(peer, header)
+        await self._stager.stage(peer, header, progress)
 
     def _finished(self, task: asyncio.Task[object]) -> None:
         self._background.discard(task)
@@ -369,27 +352,3 @@ class ProposalDriver:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-
-
-def _enough(status: GroupStatus, holders: set[str]) -> bool:
-    return status.leader in holders and _is_majority(status, holders)
-
-
-def _is_majority(status: GroupStatus, holders: set[str]) -> bool:
-    voters = [r.replica_id for r in status.configuration.replicas if r.votes]
-    held = sum(1 for voter in voters if voter in holders)
-    return 2 * held > len(voters)
-
-
-def _why_not_enough(
-    status: GroupStatus, holders: set[str], failures: dict[str, str], what: str = "pack"
-) -> str:
-    voters = [r for r in status.configuration.replicas if r.votes]
-    held = sum(1 for voter in voters if voter.replica_id in holders)
-    causes = "; ".join(f"{replica}: {text}" for replica, text in sorted(failures.items()))
-    lead = "no leader is known" if status.leader is None else "the leader may lack it"
-    return (
-        f"the {what} is on {held} of {len(voters)} replicas and {lead}"
-        + (f" ({causes})" if causes else "")
-        + "; nothing was changed"
-    )

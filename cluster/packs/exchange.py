@@ -14,6 +14,7 @@ import errno
 import functools
 import hashlib
 import logging
+import math
 import random
 import time
 from collections.abc import (
@@ -41,7 +42,8 @@ from quorepo.cluster.packs.pack_files import (
     is_on_disk,
     writer_for,
 )
-from quorepo.cluster.peer.clients import PeerAddress, PeerClients, from_rpc_error
+from quorepo.cluster.packs.transfers import Progress, Watchdog
+from quorepo.cluster.peer.clients import TRANSFER_S_MAX, PeerAddress, PeerClients, from_rpc_error
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import (
@@ -72,8 +74,11 @@ RateLimit = Callable[[int], Awaitable[None]]
 
 # What a peer answers that does not have the pack, or not as it should be.
 _LACKS_IT = (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.DATA_LOSS)
-# A transfer that is slowed down on purpose; a peer that is gone shows by its connection.
-_PACED_TIMEOUT_S = 6 * 3600.0
+_GROWN_WAIT_S = 5.0  # for a stream to say that no client holds it up any more
+_GROWN_POLL_S = 0.01
+_PULL_REPORT_S = 1.0
+_BATCHED_BYTES_MIN = 8 * 1024 * 1024  # by then a stream has shown whether its link is slow
+_UNARY_BYTES_PER_S_MIN = 16 * 1024  # a single message shows no progress
 # A pack with a smaller index has too few objects for any derived file: each takes 28 bytes there.
 _DERIVED_INDEX_BYTES_MIN = 28 * ROOTS_OBJECTS_MIN
 
@@ -85,8 +90,8 @@ class PackLimits:
     chunk_bytes: int = 256 * 1024  # measured: 1 MiB messages delay small calls, 64 KiB cost CPU
     batch_bytes: int = 1024 * 1024  # per hop to a thread; a transfer has two batches in memory
     pack_bytes_max: int = 64 * 1024**3
-    transfer_timeout_s: float = 30.0  # for a transfer of no size ...
-    transfer_bytes_per_s_min: int = 1024 * 1024  # ... and this much slower with size
+    silence_s: float = 30.0  # ends a transfer of no size ...
+    checked_bytes_per_s_min: int = 1024 * 1024  # ... and a peer gets time to sync and check
     fetch_rounds_max: int = 3
     retry_interval_s: float = 0.2
     drain_bytes_max: int = 64 * 1024 * 1024  # read and thrown away of a pack that is not wanted
@@ -109,6 +114,7 @@ class PackExchange:
         rng: random.Random | None = None,
         check_replacement: Callable[[peer_pb2.PackHeader], Awaitable[None]] | None = None,
         check_space: Callable[[int], None] = lambda size_bytes: None,
+        is_unreached: Callable[[str], bool] = lambda node: False,
     ) -> None:
         """`pace(bytes)` is awaited before bytes are sent, to slow background copies down.
 
@@ -116,6 +122,7 @@ class PackExchange:
         right, and raises a QuorepoError otherwise; without it such packs are refused.
 
         `on_fatal` is called for disk errors after which this process must not go on.
+        `is_unreached(node)` says that Raft has lost its connection to a node.
         """
         self._clients = clients
         self._layouts = dict(layouts)
@@ -132,6 +139,11 @@ class PackExchange:
         self.lacks_room: set[int] = set()  # groups whose last pack had no room on this disk
         self._arrivals: dict[tuple[int, bytes], asyncio.Future[None]] = {}
         self._coming: set[_IncomingPack] = set()
+        self._streams: dict[_IncomingPack, tuple[int, bytes]] = {}  # of growing files
+        self._fetches: list[tuple[int, bytes]] = []
+        self._fetched_at: dict[int, float] = {}  # by group
+        self._received_at: dict[str, float] = {}  # by node
+        self._is_unreached = is_unreached
         # Once glibc has freed a block of this size, it keeps smaller blocks for reuse. Without
         # that, each chunk gets fresh pages, which is a fifth of a transfer's CPU.
         bytes(8 * self._limits.batch_bytes)
@@ -147,6 +159,10 @@ class PackExchange:
     async def read_file(self, function: Callable[..., T], *arguments: Any) -> T:
         """Runs a read in a thread. Raises Unavailable, DamagedPack."""
         return await self._files.read(function, *arguments)
+
+    def fetched_at(self, group: int) -> float:
+        """Returns when bytes of a file last came that this node waited for (`time.monotonic`)."""
+        return self._fetched_at.get(group, -math.inf)
 
     # ---- small LFS files, many in one call
 
@@ -177,15 +193,13 @@ class PackExchange:
         self._metrics.pack_bytes.labels(action).inc(size)
 
     async def stage_lfs_files(
-        self, peer: PeerAddress, request: peer_pb2.StageLfsFilesRequest
+        self, peer: PeerAddress, progress: Progress, request: peer_pb2.StageLfsFilesRequest
     ) -> None:
         """Copies the files to `peer`; durable there on return. Raises as `stage`."""
         with self._observe("stage_out"):
-            stub: Any = self._clients.stub(peer)
-            try:
-                await stub.StageLfsFiles(request, timeout=self._limits.transfer_timeout_s)
-            except aio.AioRpcError as error:
-                raise from_rpc_error(peer, error) from error
+            timeout_s = self._limits.silence_s + request.ByteSize() / _UNARY_BYTES_PER_S_MIN
+            with _calling(peer, self._stub(peer).StageLfsFiles(request)) as call:
+                await self._watchdog(peer.node, timeout_s, progress).wait(call)
         self._metrics.pack_bytes.labels("stage_out").inc(request.ByteSize())
 
     # ---- this node's own packs
@@ -216,7 +230,9 @@ class PackExchange:
 
     # ---- sending
 
-    async def stage(self, peer: PeerAddress, header: peer_pb2.PackHeader) -> None:
+    async def stage(
+        self, peer: PeerAddress, header: peer_pb2.PackHeader, progress: Progress | None = None
+    ) -> None:
         """Copies a pack of this node into the quarantine of `peer`; durable there on return.
 
         Raises NotFound (not here), StorageFull or CorruptPack (there), Unavailable (try again).
@@ -225,58 +241,93 @@ class PackExchange:
         with self._observe("stage_out") as outcome:
             async with self._reading(header) as reader:
                 batches = self._batches(reader)
-                response = await self._stage(peer, header, batches, self._timeout_s(header))
+                response = await self._stage(peer, header, batches, progress or Progress())
             if response.already_held:
                 outcome.word = "already_held"
 
     async def stream(
-        self, peer: PeerAddress, header: peer_pb2.PackHeader, batches: AsyncIterator[bytes]
+        self,
+        peer: PeerAddress,
+        header: peer_pb2.PackHeader,
+        batches: AsyncIterator[bytes],
+        progress: Progress,
+        is_grown: Callable[[], bool],
     ) -> None:
         """Copies a file to `peer` like `stage`, while the file is still arriving here."""
         growing = peer_pb2.PackHeader(growing=True)
         growing.MergeFrom(header)
         with self._observe("stage_out"):
-            await self._stage(peer, growing, batches, _PACED_TIMEOUT_S)
+            await self._stage(peer, growing, batches, progress, is_grown)
 
     async def _stage(
         self,
         peer: PeerAddress,
         header: peer_pb2.PackHeader,
         batches: AsyncIterator[bytes],
-        timeout_s: float,
+        progress: Progress,
+        is_grown: Callable[[], bool] = lambda: False,
     ) -> peer_pb2.StagePackResponse:
-        call: Any = self._clients.stub(peer).StagePack(timeout=timeout_s)
-        try:
-            return await self._send(call, header, batches)
-        except aio.AioRpcError as error:
-            raise from_rpc_error(peer, error) from error
-        finally:
-            call.cancel()
+        wait = self._watchdog(peer.node, self._silence_s(header), progress).wait
+        with _calling(peer, self._stub(peer).StagePack(timeout=TRANSFER_S_MAX)) as call:
+            enough = asyncio.ensure_future(call.initial_metadata())  # see `_drain`
+            try:
+                await wait(call.write(peer_pb2.StagePackRequest(header=header)))
+                async for chunk in self._chunks(batches, progress if header.growing else None):
+                    if enough.done():
+                        break
+                    began = time.monotonic()
+                    await wait(call.write(peer_pb2.StagePackRequest(chunk=chunk, grown=is_grown())))
+                    progress.wrote(len(chunk), time.monotonic() - began)
+                    self._metrics.pack_bytes.labels("stage_out").inc(len(chunk))
+                async for derived in self._derived(header):
+                    if enough.done():
+                        break
+                    await wait(call.write(peer_pb2.StagePackRequest(derived=derived)))
+                await wait(call.done_writing())
+            except asyncio.InvalidStateError:
+                pass  # the call ended between two writes; its answer tells why
+            finally:
+                enough.cancel()
+            response: peer_pb2.StagePackResponse = await wait(call)
+            return response
 
-    async def _send(
-        self, call: Any, header: peer_pb2.PackHeader, batches: AsyncIterator[bytes]
-    ) -> peer_pb2.StagePackResponse:
-        response: peer_pb2.StagePackResponse
-        enough = asyncio.ensure_future(call.initial_metadata())  # see `_drain`
+    async def pull(
+        self,
+        peer: PeerAddress,
+        source: PeerAddress,
+        progress: Progress,
+        header: peer_pb2.PackHeader,
+    ) -> None:
+        """Has `peer` fetch a pack from `source`; durable there on return. Raises as `stage`."""
+        request = peer_pb2.PullPackRequest(
+            pack=header, source_node=source.node, source_address=source.address
+        )
+        with _calling(peer, self._stub(peer).PullPack(request, timeout=TRANSFER_S_MAX)) as call:
+            async for _ in self._watchdog(peer.node, self._silence_s(header), progress).each(call):
+                pass
+            if await call.code() is not grpc.StatusCode.OK:
+                raise Unavailable(f"peer {peer} did not finish pulling the pack")
+
+    async def serve_pull(
+        self,
+        request: peer_pb2.PullPackRequest,
+        write: Callable[[peer_pb2.PullPackResponse], Awaitable[Any]],
+    ) -> None:
+        """Answers a PullPack call. Raises as `fetch`."""
+        header, source = request.pack, PeerAddress(request.source_node, request.source_address)
+        work_for(Work(header.request_id))  # this task ends with the call
+        fetch, told = asyncio.create_task(self.fetch([source], header)), None
         try:
-            await call.write(peer_pb2.StagePackRequest(header=header))
-            # A growing file is large and its client waits: whole batches cost a sixth less CPU.
-            async for chunk in batches if header.growing else self._chunks(batches):
-                if enough.done():
-                    break
-                await call.write(peer_pb2.StagePackRequest(chunk=chunk))
-                self._metrics.pack_bytes.labels("stage_out").inc(len(chunk))
-            async for derived in self._derived(header):
-                if enough.done():
-                    break
-                await call.write(peer_pb2.StagePackRequest(derived=derived))
-            await call.done_writing()
-        except asyncio.InvalidStateError:
-            pass  # the call ended between two writes; its answer tells why
+            while not fetch.done():
+                if told != self.fetched_at(header.group):
+                    told = self.fetched_at(header.group)
+                    await write(peer_pb2.PullPackResponse())
+                await asyncio.wait([fetch], timeout=_PULL_REPORT_S)
+            await fetch
         finally:
-            enough.cancel()
-        response = await call
-        return response
+            fetch.cancel()
+        if not await self._has(self._layout(header.group), header):
+            raise NotFound(f"{described(header.digest)} was lost here")
 
     async def serve_fetch(
         self,
@@ -320,9 +371,13 @@ class PackExchange:
         while batch := await self._files.read(reader.read, self._limits.batch_bytes):
             yield batch
 
-    async def _chunks(self, batches: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-        size = self._limits.chunk_bytes
+    async def _chunks(
+        self, batches: AsyncIterator[bytes], stream: Progress | None = None
+    ) -> AsyncIterator[bytes]:
         async for batch in batches:
+            # A growing file is large and its client waits: whole batches cost a sixth less CPU.
+            is_fast = stream and stream.sent_bytes >= _BATCHED_BYTES_MIN and not stream.is_slow
+            size = len(batch) if is_fast else self._limits.chunk_bytes
             if self._pace is not None:
                 await self._pace(len(batch))
             for start in range(0, len(batch), size):
@@ -334,6 +389,7 @@ class PackExchange:
         self,
         requests: AsyncIterator[peer_pb2.StagePackRequest],
         enough: Callable[[], Awaitable[Any]],
+        sender: str,
     ) -> peer_pb2.StagePackResponse:
         """Answers a StagePack call once the pack is durable here.
 
@@ -342,9 +398,11 @@ class PackExchange:
         """
         try:
             with self._observe("stage_in") as outcome:
-                response = await self._receive(requests)
+                response = await self._receive(requests, sender)
                 if response.already_held:
                     outcome.word = "already_held"
+        except aio.AioRpcError as error:
+            raise Unavailable(error.details() or "") from error
         except QuorepoError:
             await self._drain(requests, enough)
             raise
@@ -353,7 +411,7 @@ class PackExchange:
         return response
 
     async def _receive(
-        self, requests: AsyncIterator[peer_pb2.StagePackRequest]
+        self, requests: AsyncIterator[peer_pb2.StagePackRequest], sender: str
     ) -> peer_pb2.StagePackResponse:
         first = await anext(requests, None)
         if first is None or first.WhichOneof("kind") != "header":
@@ -361,7 +419,7 @@ class PackExchange:
         header = first.header
         work_for(Work(header.request_id))  # this task ends with the call
         check_header(header, self._limits.pack_bytes_max)
-        already_held = await self._take_in(header, requests)
+        already_held = await self._take_in(header, requests, sender)
         if header.replacement:
             # It is stored but not yet acknowledged (cluster/DESIGN.md, invariant 7).
             if self._check_replacement is None:
@@ -374,29 +432,37 @@ class PackExchange:
         return peer_pb2.StagePackResponse(already_held=already_held)
 
     async def _take_in(
-        self, header: peer_pb2.PackHeader, requests: AsyncIterator[peer_pb2.StagePackRequest]
+        self,
+        header: peer_pb2.PackHeader,
+        requests: AsyncIterator[peer_pb2.StagePackRequest],
+        sender: str,
     ) -> bool:
         """Stores a staged pack durably; true when it was here before."""
         layout = self._layout(header.group)
-        # No other arrival of the file waits for a client.
-        async with contextlib.nullcontext() if header.growing else self._arriving(header):
+        async with self._arriving(header):
             if await self._has(layout, header):
                 return True
             async with self._incoming_pack(layout, header, "stage_in") as incoming:
-                await self._fill(incoming, header, requests)
+                await self._fill(incoming, header, sender, requests)
         return False
 
     async def _fill(
         self,
         incoming: _IncomingPack,
         header: peer_pb2.PackHeader,
+        sender: str,
         messages: AsyncIterable[peer_pb2.StagePackRequest | peer_pb2.FetchPackResponse],
         pace: RateLimit | None = None,
     ) -> None:
         """Takes in the rest of a pack, and its derived files before apply can move the pack."""
         derived = IncomingDerived(self._layout(header.group))
+        watchdog = self._watchdog(sender, math.inf if header.growing else self._silence_s(header))
         try:
-            async for message in messages:
+            async for message in watchdog.each(messages):
+                if isinstance(message, peer_pb2.StagePackRequest) and message.grown:
+                    incoming.is_grown, watchdog.silent_s_max = True, self._silence_s(header)
+                if (header.group, header.digest) in self._fetches:
+                    self._fetched_at[header.group] = time.monotonic()
                 if pace is not None:
                     await pace(len(message.chunk) + len(message.derived.data))
                 if message.HasField("derived"):
@@ -449,12 +515,27 @@ class PackExchange:
         """
         check_header(header, self._limits.pack_bytes_max)
         layout = self._layout(header.group)
-        async with self._arriving(header):
-            if self._held.has(header.group, header.digest):
-                return
-            with self._observe("fetch_in"):
-                async with self._incoming_pack(layout, header, "fetch_in") as incoming:
-                    await self._fetch_from_any(peers, header, incoming, pace)
+        key = (header.group, header.digest)
+        self._fetches.append(key)
+        try:
+            await self._await_streams(key)
+            async with self._arriving(header):
+                if self._held.has(*key):
+                    return
+                with self._observe("fetch_in"):
+                    async with self._incoming_pack(layout, header, "fetch_in") as incoming:
+                        await self._fetch_from_any(peers, header, incoming, pace)
+        finally:
+            self._fetches.remove(key)
+
+    async def _await_streams(self, key: tuple[int, bytes]) -> None:
+        """Waits for the rest of a file that is being streamed here, but not for a slow client."""
+        ends = time.monotonic() + _GROWN_WAIT_S
+        while not self._held.has(*key) and any(  # noqa: ASYNC110 - three things end the wait
+            streamed == key and (stream.is_grown or time.monotonic() < ends)
+            for stream, streamed in self._streams.items()
+        ):
+            await asyncio.sleep(_GROWN_POLL_S)
 
     async def _fetch_from_any(
         self,
@@ -498,12 +579,12 @@ class PackExchange:
         incoming: _IncomingPack,
         pace: RateLimit | None,
     ) -> None:
-        call: Any = self._clients.stub(peer).FetchPack(
+        call = self._stub(peer).FetchPack(
             peer_pb2.FetchPackRequest(pack=header, offset=incoming.received_bytes),
-            timeout=self._timeout_s(header) if pace is None else _PACED_TIMEOUT_S,
+            timeout=TRANSFER_S_MAX,
         )
         try:
-            await self._fill(incoming, header, call, pace)
+            await self._fill(incoming, header, peer.node, call, pace)
         finally:
             call.cancel()
 
@@ -513,7 +594,7 @@ class PackExchange:
         key = (header.group, header.digest)
         while (other := self._arrivals.get(key)) is not None:
             await asyncio.wait([other])
-        with self._announced([key]):
+        with self._announced([] if header.growing else [key]):  # nobody waits for a client
             yield
 
     @contextlib.contextmanager
@@ -551,7 +632,9 @@ class PackExchange:
         incoming = _IncomingPack(
             writer, self._files.write, self._limits.batch_bytes, size, check_room
         )
-        if not header.growing:  # a slow client must not keep room from the pushes
+        if header.growing:  # a slow client must not keep room from the pushes
+            self._streams[incoming] = header.group, header.digest
+        else:
             self._coming.add(incoming)
         try:
             yield incoming
@@ -559,6 +642,7 @@ class PackExchange:
             self._metrics.pack_bytes.labels(action).inc(size)
         finally:
             self._coming.discard(incoming)
+            self._streams.pop(incoming, None)
             incoming.abandon()
             self._files.soon(writer.discard)  # harmless after `finish`
 
@@ -575,9 +659,16 @@ class PackExchange:
             raise NotFound(f"group {group} is not on this node")
         return layout
 
-    def _timeout_s(self, header: peer_pb2.PackHeader) -> float:
+    def _stub(self, peer: PeerAddress) -> Any:
+        return self._clients.stub(peer, bulk=True)
+
+    def _watchdog(self, node: str, silence_s: float, progress: Progress | None = None) -> Watchdog:
+        progress = progress or Progress()
+        return Watchdog(node, silence_s, self._is_unreached, self._received_at, progress)
+
+    def _silence_s(self, header: peer_pb2.PackHeader) -> float:
         size = header.pack_bytes + header.index_bytes
-        return self._limits.transfer_timeout_s + size / self._limits.transfer_bytes_per_s_min
+        return self._limits.silence_s + size / self._limits.checked_bytes_per_s_min
 
     @contextlib.contextmanager
     def _observe(self, action: str) -> Any:
@@ -594,6 +685,17 @@ class PackExchange:
         finally:
             self._metrics.packs.labels(action, outcome.word).inc()
             self._metrics.pack_seconds.labels(action).observe(time.perf_counter() - started)
+
+
+@contextlib.contextmanager
+def _calling(peer: PeerAddress, call: Any) -> Iterator[Any]:
+    """Ends a gRPC call with the block, and turns its failure into a QuorepoError."""
+    try:
+        yield call
+    except aio.AioRpcError as error:
+        raise from_rpc_error(peer, error) from error
+    finally:
+        call.cancel()
 
 
 @dataclasses.dataclass(slots=True)
@@ -622,6 +724,7 @@ class _IncomingPack:
         self._batch_size = 0
         self._writing: asyncio.Future[None] | None = None
         self.received_bytes = 0
+        self.is_grown = False
 
     @property
     def missing_bytes(self) -> int:

@@ -12,6 +12,7 @@ from typing import Protocol
 from quorepo.cluster.client_request import asked_as
 from quorepo.cluster.packs.durable_packs import DurablePacks, PackLost
 from quorepo.cluster.packs.replacements import Replacement, ReplacementChecks, replacement_of
+from quorepo.cluster.packs.transfers import SMALL_BYTES_MAX
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.interface import PackNeed
 from quorepo.cluster.state.commands import command_scope, decode_command, read_scope
@@ -29,6 +30,7 @@ _RETRY_INTERVAL_S = 0.2
 # A wrong replacement stays wrong: the log waits for an operator, or for a leader that drops it.
 _REFUSED_INTERVAL_S = 30.0
 _LFS_FETCHES_MAX = 16  # at a time; the entries of one message may name thousands of files
+_SMALL_LFS_FETCHES_MAX = 64
 
 
 class UncheckedReplacement(PackNeed):
@@ -129,6 +131,7 @@ class StagedPackGate:
         self._level = level
         self._running: dict[bytes, asyncio.Task[None]] = {}
         self._lfs_fetches = asyncio.Semaphore(_LFS_FETCHES_MAX)
+        self._small_lfs_fetches = asyncio.Semaphore(_SMALL_LFS_FETCHES_MAX)
         self._lost: set[tuple[int, bytes]] = set()  # packs that no node had when asked
 
     def missing(self, group: int, data: bytes) -> Sequence[PackNeed]:
@@ -180,8 +183,9 @@ class StagedPackGate:
 
     async def _fetch(self, group: int, need: PackNeed, from_replica: str) -> None:
         work_for(Work(need.request_id))
+        slots = self._lfs_fetches if need.pack_bytes > SMALL_BYTES_MAX else self._small_lfs_fetches
         try:
-            async with self._lfs_fetches if lfs_oid(need.digest) else contextlib.nullcontext():
+            async with slots if lfs_oid(need.digest) else contextlib.nullcontext():
                 sources = self._sources(group, from_replica)
                 await self._fetcher.fetch(sources, pack_header(group, need))
         except PackLost as error:

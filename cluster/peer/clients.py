@@ -25,8 +25,7 @@ log = logging.getLogger(__name__)
 # The largest message is one log entry: raft.command_bytes_max (3 MiB) and its framing.
 MESSAGE_BYTES_MAX = 8 * 1024 * 1024
 
-# Longer than a call lasts on a channel that has no connection any more.
-_LAST_CALLS_S = 60.0
+TRANSFER_S_MAX = 6 * 3600.0  # even for a transfer that makes progress
 
 Option = tuple[str, int]
 Options = list[Option]
@@ -66,6 +65,10 @@ class Keepalive:
         ]
 
 
+# A ping queues behind the bytes of a transfer, which a narrow link takes many seconds to carry.
+BULK_KEEPALIVE = Keepalive(timeout_s=30.0)
+
+
 def open_channel(
     peer: PeerAddress, credentials: Credentials, keepalive: Keepalive, more: Sequence[Option] = ()
 ) -> aio.Channel:
@@ -92,7 +95,7 @@ def _channel_options(keepalive: Keepalive) -> Options:
         # Subchannels are shared per process by default, and with them a failed peer's long backoff.
         ("grpc.use_local_subchannel_pool", 1),
         ("grpc.initial_reconnect_backoff_ms", 100),
-        ("grpc.min_reconnect_backoff_ms", 2000),  # also the time one connection attempt may take
+        ("grpc.min_reconnect_backoff_ms", 5000),  # for one attempt to connect: three round trips
         ("grpc.max_reconnect_backoff_ms", 2000),
         ("grpc.dns_min_time_between_resolutions_ms", 1000),
         # Peers are reached directly, whatever http_proxy says.
@@ -160,7 +163,7 @@ def tls_problem(peer: PeerAddress, details: str) -> str:
 
 
 class PeerClients:
-    """Makes gRPC calls to other nodes, over one channel per peer that opens on first use.
+    """Makes gRPC calls to other nodes, over channels that open on first use.
 
     Use it only on the event loop.
     """
@@ -168,30 +171,32 @@ class PeerClients:
     def __init__(self, credentials: Credentials, keepalive: Keepalive | None = None) -> None:
         self._credentials = credentials
         self._keepalive = keepalive or Keepalive()
-        self._channels: dict[PeerAddress, aio.Channel] = {}
-        self._closing: set[asyncio.Task[None]] = set()
+        self._bulk_keepalive = keepalive or BULK_KEEPALIVE
+        self._channels: dict[tuple[PeerAddress, bool], aio.Channel] = {}
+        self._closing: dict[asyncio.Task[None], aio.Channel] = {}
         self._last_logged: dict[PeerAddress, str] = {}
 
-    def stub(self, peer: PeerAddress) -> peer_pb2_grpc.PeerAsyncStub:
-        """The peer API of `peer`."""
-        channel = self._channels.get(peer)
+    def stub(self, peer: PeerAddress, *, bulk: bool = False) -> peer_pb2_grpc.PeerAsyncStub:
+        """The peer API of `peer`. `bulk` takes a second connection, where files delay no call."""
+        channel = self._channels.get((peer, bulk))
         if channel is None:
-            channel = open_channel(peer, self._credentials, self._keepalive)
-            self._channels[peer] = channel
+            keepalive = self._bulk_keepalive if bulk else self._keepalive
+            channel = self._channels[peer, bulk] = open_channel(peer, self._credentials, keepalive)
         return peer_pb2_grpc.PeerStub(channel)
 
     def revive(self, node: str) -> None:
         """Drops the failed channels to a node that is back, so that the next call reconnects. A
-        channel in backoff would fail every call for up to two more seconds."""
-        for peer, channel in list(self._channels.items()):
+        channel in backoff would fail every call for up to two more seconds, and a bulk channel may
+        not have noticed yet that its connection is dead."""
+        for (peer, bulk), channel in list(self._channels.items()):
             given_up = channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
-            if peer.node == node and given_up:
-                del self._channels[peer]
+            if peer.node == node and (given_up or bulk):
+                del self._channels[peer, bulk]
                 # Without the grace, a task that waits for a call is cancelled, and its work ends
                 # unnoticed.
-                closing = asyncio.get_running_loop().create_task(channel.close(_LAST_CALLS_S))
-                self._closing.add(closing)
-                closing.add_done_callback(self._closing.discard)
+                closing = asyncio.get_running_loop().create_task(channel.close(TRANSFER_S_MAX))
+                self._closing[closing] = channel
+                closing.add_done_callback(self._closing.pop)
 
     async def identify(
         self, peer: PeerAddress, request: peer_pb2.IdentifyRequest, timeout_s: float
@@ -246,7 +251,7 @@ class PeerClients:
 
     async def close(self) -> None:
         """Closes all channels; calls under way end as cancelled."""
-        channels = list(self._channels.values())
+        channels = [*self._channels.values(), *self._closing.values()]
         self._channels.clear()
         for channel in channels:
             await channel.close()

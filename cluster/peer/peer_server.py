@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 from grpc import aio
 
 from quorepo.cluster.peer.certificates import Credentials, node_of_names
-from quorepo.cluster.peer.clients import Keepalive, server_options
+from quorepo.cluster.peer.clients import BULK_KEEPALIVE, Keepalive, server_options
 from quorepo.cluster.peer.incoming import Context
 from quorepo.cluster.peer.join_token import is_joiner, token_digest
 from quorepo.cluster.peer.raft_transport import PeerTransport
@@ -61,7 +61,14 @@ class PackHandler(Protocol):
         self,
         requests: AsyncIterator[peer_pb2.StagePackRequest],
         enough: Callable[[], Awaitable[object]],
+        sender: str,
     ) -> peer_pb2.StagePackResponse: ...
+
+    async def serve_pull(
+        self,
+        request: peer_pb2.PullPackRequest,
+        write: Callable[[peer_pb2.PullPackResponse], Awaitable[object]],
+    ) -> None: ...
 
     async def keep_lfs_files(
         self, request: peer_pb2.StageLfsFilesRequest, *, from_peer: bool
@@ -104,7 +111,7 @@ class PeerServer:
         self._service = _PeerService(node)
         self._server = aio.server(
             interceptors=[_CallerCheck(self._service.caller_problem)],
-            options=server_options(keepalive or Keepalive()),
+            options=server_options(keepalive or BULK_KEEPALIVE),
         )
         peer_pb2_grpc.add_PeerServicer_to_server(self._service, self._server)
 
@@ -250,9 +257,8 @@ class _PeerService(peer_pb2_grpc.PeerServicer):
         if self.packs is None:
             await _not_formed(context)
         try:
-            return await self.packs.receive(
-                requests, functools.partial(context.send_initial_metadata, ())
-            )
+            enough = functools.partial(context.send_initial_metadata, ())
+            return await self.packs.receive(requests, enough, caller_of(context) or "")
         except (QuorepoError, FatalError) as error:
             await _abort(context, error)
 
@@ -276,6 +282,16 @@ class _PeerService(peer_pb2_grpc.PeerServicer):
             await _not_formed(context)
         try:
             await self.packs.serve_fetch(request, context.write)
+        except (QuorepoError, FatalError) as error:
+            await _abort(context, error)
+
+    async def PullPack(  # type: ignore[override]
+        self, request: peer_pb2.PullPackRequest, context: Context
+    ) -> None:
+        if self.packs is None:
+            await _not_formed(context)
+        try:
+            await self.packs.serve_pull(request, context.write)
         except (QuorepoError, FatalError) as error:
             await _abort(context, error)
 

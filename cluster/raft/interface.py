@@ -292,7 +292,10 @@ class RaftConfig(BaseModel):
         104_857_600, ge=0, description="Pace at which a replica pulls a snapshot; 0: no limit."
     )
     snapshot_fetches_max: int = Field(
-        4, gt=0, le=64, description="Packs that a replica pulls at once for a snapshot."
+        4,
+        gt=0,
+        le=64,
+        description="Packs that a replica pulls at once for a snapshot; 16 small ones count as 1.",
     )
 
     @model_validator(mode="after")

@@ -35,7 +35,8 @@ from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.packs.gate import pack_header
 from quorepo.cluster.packs.pack_files import is_on_disk
 from quorepo.cluster.packs.rate_limit import RateLimit
-from quorepo.cluster.peer.clients import PeerAddress, PeerClients, from_rpc_error
+from quorepo.cluster.packs.transfers import SMALL_BYTES_MAX
+from quorepo.cluster.peer.clients import TRANSFER_S_MAX, PeerAddress, PeerClients, from_rpc_error
 from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import RaftConfig
@@ -59,7 +60,7 @@ log = logging.getLogger(__name__)
 
 _RETRY_INTERVAL_S = 1.0
 _OPEN_TIMEOUT_S = 600.0  # a copy of a large state takes a while
-_READ_TIMEOUT_S = 6 * 3600.0
+_SMALL_PER_FETCH = 16  # so many small packs count as one for `snapshot_fetches_max`
 _BATCH_BYTES = 1024 * 1024
 
 
@@ -255,7 +256,9 @@ class SnapshotReceiver:
             database_digest=manifest.database_digest,
             offset=staged.received_bytes,
         )
-        call: Any = self._clients.stub(source).ReadSnapshot(request, timeout=_READ_TIMEOUT_S)
+        call: Any = self._clients.stub(source, bulk=True).ReadSnapshot(
+            request, timeout=TRANSFER_S_MAX
+        )
         batch: list[bytes] = []
         size = 0
         left = manifest.database_bytes - request.offset
@@ -301,11 +304,11 @@ class SnapshotReceiver:
         progress.bytes_done += sum(map(_pack_size, packs)) - size
         await self._check_room(size)
         log.info("packs of a snapshot", extra=fields(group=group, missing=len(missing), bytes=size))
-        waiting = collections.deque(missing.values())
+        waiting = collections.deque(sorted(missing.values(), key=_pack_size))
         lost: set[bytes] = set()
 
-        async def work() -> None:
-            while waiting:
+        async def work(takes_large: bool) -> None:
+            while waiting and (takes_large or _pack_size(waiting[0]) <= SMALL_BYTES_MAX):
                 pack = waiting.popleft()
                 try:
                     await self._packs.fetch(sources, pack_header(group, pack), pace=pace)
@@ -318,7 +321,8 @@ class SnapshotReceiver:
                 progress.packs_done += 1
                 progress.bytes_done += _pack_size(pack)
 
-        workers = [asyncio.create_task(work()) for _ in range(self._config.snapshot_fetches_max)]
+        count = self._config.snapshot_fetches_max
+        workers = [asyncio.create_task(work(n < count)) for n in range(count * _SMALL_PER_FETCH)]
         try:
             await asyncio.gather(*workers)
         finally:

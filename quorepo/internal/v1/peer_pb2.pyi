@@ -790,8 +790,11 @@ class StagePackRequest(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     CHUNK_FIELD_NUMBER: _builtins.int
     DERIVED_FIELD_NUMBER: _builtins.int
+    GROWN_FIELD_NUMBER: _builtins.int
     chunk: _builtins.bytes
     """the pack's bytes, then the index's bytes"""
+    grown: _builtins.bool
+    """the sender now has all of a growing file"""
     @_builtins.property
     def header(self) -> Global___PackHeader:
         """first message"""
@@ -806,16 +809,58 @@ class StagePackRequest(_message.Message):
         header: Global___PackHeader | None = ...,
         chunk: _builtins.bytes = ...,
         derived: Global___DerivedChunk | None = ...,
+        grown: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "derived", b"derived", "header", b"header", "kind", b"kind"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "derived", b"derived", "header", b"header", "kind", b"kind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "derived", b"derived", "grown", b"grown", "header", b"header", "kind", b"kind"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["header", "chunk", "derived"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___StagePackRequest: _TypeAlias = StagePackRequest  # noqa: Y015
+
+@_typing.final
+class PullPackRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PACK_FIELD_NUMBER: _builtins.int
+    SOURCE_NODE_FIELD_NUMBER: _builtins.int
+    SOURCE_ADDRESS_FIELD_NUMBER: _builtins.int
+    source_node: _builtins.str
+    source_address: _builtins.str
+    @_builtins.property
+    def pack(self) -> Global___PackHeader: ...
+    def __init__(
+        self,
+        *,
+        pack: Global___PackHeader | None = ...,
+        source_node: _builtins.str = ...,
+        source_address: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["pack", b"pack"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pack", b"pack", "source_address", b"source_address", "source_node", b"source_node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PullPackRequest: _TypeAlias = PullPackRequest  # noqa: Y015
+
+@_typing.final
+class PullPackResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PullPackResponse: _TypeAlias = PullPackResponse  # noqa: Y015
 
 @_typing.final
 class StagePackResponse(_message.Message):

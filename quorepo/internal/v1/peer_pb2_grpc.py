@@ -55,6 +55,11 @@ class PeerStub:
                 request_serializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.FetchPackRequest.SerializeToString,
                 response_deserializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.FetchPackResponse.FromString,
                 _registered_method=True)
+        self.PullPack = channel.unary_stream(
+                '/quorepo.internal.v1.Peer/PullPack',
+                request_serializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.PullPackRequest.SerializeToString,
+                response_deserializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.PullPackResponse.FromString,
+                _registered_method=True)
         self.OpenSnapshot = channel.unary_unary(
                 '/quorepo.internal.v1.Peer/OpenSnapshot',
                 request_serializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.OpenSnapshotRequest.SerializeToString,
@@ -124,6 +129,14 @@ class PeerServicer:
 
     def FetchPack(self, request, context):
         """Reads a pack and its index by digest, from quarantine or from a repository.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PullPack(self, request, context):
+        """Makes the receiver fetch a pack from a third node. It answers at once and as bytes arrive, and
+        ends the call with OK once the pack is durable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -208,6 +221,11 @@ def add_PeerServicer_to_server(servicer, server):
                     servicer.FetchPack,
                     request_deserializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.FetchPackRequest.FromString,
                     response_serializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.FetchPackResponse.SerializeToString,
+            ),
+            'PullPack': grpc.unary_stream_rpc_method_handler(
+                    servicer.PullPack,
+                    request_deserializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.PullPackRequest.FromString,
+                    response_serializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.PullPackResponse.SerializeToString,
             ),
             'OpenSnapshot': grpc.unary_unary_rpc_method_handler(
                     servicer.OpenSnapshot,
@@ -358,6 +376,33 @@ class Peer:
             '/quorepo.internal.v1.Peer/FetchPack',
             quorepo_dot_internal_dot_v1_dot_peer__pb2.FetchPackRequest.SerializeToString,
             quorepo_dot_internal_dot_v1_dot_peer__pb2.FetchPackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PullPack(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/quorepo.internal.v1.Peer/PullPack',
+            quorepo_dot_internal_dot_v1_dot_peer__pb2.PullPackRequest.SerializeToString,
+            quorepo_dot_internal_dot_v1_dot_peer__pb2.PullPackResponse.FromString,
             options,
             channel_credentials,
             insecure,

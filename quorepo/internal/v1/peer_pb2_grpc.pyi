@@ -42,6 +42,10 @@ class PeerStub:
     """Stores small LFS files on the receiver; answered once all are durable."""
     FetchPack: _grpc.UnaryStreamMultiCallable[_peer_pb2.FetchPackRequest, _peer_pb2.FetchPackResponse]
     """Reads a pack and its index by digest, from quarantine or from a repository."""
+    PullPack: _grpc.UnaryStreamMultiCallable[_peer_pb2.PullPackRequest, _peer_pb2.PullPackResponse]
+    """Makes the receiver fetch a pack from a third node. It answers at once and as bytes arrive, and
+    ends the call with OK once the pack is durable.
+    """
     OpenSnapshot: _grpc.UnaryUnaryMultiCallable[_peer_pb2.OpenSnapshotRequest, _peer_pb2.SnapshotManifest]
     """Makes a copy of the receiver's state of one group, or finds one, and keeps it while it is read."""
     ReadSnapshot: _grpc.UnaryStreamMultiCallable[_peer_pb2.ReadSnapshotRequest, _peer_pb2.ReadSnapshotResponse]
@@ -74,6 +78,10 @@ class PeerAsyncStub(PeerStub):
     """Stores small LFS files on the receiver; answered once all are durable."""
     FetchPack: _aio.UnaryStreamMultiCallable[_peer_pb2.FetchPackRequest, _peer_pb2.FetchPackResponse]  # type: ignore[assignment]
     """Reads a pack and its index by digest, from quarantine or from a repository."""
+    PullPack: _aio.UnaryStreamMultiCallable[_peer_pb2.PullPackRequest, _peer_pb2.PullPackResponse]  # type: ignore[assignment]
+    """Makes the receiver fetch a pack from a third node. It answers at once and as bytes arrive, and
+    ends the call with OK once the pack is durable.
+    """
     OpenSnapshot: _aio.UnaryUnaryMultiCallable[_peer_pb2.OpenSnapshotRequest, _peer_pb2.SnapshotManifest]  # type: ignore[assignment]
     """Makes a copy of the receiver's state of one group, or finds one, and keeps it while it is read."""
     ReadSnapshot: _aio.UnaryStreamMultiCallable[_peer_pb2.ReadSnapshotRequest, _peer_pb2.ReadSnapshotResponse]  # type: ignore[assignment]
@@ -127,6 +135,16 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_peer_pb2.FetchPackResponse], _abc.AsyncIterator[_peer_pb2.FetchPackResponse]]:
         """Reads a pack and its index by digest, from quarantine or from a repository."""
+
+    @_abc_1.abstractmethod
+    def PullPack(
+        self,
+        request: _peer_pb2.PullPackRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_peer_pb2.PullPackResponse], _abc.AsyncIterator[_peer_pb2.PullPackResponse]]:
+        """Makes the receiver fetch a pack from a third node. It answers at once and as bytes arrive, and
+        ends the call with OK once the pack is durable.
+        """
 
     @_abc_1.abstractmethod
     def OpenSnapshot(

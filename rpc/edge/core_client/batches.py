@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 import grpc
 
-from quorepo.cluster.core_calls import CoreCalls
+from quorepo.cluster.core_calls import PATIENT_S_MIN, CoreCalls
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.config.sections import ProposalsSection
 from quorepo.storage.errors import InvalidArgument
@@ -59,7 +59,8 @@ class ProposalBatches:
             loop.call_soon(self._send)  # behind everything that is ready to run now
         self._waiting.append((request, timeout_s, answer))
         try:
-            async with asyncio.timeout(timeout_s):  # the shared call may have a later deadline
+            # The shared call may have a later deadline, and the core may extend it.
+            async with asyncio.timeout(timeout_s if timeout_s < PATIENT_S_MIN else None):
                 return await answer
         except TimeoutError:
             return core_pb2.ProposeResponse(outcome=core_pb2.OUTCOME_UNKNOWN, reason="timeout")

@@ -45,6 +45,7 @@ PROPOSE_TIMEOUT_S = 10.0  # for a command to be applied, where the caller has no
 CORE_TIMEOUT_S = 4.0  # for a status; above what the core gives its peers
 _RETRY_PAUSE_S = 0.05
 _REPLACEMENT_PAUSE_S = 2.0
+_COPY_BYTES_PER_S_MIN = 16 * 1024  # the core ends a copy that stalls much sooner
 _ANSWER_MARGIN_S = 0.5  # extra time for the core's answer after its deadline
 
 # These commands only keep the two groups in step; none of them is the change that a client wants.
@@ -278,7 +279,8 @@ class CoreClient:
             The names of the nodes that hold it durably.
 
         Raises:
-            Unavailable: no majority has it within `timeout_s`. Harmless: nothing refers to it yet.
+            Unavailable: after `timeout_s` no majority has it or is receiving it. Harmless: nothing
+                refers to it yet.
             Rejected: a replica found the replacement wrong.
         """
 
@@ -292,10 +294,11 @@ class CoreClient:
                     replacement=replacement,
                     request_id=_asked_as(),
                 ),
-                timeout=deadline.left_s() + _ANSWER_MARGIN_S,
+                timeout=deadline.left_s() + copy_s + _ANSWER_MARGIN_S,
             )
             return answer
 
+        copy_s = timeout_s + (pack.pack_bytes + pack.index_bytes) / _COPY_BYTES_PER_S_MIN
         # Every replica reads the whole replacement, so retry it less often.
         pause_s = _RETRY_PAUSE_S if replacement is None else _REPLACEMENT_PAUSE_S
         response = await self._until_answered(call, timeout_s, pause_s)

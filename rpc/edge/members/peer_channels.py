@@ -23,12 +23,12 @@ PASSED_ON = "quorepo-passed-on"  # metadata of a call that came from another nod
 _OPTIONS = [
     ("grpc.enable_http_proxy", 0),
     ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.min_reconnect_backoff_ms", 1000),  # the time that one connection attempt may take
+    ("grpc.min_reconnect_backoff_ms", 5000),  # for one attempt to connect: three round trips
     ("grpc.max_reconnect_backoff_ms", 500),
     ("grpc.use_local_subchannel_pool", 1),  # or a new channel would share the old connection
 ]
 _SILENT = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
-_NEW_CHANNEL_S = 3.0  # a far node may need more than one call's timeout for the handshake
+_NEW_CHANNEL_S = 5.0  # a far node may need more than one call's timeout for the handshake
 _LAST_CALLS_S = 3600.0  # on a channel that was replaced; their own timeouts end them sooner
 
 _PROBLEMS = {

@@ -40,8 +40,7 @@ _SMALL_BYTES_MAX = 512 * 1024  # such a file waits in memory for its copies
 _CALL_BYTES_MAX = 4 * 1024 * 1024  # of small files; half of what a peer accepts in one message
 _BATCH_BYTES = 2 * 1024 * 1024  # for each hop to a thread; an upload holds two batches
 _BATCH_S_MAX = 5.0  # a slow upload must show the core that it goes on
-_COPY_TIMEOUT_S = 15.0  # with the entry's timeout, below the 30 s after which git-lfs gives up
-_FINISH_TIMEOUT_S = 60.0  # for the streams to end, and for a copy to a leader that had none
+_COPY_TIMEOUT_S = 15.0  # without progress; git-lfs starts again after 30 s of silence
 _ABANDON_TIMEOUT_S = 5.0
 _GATHER_S_MAX = 0.05
 
@@ -161,8 +160,8 @@ class LfsUploads:
     async def _stream(
         self, group: int, file: log_pb2.LfsFile, chunks: AsyncIterable[bytes]
     ) -> None:
-        """Writes the file here, and tells the core how far it may read. The core answers when the
-        voters are close behind, so they set the client's pace."""
+        """Writes the file here, and tells the core how far it may read. The core answers when a
+        majority is close behind, which so sets the client's pace."""
         writer = LfsWriter(GroupLayout(self._data_dir, group), file.oid, file.size)
         news = functools.partial(
             core_pb2.ReplicateLfsUploadRequest, group=group, upload=writer.temporary.name, file=file
@@ -181,7 +180,7 @@ class LfsUploads:
             await write([])
             await self._overlapping(_batches(chunks), write)
             await _on_disk(writer.finish, [])
-            await self._core.replicate_lfs(news(readable_bytes=file.size), _FINISH_TIMEOUT_S)
+            await self._core.replicate_lfs(news(readable_bytes=file.size), _COPY_TIMEOUT_S)
         except BaseException:
             self._tasks.spawn(self._abandon(writer, news(abandoned=True)), "abandon an upload")
             raise

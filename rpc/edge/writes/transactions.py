@@ -48,7 +48,7 @@ from quorepo.storage.errors import (
 from quorepo.storage.objectformat import ObjectFormat
 
 _ATTEMPTS_MAX = 4  # of prunes or deletions that come between verifying and applying
-# The wait for a majority to take a pack: as long as the wait for a leader, plus a second per MiB.
+# Failed copies of a pack are retried as long as the wait for a leader, plus a second per MiB.
 _REPLICATE_TIMEOUT_S = 10.0
 _REPLICATE_BYTES_PER_S = 1024 * 1024
 
@@ -158,10 +158,16 @@ class Transactions:
     ) -> None:
         """Copies a verified pack to a majority. Raises Unavailable, StorageFull."""
         timeout_s = _REPLICATE_TIMEOUT_S + pack.pack_bytes / _REPLICATE_BYTES_PER_S
-        with Phase("replicate"):
-            await self._core.replicate_pack(
-                reservation.group, reservation.repository_id, pack, min(timeout_s, timeout_s_max)
-            )
+        group, repository_id = reservation.group, reservation.repository_id
+        try:
+            with Phase("replicate"):
+                async with asyncio.timeout(None if math.isinf(timeout_s_max) else timeout_s_max):
+                    await self._core.replicate_pack(group, repository_id, pack, timeout_s)
+        except TimeoutError:
+            raise Unavailable(
+                "no majority had the pack by the call's deadline; nothing was changed",
+                next_step="try again with a later deadline, or ask quorepo cluster health",
+            ) from None
 
     async def commit(
         self,

@@ -238,10 +238,10 @@ class Machines:
         return _run(self.argv_on(name, argv), check, timeout_s)
 
     def client(
-        self, *argv: str, check: bool = True, **environment: str
+        self, *argv: str, check: bool = True, timeout_s: float = 60, **environment: str
     ) -> subprocess.CompletedProcess[str]:
         """Runs a command beside the machines: they are other machines to it."""
-        return _run(self.argv_beside(argv), check, 60, environment)
+        return _run(self.argv_beside(argv), check, timeout_s, environment)
 
     def argv_beside(self, argv: Sequence[str]) -> list[str]:
         """Runs `argv` beside the machines."""

@@ -1,4 +1,4 @@
-"""Whom the upload of a large LFS file waits for: every voter that moves, and nobody else."""
+"""Whom the upload of a large LFS file waits for: a majority with the leader, and nobody else."""
 
 import asyncio
 import collections
@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorepo.cluster import lfs_copies
 from quorepo.cluster.lfs_copies import LfsCopies
 from quorepo.cluster.proposals import ProposalDriver
 from quorepo.internal.v1 import core_pb2, log_pb2
@@ -57,15 +56,16 @@ class Peers:
     async def read_file(self, function, *arguments):
         return function(*arguments)
 
-    async def stream(self, peer, header, batches) -> None:
+    async def stream(self, peer, header, batches, progress, is_grown) -> None:
         async for batch in batches:
             if peer.node in self.full:
                 raise StorageFull("no room")
             if peer.node in self.paused:
                 await self.paused[peer.node].wait()
             self.taken[peer.node] += len(batch)
+            progress.wrote(len(batch), 0)
 
-    async def stage(self, peer, header) -> None:
+    async def stage(self, peer, header, progress) -> None:
         await asyncio.Event().wait()  # whoever waits for this copy, waits for ever
 
 
@@ -77,21 +77,18 @@ async def peers(tmp_path):
     await peers.driver.close()
 
 
-async def test_the_slowest_voter_sets_the_pace_and_a_learner_does_not(peers: Peers) -> None:
+async def test_the_leader_sets_the_pace_and_a_learner_does_not(peers: Peers) -> None:
     for readable in (SIZE // 2, SIZE):
-        resume = peers.paused["other"] = asyncio.Event()
+        resume = peers.paused["leader"] = asyncio.Event()
         told = peers.tell(readable)
-        await peers.until_taken("leader", readable)
+        await peers.until_taken("other", readable)
         assert not (await asyncio.wait([told], timeout=0.02))[0]
         resume.set()
         await told
     assert peers.taken == {"leader": SIZE, "other": SIZE}
 
 
-async def test_a_stalled_voter_is_left_behind_unless_the_majority_needs_it(
-    peers: Peers, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(lfs_copies, "_STALLED_S", 0.01)
+async def test_a_stalled_voter_is_left_behind_unless_the_majority_needs_it(peers: Peers) -> None:
     peers.paused = {"leader": asyncio.Event(), "other": asyncio.Event()}
     told = peers.tell(SIZE // 2)
     assert not (await asyncio.wait([told], timeout=0.05))[0]
@@ -99,6 +96,24 @@ async def test_a_stalled_voter_is_left_behind_unless_the_majority_needs_it(
     await told
     await peers.tell(SIZE)
     assert peers.taken == {"leader": SIZE}
+    peers.paused["other"].set()
+    await peers.until_taken("other", SIZE)
+
+
+async def test_a_repeated_upload_joins_the_copies_of_the_first(peers: Peers) -> None:
+    resume = peers.paused["leader"] = asyncio.Event()
+    await peers.tell(0)
+    first = peers.tell(SIZE)
+    await peers.until_taken("other", SIZE)
+    gone = core_pb2.ReplicateLfsUploadRequest(upload=peers.upload.name, abandoned=True)
+    await peers.copies.replicate_upload(gone)
+    peers.upload = peers.upload.rename(peers.upload.with_name(f"upload-{'0' * 32}.tmp"))
+    await peers.tell(0)
+    second = peers.tell(SIZE)
+    assert not (await asyncio.wait([second], timeout=0.02))[0]
+    resume.set()
+    await asyncio.gather(first, second)
+    assert peers.taken == {"leader": SIZE, "other": SIZE}
 
 
 async def test_an_upload_is_refused_as_soon_as_no_majority_takes_it(peers: Peers) -> None:

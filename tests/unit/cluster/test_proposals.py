@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
+import math
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
 import pytest
 
+from quorepo.cluster import proposals
 from quorepo.cluster.core_service import CoreService
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.proposals import ProposalDriver
@@ -56,10 +60,13 @@ class FakeStager:
         self.staged: list[str] = []
         self.kept: list[tuple[bytes, bytes]] = []
 
+    def fetched_at(self, group):
+        return -math.inf
+
     async def keep(self, header: peer_pb2.PackHeader, data: bytes) -> None:
         self.kept.append((header.digest, data))
 
-    async def stage(self, peer: PeerAddress, header: peer_pb2.PackHeader) -> None:
+    async def stage(self, peer: PeerAddress, header: peer_pb2.PackHeader, progress) -> None:
         await asyncio.sleep(0)
         if not self.accepts(peer.address):
             raise Unavailable(f"{peer} is down")
@@ -146,7 +153,7 @@ async def test_copies_that_nobody_waits_for_are_few() -> None:
 
         under_way = 0
 
-        async def stage(self, peer: PeerAddress, header: peer_pb2.PackHeader) -> None:
+        async def stage(self, peer: PeerAddress, header: peer_pb2.PackHeader, progress) -> None:
             if peer.address == THIRD:
                 self.under_way += 1
                 try:
@@ -182,8 +189,8 @@ def replacing() -> log_pb2.Command:
 class RefusingStager(FakeStager):
     """One peer says that the replacement is wrong."""
 
-    async def stage(self, peer: PeerAddress, header: peer_pb2.PackHeader) -> None:
-        await super().stage(peer, header)
+    async def stage(self, peer: PeerAddress, header: peer_pb2.PackHeader, progress) -> None:
+        await super().stage(peer, header, progress)
         assert log_pb2.Command.FromString(header.replacement) == replacing()
         if peer.address == THIRD:
             raise InvalidArgument("the replacement is refused")
@@ -213,3 +220,73 @@ async def test_replacement_that_one_replica_refuses_is_not_proposed() -> None:
         await driver(FakeHost(NO_LEADER), RefusingStager()).replicate_replacement(
             1, NEED, replacing(), 5.0
         )
+
+
+class NarrowStager(FakeStager):
+    """Its copies to the `slow` replicas move steadily, and end when `through` is set."""
+
+    def __init__(self, slow=(OTHER, THIRD), can_pull=True):
+        super().__init__()
+        self.slow, self.can_pull, self.pulled = slow, can_pull, []
+        self.through, self.cancelled = asyncio.Event(), asyncio.Event()
+
+    async def stage(self, peer, header, progress):
+        if peer.address in self.slow:
+            progress.is_alive = True
+            for _ in range(8):
+                progress.wrote(1000, 1.0)
+            try:
+                await self.through.wait()
+            except asyncio.CancelledError:
+                self.cancelled.set()
+                raise
+        self.staged.append(peer.address)
+
+    async def pull(self, peer, source, progress, header):
+        if not self.can_pull:
+            raise Unavailable("unimplemented")
+        self.pulled.append((peer.address, source.address))
+
+
+@pytest.mark.parametrize("can_pull", [True, False], ids=["new", "older"])
+async def test_one_of_a_learners_slow_copies_goes_on_and_the_others_pull_if_they_can(can_pull):
+    stager = NarrowStager((ME, OTHER, THIRD), can_pull)
+    learner = ProposalDriver(FakeHost(APPLIED), stager, "far@d", Ignored())
+    large = dataclasses.replace(NEED, pack_bytes=10**8)
+    copying = asyncio.create_task(learner.replicate_pack(1, large, 60))
+    await stager.cancelled.wait()
+    stager.through.set()
+    assert await copying == ["n1", "n2", "n3"]
+    assert sorted(stager.staged) == ([OTHER] if can_pull else [ME, OTHER, THIRD])
+    assert sorted(stager.pulled) == ([(ME, OTHER), (THIRD, OTHER)] if can_pull else [])
+
+
+async def test_a_copy_that_moves_outlasts_the_timeout():
+    stager = NarrowStager([OTHER])
+    copying = asyncio.create_task(driver(FakeHost(APPLIED), stager).replicate_pack(1, NEED, 0.2))
+    assert not (await asyncio.wait([copying], timeout=0.5))[0]
+    stager.through.set()
+    assert await copying == ["n1", "n2", "n3"]
+
+
+async def test_a_replacement_does_not_wait_for_a_slow_link_beyond_the_majority():
+    driving = driver(FakeHost(APPLIED), stager := NarrowStager([THIRD]))
+    assert await driving.replicate_replacement(1, NEED, replacing(), 3600) == ["n1", "n2"]
+    await asyncio.sleep(0)
+    assert not stager.cancelled.is_set()
+    await driving.close()
+
+
+@pytest.mark.parametrize("outcome", [Outcome.APPLIED, Outcome.UNKNOWN])
+async def test_a_write_waits_only_as_long_as_files_arrive(monkeypatch, outcome):
+    for name in ("PATIENT_S_MIN", "_ATTEMPT_TIMEOUT_S", "_LOOK_INTERVAL_S"):
+        monkeypatch.setattr(proposals, name, 0.01)
+    host, stager, attempt = FakeHost(), FakeStager(), Future()
+    host.propose, stager.fetched_at = lambda *_: attempt, lambda _: time.monotonic()
+    writing = asyncio.create_task(driver(host, stager).propose(1, command(), 0.2))
+    assert not (await asyncio.wait([writing], timeout=0.4))[0]
+    if outcome is Outcome.APPLIED:
+        attempt.set_result(APPLIED)
+    else:
+        del stager.fetched_at
+    assert (await writing).outcome is outcome

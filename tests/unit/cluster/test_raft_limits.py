@@ -365,9 +365,9 @@ def test_replayed_entries_max_is_the_longest_log_that_a_new_replica_is_sent(
 # ---- snapshot_fetches_max
 
 
-@pytest.mark.parametrize("at_once", [1, 3])
+@pytest.mark.parametrize(("key", "size", "at_once"), [(1, 10**6, 1), (3, 10**6, 3), (2, 100, 32)])
 async def test_snapshot_fetches_max_is_how_many_packs_are_pulled_at_once(
-    tmp_path: Path, at_once: int
+    tmp_path: Path, key: int, size: int, at_once: int
 ) -> None:
     running, most, fetched = 0, 0, []
     full, release = asyncio.Event(), asyncio.Event()
@@ -389,13 +389,13 @@ async def test_snapshot_fetches_max_is_how_many_packs_are_pulled_at_once(
     receiver = SnapshotReceiver(
         replica_id="n2@d2", layouts={GROUP: GroupLayout(tmp_path, GROUP)}, stores={}, locks={},
         apply=nothing, packs=packs, held=DurablePacks(), clients=nothing, space=space,
-        config=configured(snapshot_fetches_max=at_once),
+        config=configured(snapshot_fetches_max=key),
         metrics=ClusterMetrics(CollectorRegistry()), on_fatal=lambda error: None,
     )  # fmt: skip
     progress = receiver._progress[GROUP] = core_pb2.CatchUpProgress()
     places = [
-        PackLocation("r", ObjectFormat.SHA1, bytes([number]) * 32, b"i" * 32, 100, 10)
-        for number in range(8)
+        PackLocation("r", ObjectFormat.SHA1, bytes([number]) * 32, b"i" * 32, size, 10)
+        for number in range(40)
     ]
     pull = asyncio.create_task(receiver._fetch_packs(GROUP, [], places, nothing))
     async with asyncio.timeout(60):
@@ -404,7 +404,7 @@ async def test_snapshot_fetches_max_is_how_many_packs_are_pulled_at_once(
         await pull
     assert most == at_once
     assert sorted(fetched) == [place.digest for place in places]
-    assert (progress.packs_done, progress.bytes_done) == (8, 8 * 110)
+    assert (progress.packs_done, progress.bytes_done) == (40, 40 * (size + 10))
 
 
 def test_every_key_of_raft_has_a_test() -> None:

@@ -435,7 +435,10 @@ class Stager:
             raise self._error
         self.kept.append(data)
 
-    async def stage(self, peer: Any, header: Any) -> None:
+    def fetched_at(self, group):
+        return float("-inf")
+
+    async def stage(self, *_: Any) -> None:
         raise AssertionError("there is nobody else")
 
 

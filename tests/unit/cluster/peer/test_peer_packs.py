@@ -14,9 +14,10 @@ import pytest
 import pytest_asyncio
 from support.peer_nodes import Lab, Node, Pack, make_pack, wait_until
 
-from quorepo.cluster.packs import derived_files
+from quorepo.cluster.packs import derived_files, exchange, transfers
 from quorepo.cluster.packs.durable_packs import PackLost
 from quorepo.cluster.packs.exchange import PackLimits
+from quorepo.cluster.packs.transfers import Progress
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage import failpoints
@@ -446,3 +447,52 @@ async def test_sending_can_be_paced(lab: Lab) -> None:
     one.packs._pace = pace
     await two.packs.fetch([one.peer], LARGE.header)
     assert sum(paces) == len(LARGE.pack) + len(LARGE.index)
+
+
+async def test_a_pull_succeeds_only_if_the_pack_is_on_that_disk(lab):
+    one, two, three = [await lab.node(name) for name in ("n1", "n2", "n3")]
+    with pytest.raises(Unavailable):
+        await one.packs.pull(three.peer, two.peer, Progress(), LARGE.header)
+    LARGE.put(two.layout)
+    await one.packs.pull(three.peer, two.peer, Progress(), LARGE.header)
+    assert_holds(three, LARGE)
+    three.layout.quarantine_paths(LARGE.header.digest)[0].unlink()
+    with pytest.raises(NotFound):
+        await one.packs.pull(three.peer, two.peer, Progress(), LARGE.header)
+
+
+@pytest.mark.parametrize("cause", ["silent", "unreached"])
+async def test_a_sender_that_stalls_does_not_hold_up_a_fetch(lab, monkeypatch, cause):
+    monkeypatch.setattr(transfers, "_LOOK_INTERVAL_S", 0.01)
+    one, two, three = [await lab.node(name) for name in ("n1", "n2", "n3")]
+    SMALL.put(two.layout)
+    three.packs._is_unreached = lambda node: cause == "unreached" and node == "n1"
+    three.packs._limits = PackLimits(silence_s=0.05 if cause == "silent" else 3600)
+    call = one.clients.stub(three.peer).StagePack()
+    await call.write(peer_pb2.StagePackRequest(header=SMALL.header))
+    assert "no progress" in await call.details()
+    three.packs._limits = PackLimits()
+    await three.packs.fetch([two.peer], SMALL.header)
+    assert three.held.has(1, SMALL.header.digest)
+
+
+@pytest.mark.parametrize("is_grown", [True, False])
+async def test_a_fetch_waits_for_a_stream_unless_its_client_holds_it_up(lab, monkeypatch, is_grown):
+    monkeypatch.setattr(exchange, "_GROWN_WAIT_S", 0)
+    one, two, resume = await lab.node("n1"), await lab.node("n2"), asyncio.Event()
+    SMALL.put(one.layout)
+
+    async def batches():
+        yield SMALL.pack
+        await resume.wait()
+        yield SMALL.index
+
+    stream = asyncio.create_task(
+        one.packs.stream(two.peer, SMALL.header, batches(), Progress(), lambda: is_grown)
+    )
+    await wait_until(lambda: any(incoming.received_bytes for incoming in two.packs._streams))
+    fetch = asyncio.create_task(two.packs.fetch([one.peer], SMALL.header))
+    await (asyncio.sleep(0) if is_grown else fetch)
+    resume.set()
+    await asyncio.gather(stream, fetch)
+    assert counted(two, "fetch_in") == (not is_grown)

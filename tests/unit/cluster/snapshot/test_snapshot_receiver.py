@@ -40,7 +40,7 @@ class Source:
         self._manifest = manifest
         self.opened = 0
 
-    def stub(self, _peer: object) -> Source:
+    def stub(self, _peer: object, bulk=False) -> Source:
         return self
 
     async def OpenSnapshot(self, *_: object, **__: object) -> peer_pb2.SnapshotManifest:

@@ -1,0 +1,183 @@
+"""Brings one pack or LFS file to a majority of a group, and over a narrow link only once.
+
+All copies begin together. If several are slow, they probably share a link. Then only one goes on,
+and the other replicas pull the file from its receiver. Must not know how bytes travel.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import time
+from collections.abc import Callable, Collection, Coroutine, Sequence
+from typing import Any, NamedTuple
+
+from quorepo.cluster.packs.transfers import Progress
+from quorepo.cluster.peer.clients import PeerAddress
+from quorepo.cluster.raft.interface import GroupStatus
+from quorepo.internal.v1 import log_pb2
+from quorepo.storage.errors import Unavailable
+
+_LOOK_INTERVAL_S = 0.1
+_RETRY_INTERVAL_S = 0.02
+_PULL_START_S = 2.0
+_OWN_LINK_FACTOR = 4  # a copy that is this much further than another does not share its link
+
+Copying = Coroutine[Any, Any, None]
+Send = Callable[[PeerAddress, Progress], Copying]
+
+
+class Copy(NamedTuple):
+    """A running copy to one replica."""
+
+    task: asyncio.Task[None]
+    progress: Progress
+
+
+@dataclasses.dataclass(eq=False)
+class Copies:
+    """The copies of one file to the replicas of a group. Runs in the core's event loop."""
+
+    status: Callable[[], GroupStatus]
+    spawn: Callable[[Copying], asyncio.Task[None]]
+    holders: set[str]
+    what: str
+    send: Send
+    # `pull(peer, source, progress)`; without it this node sends every copy.
+    pull: Callable[[PeerAddress, PeerAddress, Progress], Copying] | None = None
+    size_bytes: int = 0
+
+    def __post_init__(self) -> None:
+        self.running: dict[str, Copy] = {}
+        self.failures: dict[str, BaseException] = {}
+        self._sources: dict[str, str] = {}  # replicas that wait, and whom each will pull from
+        self._pulling: set[str] = set()  # each tries that once: an older node cannot pull
+        self._advanced_at = 0.0
+
+    def start(self, replica: log_pb2.Replica, send: Send) -> None:
+        """Starts a copy to a replica."""
+        progress = Progress()
+        task = self.spawn(send(_address(replica), progress))
+        self.running[replica.replica_id] = Copy(task, progress)
+
+    def start_missing(self) -> None:
+        """Starts a copy to each replica that neither has the file nor is getting it."""
+        covered = self.with_copy()
+        for replica in self.status().configuration.replicas:
+            if replica.stores_packs and replica.replica_id not in covered:
+                self.start(replica, self.send)
+
+    def is_majority(self, replicas: Collection[str]) -> bool:
+        """Whether the replicas include a majority of the voters."""
+        voters = [r.replica_id for r in self.status().configuration.replicas if r.votes]
+        return 2 * sum(voter in replicas for voter in voters) > len(voters)
+
+    def is_enough(self, replicas: Collection[str]) -> bool:
+        """Whether the replicas are a majority with the leader."""
+        return self.status().leader in replicas and self.is_majority(replicas)
+
+    def may_succeed(self) -> bool:
+        """Whether the running copies bring the majority, or the leader, that is still missing."""
+        coming = self.with_copy(lambda progress: progress.is_alive)
+        return (self.is_enough if self.is_majority(self.holders) else self.is_majority)(coming)
+
+    async def to_majority(self, timeout_s: float, waiting: Callable[[], None]) -> Sequence[str]:
+        """Copies until a majority with the leader has the file; returns and raises as `result`.
+
+        `timeout_s` ends the retries, but no copy that makes progress. Calls `waiting()` often.
+        """
+        self._advanced_at = time.monotonic()
+        while not self.is_enough(self.holders):
+            if time.monotonic() < self._advanced_at + timeout_s:
+                self.start_missing()
+            elif not self.may_succeed():
+                return self.result()
+            waiting()
+            await self.wait()
+        holders, ends = self.result(), time.monotonic() + _PULL_START_S
+        # If the entry came first, a replica would fetch from the leader, perhaps over the link.
+        while time.monotonic() < ends and any(
+            not self.running[one].progress.is_alive for one in self._pulling & self.running.keys()
+        ):
+            await self.wait()
+        return holders
+
+    def result(self) -> Sequence[str]:
+        """Returns the nodes that hold the file. Raises Unavailable if they are not enough."""
+        status = self.status()
+        replicas = status.configuration.replicas
+        if self.is_enough(self.holders):
+            return sorted(r.node for r in replicas if r.replica_id in self.holders)
+        held = [r.replica_id in self.holders for r in replicas if r.votes]
+        lead = "no leader is known" if status.leader is None else "the leader may lack it"
+        raise Unavailable(
+            f"the {self.what} is on {sum(held)} of {len(held)} replicas"
+            + ("" if status.leader in self.holders else f" and {lead}")
+            + (f" ({self.causes()})" if self.causes() else "")
+            + "; nothing was changed"
+        )
+
+    def causes(self) -> str:
+        """Returns why each replica lacks the file."""
+        causes = dict.fromkeys(self.running, "no answer in time") | self.failures
+        return "; ".join(f"{one}: {causes[one]}" for one in sorted(causes.keys() - self.holders))
+
+    async def wait(self) -> None:
+        """Waits a moment for a copy to end, and then updates."""
+        tasks = [copy.task for copy in self.running.values()]
+        if tasks:
+            await asyncio.wait(tasks, timeout=_LOOK_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
+        held = len(self.holders)
+        self.update()
+        if len(self.holders) == held and (not tasks or any(task.done() for task in tasks)):
+            await asyncio.sleep(_RETRY_INTERVAL_S)
+
+    def update(self) -> None:
+        """Records the copies that have ended, starts pulls, and keeps one of the slow copies."""
+        replicas = {r.replica_id: r for r in self.status().configuration.replicas}
+        for replica, (task, progress) in list(self.running.items()):
+            if not task.done():
+                continue
+            del self.running[replica]
+            error = Unavailable("the copy was cancelled") if task.cancelled() else task.exception()
+            # A slow copy that breaks gets one more try, however late.
+            if error is None or (progress.is_slow and replica not in self.failures):
+                self._advanced_at = time.monotonic()
+            if error is None:
+                self.holders.add(replica)
+            else:
+                self.failures[replica] = error
+        for replica, source in list(self._sources.items()):
+            if source not in self.running:
+                del self._sources[replica]
+                if source in self.holders and {replica, source} <= replicas.keys():
+                    self._start_pull(replicas[replica], _address(replicas[source]))
+        if self.pull is not None:
+            self._keep_one_slow_copy({one for one in replicas if replicas[one].votes})
+
+    def _start_pull(self, replica: log_pb2.Replica, source: PeerAddress) -> None:
+        pull = self.pull
+        assert pull is not None
+        self._pulling.add(replica.replica_id)
+        self.start(replica, lambda peer, progress: pull(peer, source, progress))
+
+    def _keep_one_slow_copy(self, voters: set[str]) -> None:
+        sent = {one: c.progress.sent_bytes for one, c in self.running.items() if c.progress.is_slow}
+        if len(sent) <= 1:
+            return
+        leader = self.status().leader
+        kept = max(sent, key=lambda one: (one == leader, one in voters, sent[one]))
+        for one in sent.keys() - self._pulling - {kept}:
+            if sent[one] < min(_OWN_LINK_FACTOR * sent[kept], self.size_bytes / 2):
+                self.running.pop(one).task.cancel()
+                moved = [waiting for waiting, source in self._sources.items() if source == one]
+                self._sources.update(dict.fromkeys([one, *moved], kept))
+
+    def with_copy(self, counts: Callable[[Progress], bool] = lambda _: True) -> set[str]:
+        """Returns the holders, the replicas whose copy counts, and those that will pull it."""
+        found = self.holders | {one for one, copy in self.running.items() if counts(copy.progress)}
+        return found | {one for one, source in self._sources.items() if source in found}
+
+
+def _address(replica: log_pb2.Replica) -> PeerAddress:
+    return PeerAddress(replica.node, replica.peer_address)

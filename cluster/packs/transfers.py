@@ -1,0 +1,91 @@
+"""Measures a transfer between two nodes, and ends it when it stalls."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import time
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
+from typing import TypeVar
+
+import grpc
+from grpc import aio
+
+T = TypeVar("T")
+
+# Up to this size a file's time is the round trip, not the bytes, so many are fetched at once.
+SMALL_BYTES_MAX = 128 * 1024
+_LOOK_INTERVAL_S = 1.0
+_UNREACHED_LOOKS_MAX = 3
+_QUEUED_FACTOR = 10  # a transfer may be silent this much longer behind others from the same peer
+_SLOW_BYTES_PER_S = 10e6
+_JUDGED_AFTER_S = 1.0
+_WRITE_S_MAX = 0.25  # no more of one write counts, so a paused peer does not pass for a slow link
+
+
+@dataclasses.dataclass(slots=True)
+class Progress:
+    """How far a copy to a peer has come."""
+
+    sent_bytes: int = 0
+    writing_s: float = 0.0
+    is_alive: bool = False  # the peer answers pings, or takes bytes
+
+    def wrote(self, size_bytes: int, seconds: float) -> None:
+        """Counts one write, and how long the link held it up."""
+        self.sent_bytes += size_bytes
+        self.writing_s += min(seconds, _WRITE_S_MAX)
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether the copy moves steadily over a narrow link."""
+        return self.writing_s >= max(_JUDGED_AFTER_S, self.sent_bytes / _SLOW_BYTES_PER_S)
+
+
+@dataclasses.dataclass(slots=True)
+class Watchdog:
+    """Bounds each wait of a transfer for its peer, but not the whole transfer.
+
+    A transfer's pings queue behind its bytes, so Raft's connection tells whether a peer is gone.
+    """
+
+    node: str
+    silent_s_max: float
+    is_unreached: Callable[[str], bool]
+    received_at: dict[str, float]  # by node; all transfers share it
+    progress: Progress
+
+    async def wait(self, step: Awaitable[T]) -> T:
+        """Awaits one read or write. Raises AioRpcError if the peer is gone, or silent too long."""
+        loop, began, unreached = asyncio.get_running_loop(), time.monotonic(), 0
+
+        def look() -> None:
+            nonlocal timer, unreached
+            self.progress.is_alive = not self.is_unreached(self.node)
+            unreached = 0 if self.progress.is_alive else unreached + 1
+            heard_at = max(began, self.received_at.get(self.node, 0))
+            ends = min(heard_at + self.silent_s_max, began + _QUEUED_FACTOR * self.silent_s_max)
+            if unreached >= _UNREACHED_LOOKS_MAX or time.monotonic() > ends:
+                timeout.reschedule(0)
+            else:
+                timer = loop.call_later(_LOOK_INTERVAL_S, look)
+
+        timer = loop.call_later(_LOOK_INTERVAL_S, look)
+        try:
+            async with asyncio.timeout(None) as timeout:
+                result = await step
+        except TimeoutError:
+            code = grpc.StatusCode.UNAVAILABLE if unreached else grpc.StatusCode.DEADLINE_EXCEEDED
+            why = f"the transfer made no progress for {time.monotonic() - began:.0f} s"
+            raise aio.AioRpcError(code, aio.Metadata(), aio.Metadata(), why) from None
+        finally:
+            timer.cancel()
+        self.progress.is_alive = True
+        return result
+
+    async def each(self, messages: AsyncIterable[T]) -> AsyncIterator[T]:
+        """Yields the peer's messages, and raises as `wait` does."""
+        iterator = aiter(messages)
+        while (message := await self.wait(anext(iterator, None))) is not None:
+            self.received_at[self.node] = time.monotonic()
+            yield message

@@ -1,0 +1,174 @@
+"""Packs and LFS files cross a narrow link once, and only those who need the link wait for it."""
+
+import contextlib
+import json
+import os
+import sys
+import time
+
+import pytest
+from support.git import ENVIRONMENT, WorkTree
+from support.git_lfs import LfsTree
+from support.nodes.sites import CALM, cluster_at_sites
+from support.waiting import eventually
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
+slow = pytest.mark.slow
+
+MB = 10**6
+# 40 packs in a repository are too few for a merge.
+FILL = """
+import http.client, json, ssl, sys, uuid
+from concurrent.futures import ThreadPoolExecutor
+def fill(path):
+    tls = ssl.create_default_context(cafile=sys.argv[1])
+    node = http.client.HTTPSConnection("n1", 7420, context=tls)
+    token = open(sys.argv[2]).read().strip()
+    def call(name, **request):
+        node.request("POST", f"/quorepo.v1.{name}", json.dumps(request), {
+            "Authorization": f"Bearer {token}", "Content-Type": "application/json",
+            "Quorepo-Bytes": "text"})
+        answer = node.getresponse()
+        assert (body := answer.read()) and answer.status == 200, body
+    call("RepositoryService/CreateRepository", path=path, default_branch="main")
+    for n in range(40):
+        call("OperationService/CommitFiles", header=dict(
+            request_id=str(uuid.uuid4()), repository=path, branch="main", message=path,
+            author=dict(name="a", email="a@x"), actions=[dict(kind="create", path=f"f{n}")]))
+list(ThreadPoolExecutor(8).map(fill, (f"r{n}" for n in range(50))))
+"""
+
+
+def push(sites, node, work, size=100):
+    """Pushes a new file, and returns the seconds that the push took."""
+    work.commit("more", {"file.bin": os.urandom(size)})
+    environment = ENVIRONMENT | getattr(work, "environment", {})
+    url, began = sites.url(node, f"{work.path.name}.git"), time.monotonic()
+    argv = "git", "-C", str(work.path), "-c", "pack.window=0", "push", url, "main"
+    sites.client(*argv, timeout_s=300, **environment | {"GIT_SSL_CAINFO": str(sites.ca())})
+    return time.monotonic() - began
+
+
+def wait_until_served(sites, work):
+    for node in sites.processes:
+        url = sites.url(node, work.path.name)
+        eventually(
+            lambda url=url: work.head() in sites.git("ls-remote", url, check=False).stdout,
+            timeout_s=200,
+        )
+
+
+@contextlib.contextmanager
+def crossing_once(sites, work, size):
+    """Checks what the links carry until every node serves the push."""
+    before = sites.carried()
+    yield
+    wait_until_served(sites, work)
+    carried = sites.carried() - before
+    print(f"{carried / MB:.1f} MB crossed for {size / MB} MB")
+    assert size < carried < 1.1 * size + 7 * MB  # headers, and the first seconds of other copies
+
+
+class TestOneCluster:
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def shared(tmp_path_factory):
+        with cluster_at_sites(tmp_path_factory.mktemp("sites"), learners=["far"]) as sites:
+            yield sites
+
+    @pytest.fixture
+    def sites(self, shared):
+        shared.link()
+        shared.lead("n1")
+        with shared.told_on_failure():
+            yield shared
+
+    @pytest.fixture
+    def folder(self, tmp_path):
+        return tmp_path / os.urandom(8).hex()
+
+    @pytest.mark.parametrize(
+        ("places", "node", "tree", "size", "mbit"),
+        [
+            ("n1 n2 n3 | far", "far", WorkTree, 15 * MB, 20),
+            pytest.param("n1 n2 n3 | far", "far", WorkTree, 50 * MB, 20, marks=slow),
+            pytest.param("n1 n2 far | n3", "n3", WorkTree, 50 * MB, 20, marks=slow),
+            pytest.param("n1 | n2 n3 far", "n2", WorkTree, 12 * MB, 4, marks=slow),
+            pytest.param("n1 | n2 n3 far", "n1", WorkTree, 12 * MB, 4, marks=slow),
+            # That takes longer than git-lfs waits for an answer.
+            pytest.param("n1 n2 n3 | far", "far", LfsTree, 15 * MB, 3, marks=slow),
+        ],
+    )
+    def test_a_push_that_needs_a_narrow_link_succeeds_and_crosses_it_once(
+        self, sites, folder, places, node, tree, size, mbit
+    ):
+        sites.link(places, mbit=mbit)
+        with crossing_once(sites, work := tree(folder), size):
+            print(f"{push(sites, node, work, size):.1f} s")
+
+    @slow
+    def test_a_write_at_a_node_whose_log_waits_for_a_pack_succeeds(self, sites, folder):
+        large, other = WorkTree(folder), WorkTree(folder.with_name("other"))
+        push(sites, "n3", other)
+        sites.link("n1 n2 far | n3", mbit=20)
+        with crossing_once(sites, large, 50 * MB):
+            push(sites, "n1", large, 50 * MB)
+            assert push(sites, "n3", other) > 10, "it must outlast a proposal's usual timeout"
+        wait_until_served(sites, other)
+
+    @slow
+    def test_lfs_waits_no_longer_for_a_slow_voter_than_for_a_dead_one(self, sites, folder):
+        push(sites, "n1", work := LfsTree(folder))
+        sites.link("n1 n2 far | n3", rtt_s=0.002, mbit=2)
+        with crossing_once(sites, work, 15 * MB):
+            slow_s = push(sites, "n1", work, 15 * MB)
+        sites.link()
+        sites.kill("n3")
+        dead_s = push(sites, "n1", work, 15 * MB)
+        sites.serve("n3")
+        sites.wait_ready("n3")
+        print(f"{slow_s:.1f} s with a slow voter, {dead_s:.1f} s with a dead one")
+        assert slow_s < 2 * dead_s + 1
+
+
+@slow
+def test_a_node_joins_and_takes_pushes_at_a_round_trip_of_one_second(tmp_path):
+    with cluster_at_sites(tmp_path, voters=["n1"], spare=["far"]) as sites:
+        trees = WorkTree(tmp_path / "plain"), LfsTree(tmp_path / "lfs")
+        for work in trees * 8:  # so many entries that the new node gets a snapshot
+            push(sites, "n1", work)
+        sites.link("n1 | far", rtt_s=1, mbit=20)
+        sites.add_learner("far")
+        for work in trees:
+            wait_until_served(sites, work)
+            push(sites, "far", work, 3 * MB)
+            wait_until_served(sites, work)
+        assert "snapshot installed" in sites.log("far")
+        nodes = json.loads(sites.cli("n1", "cluster", "verify", "-o", "json").stdout)["nodes"]
+        assert [node["faults"] for node in nodes] == [[], []]
+
+
+@slow
+@pytest.mark.parametrize("way", ["snapshot", "log", "beside the log"])
+def test_a_far_node_gets_2000_tiny_packs_in_20_seconds(tmp_path, way):
+    settings = CALM | {"raft.replayed_entries_max": 16 if way == "snapshot" else 10_000}
+    if way == "beside the log":
+        settings["limits.inline_pack_bytes_max"] = 0
+    with cluster_at_sites(tmp_path, voters=["n1"], spare=["far"], settings=settings) as sites:
+        token = sites.folder("n1") / "secrets/admin-token"
+        sites.client(sys.executable, "-c", FILL, str(sites.ca()), str(token), timeout_s=600)
+        sites.link("n1 | far", rtt_s=0.15)
+        sites.add_learner("far")
+
+        def packs():
+            time.sleep(0.3)  # counting must leave the CPU to the nodes
+            names = {name for _, _, names in os.walk(sites.folder("far")) for name in names}
+            return sum(name.endswith(".pack") for name in names)
+
+        eventually(packs)
+        began = time.monotonic()
+        eventually(lambda: packs() >= 2000, timeout_s=200)
+        print(f"{(seconds := time.monotonic() - began):.1f} s")
+        sites.wait_ready("far")
+        assert ("snapshot installed" in sites.log("far")) == (way == "snapshot")
+        assert seconds < 20
