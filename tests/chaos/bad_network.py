@@ -1,14 +1,15 @@
-"""Everything that users do to repositories, while the network between the nodes is cut.
+"""Everything that users do to repositories, while the network between the nodes is slow and cut.
 
     PYTHONPATH=tests python -m chaos.bad_network [--seed N] [--seconds 120] [--owners 3]
 
 Three machines in network namespaces of their own, and a fourth place for the clients
-(support/nodes/machines.py). Two nodes don't hear each other but both hear the third; one hears
+(support/nodes/sites.py). Two nodes don't hear each other but both hear the third; one hears
 nobody, and its clients still reach it; all are alone; a machine is off the network. Now and then a
 node is killed and started again meanwhile. Logs are cut every few entries, so who was away for long
 gets a snapshot. Each answer is compared with what it must be (support/load/owner.py), and where
 several clients fight for the same refs, there has to be one order that explains all answers
-(support/load/ref_rivals.py). Needs root.
+(support/load/ref_rivals.py). Before each cut the links change: they have delay, may be narrow, and
+may lose 1 % of the packets. Needs root.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from support import git
 from support.load import ref_rivals
 from support.load.owner import check_everywhere, employ
-from support.nodes.machines import Machines
+from support.nodes.sites import Sites
 
 from chaos.mixed_work import EAGER, parser_of
 
@@ -80,9 +81,17 @@ def use(folder: Path, seed: int, owners: int) -> None:
 class Cuts:
     """One after the other, by chance."""
 
-    def __init__(self, machines: Machines, seed: int) -> None:
+    def __init__(self, machines: Sites, seed: int) -> None:
         self._machines = machines
         self._chance = random.Random(seed)
+
+    def slow_down(self) -> str:
+        """Gives the links another delay, width and loss; returns which."""
+        choice = self._chance.choice
+        places = choice(["{} {} | {}", "{} | {} | {}"]).format(*self._chance.sample(NAMES, 3))
+        rtt_s, mbit, loss = choice([0.002, 0.03, 0.12]), choice([4, 20, 200]), choice([0, 0.01])
+        self._machines.link(places, rtt_s=rtt_s, mbit=mbit, loss=loss)
+        return f"{places}: {rtt_s * 1000:.0f} ms, {mbit} Mbit/s, {loss:.0%} lost"
 
     def happen(self) -> str:
         """The next one, from its beginning to its end; what it was."""
@@ -117,7 +126,7 @@ def work(folder: Path, seed: int, seconds: float, owners: int) -> None:
     """Raises what went wrong."""
     with (
         mock.patch.dict(os.environ, EAGER),
-        Machines(folder / "machines", NAMES) as machines,
+        Sites(folder / "machines", NAMES) as machines,
         machines.told_on_failure(),
     ):
         machines.found(*NAMES)
@@ -138,8 +147,10 @@ def work(folder: Path, seed: int, seconds: float, owners: int) -> None:
         )
         started = time.monotonic()
         while time.monotonic() < started + seconds and clients.poll() is None:
+            print(f"{time.monotonic() - started:6.1f} s  {cuts.slow_down()}", flush=True)
             time.sleep(chance.uniform(0, 4))  # the load between two cuts
             print(f"{time.monotonic() - started:6.1f} s  {cuts.happen()}", flush=True)
+        machines.link()
         clients.communicate(timeout=_OWNED_S)
         assert clients.returncode == 0, "the clients tell why"
 
