@@ -37,7 +37,7 @@ log = logging.getLogger(__name__)
 
 _LOOK_INTERVAL_S = 0.2
 _CHANGE_TIMEOUT_S = 5.0
-_READ_TIMEOUT_S = 2.0
+_READ_TIMEOUT_S = 5.0
 _PROPOSE_TIMEOUT_S = 10.0
 _TRANSFER_INTERVAL_S = 2.0  # between two attempts at one group: writes wait during each
 

@@ -58,6 +58,7 @@ class Watchdog:
     async def wait(self, step: Awaitable[T]) -> T:
         """Awaits one read or write. Raises AioRpcError if the peer is gone, or silent too long."""
         loop, began, unreached = asyncio.get_running_loop(), time.monotonic(), 0
+        timer: asyncio.TimerHandle
 
         def look() -> None:
             nonlocal timer, unreached

@@ -17,7 +17,7 @@ from quorepo.storage.errors import Unavailable
 
 _POLL_S = 0.25
 _HANDOVER_S = 120.0
-_ANSWER_S = 3.0
+_ANSWER_S = 6.0  # four round trips, with the new connection
 
 
 class OldSite:

@@ -23,7 +23,7 @@ from quorepo.v1 import observation_pb2 as pb
 from quorepo.v1 import observation_pb2_grpc
 
 _CANCEL = "/quorepo.v1.ObservationService/CancelRequest"
-_CANCEL_TIMEOUT_S = 3.0
+_CANCEL_TIMEOUT_S = 5.0
 _PROFILE = "/quorepo.v1.ObservationService/Profile"
 _PROFILE_S, _PROFILE_S_MIN, _PROFILE_S_MAX = 10.0, 0.1, 120.0
 _PROFILE_ANSWER_S = 10.0
