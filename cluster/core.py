@@ -291,6 +291,7 @@ class _Core:
         )
         self._host = self._view.host = host
         self._view.upkeep, self._view.unheard = upkeep, transport.unheard
+        self._view.narrow_links = packs.narrow_links
         self._members.verify_here = upkeep.verify
         self._open_admission(stack, disk, driver)
         self._open_membership(stack, host, disk, driver)

@@ -18,6 +18,7 @@ from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.members.formation import Formation
 from quorepo.cluster.members.member_watch import MemberWatch
 from quorepo.cluster.members.membership import Membership
+from quorepo.cluster.peer.narrow_links import NarrowLinks
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.replica_upkeep import ReplicaUpkeep
 from quorepo.cluster.state.member_levels import Levels
@@ -49,6 +50,7 @@ class NodeReport:
     preferred_leaders: Sequence[str] = ()
     slow_round_trip_s: float = math.inf
     members: MemberWatch | None = None
+    narrow_links: NarrowLinks = dataclasses.field(default_factory=NarrowLinks)
     wrong_disk: WrongDisk | None = None
     host: RaftHost | None = None
     membership: Membership | None = None
@@ -111,10 +113,12 @@ class NodeReport:
         if self.members is not None:
             condition.lag_ms = int(self.members.lag_s() * 1000)
             for peer, answer in sorted(self.members.answers.items()):
+                narrow = self.narrow_links.bytes_per_s(peer, time.monotonic())
                 condition.links.add(
                     peer=peer,
                     round_trip_ms=round(answer.round_trip_s * 1000, 2),
-                    slow=answer.round_trip_s > self.slow_round_trip_s,
+                    slow=answer.round_trip_s > self.slow_round_trip_s or bool(narrow),
+                    narrow_bytes_per_s=narrow,
                 )
         if self.fence is not None:
             self.fence.describe(condition)

@@ -44,6 +44,7 @@ from quorepo.cluster.packs.pack_files import (
 )
 from quorepo.cluster.packs.transfers import Progress, Watchdog
 from quorepo.cluster.peer.clients import TRANSFER_S_MAX, PeerAddress, PeerClients, from_rpc_error
+from quorepo.cluster.peer.narrow_links import NarrowLinks
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import (
@@ -137,6 +138,7 @@ class PackExchange:
         # With a tier: returns when evictions have freed so many bytes, or cannot.
         self.make_room: Callable[[int], Awaitable[None]] | None = None
         self.lacks_room: set[int] = set()  # groups whose last pack had no room on this disk
+        self.narrow_links = NarrowLinks()
         self._arrivals: dict[tuple[int, bytes], asyncio.Future[None]] = {}
         self._coming: set[_IncomingPack] = set()
         self._streams: dict[_IncomingPack, tuple[int, bytes]] = {}  # of growing files
@@ -278,6 +280,7 @@ class PackExchange:
                     began = time.monotonic()
                     await wait(call.write(peer_pb2.StagePackRequest(chunk=chunk, grown=is_grown())))
                     progress.wrote(len(chunk), time.monotonic() - began)
+                    self.narrow_links.wrote(peer.node, len(chunk), began, time.monotonic())
                     self._metrics.pack_bytes.labels("stage_out").inc(len(chunk))
                 async for derived in self._derived(header):
                     if enough.done():

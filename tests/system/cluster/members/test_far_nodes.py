@@ -1,7 +1,11 @@
 """Leaders and health in a cluster whose nodes are far apart."""
 
+import os
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 from google.protobuf.json_format import ParseDict
+from support.git import WorkTree
 from support.nodes.sites import CALM, cluster_at_sites
 from support.waiting import eventually
 
@@ -63,3 +67,19 @@ def test_a_node_connects_at_a_round_trip_of_a_second_and_is_slow_but_not_silent(
             assert "n1 (a leader) and n3" in wait_for_problems(sites, asked, "link_slow")
         assert "use gRPC instead" not in sites.log("n3")[before:]
         assert "peer disconnected" not in sites.log("n3")[before:]
+
+
+@pytest.mark.parametrize(
+    ("far", "kinds"), [("n1", {"link_slow"}), ("n3", {"link_slow", "node_slow"})]
+)
+def test_a_narrow_link_is_named_at_the_leader_and_at_a_follower(tmp_path, far, kinds):
+    work = WorkTree(tmp_path / "work")
+    work.commit("large", {"noise": os.urandom(12_000_000)})
+    with ThreadPoolExecutor() as pool, cluster_at_sites(tmp_path) as sites:
+        near = "n3" if far == "n1" else "n1"
+        sites.link(f"{near} n2 | {far}", rtt_s=0.01, mbit=2, queue_s=0.03)
+        push = pool.submit(sites.git, "-C", str(work.path), "push", sites.url("n2", "app"), "main")
+        assert f"a recent copy to {far} ran at only" in wait_for_problems(sites, "n2", *kinds)
+        sites.link(f"{near} n2 | {far}", rtt_s=0.01)
+        push.result()
+        assert "peer disconnected" not in sites.log(far)

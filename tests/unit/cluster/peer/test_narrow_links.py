@@ -1,0 +1,23 @@
+"""Which writes make a link count as narrow."""
+
+from quorepo.cluster.peer.narrow_links import NarrowLinks
+
+
+def copy(links, now, waits, streams=1):
+    for seconds in waits:
+        for _ in range(streams):
+            links.wrote("n2", 250_000, now, now + seconds)
+        now += seconds
+    return links.bytes_per_s("n2", now)
+
+
+def test_a_slow_copy_counts_for_a_minute_or_until_a_fast_one():
+    assert copy(links := NarrowLinks(), 0, [1] * 5) == 250_000
+    assert not links.bytes_per_s("n3", 5)
+    assert not links.bytes_per_s("n2", 66)
+    assert not copy(links, 5, [0.01] * 20)
+
+
+def test_a_pause_of_the_peer_and_copies_side_by_side_are_no_narrow_link():
+    assert not copy(NarrowLinks(), 0, [0.01, 20, 0.01])
+    assert not copy(NarrowLinks(), 0, [1] * 20, streams=8)
