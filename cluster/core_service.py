@@ -270,7 +270,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
                         group=group,
                         generation=self._stores[group].generation,
                         index=index,
-                        lag=None if read.lag is None else self._lag_message(read.lag),
+                        lag=None if read.lag is None else self._lag_message(group, read.lag),
                     )
                 except (Unavailable, TimeoutError) as error:
                     if read.is_confirmed and time.monotonic() >= deadline:
@@ -279,8 +279,12 @@ class CoreService(core_pb2_grpc.CoreServicer):
             await asyncio.sleep(min(_RETRY_INTERVAL_S, max(left, 0)))
         raise Unavailable(f"group {group} has no leader that a majority confirms ({problem})")
 
-    def _lag_message(self, lag: Lag) -> core_pb2.GroupLag:
-        return core_pb2.GroupLag(applied_index=lag.applied_index, repository_ids=lag.scopes)
+    def _lag_message(self, group: int, lag: Lag) -> core_pb2.GroupLag:
+        return core_pb2.GroupLag(
+            applied_index=lag.applied_index,
+            repository_ids=lag.scopes,
+            is_copying=self._driver is not None and self._driver.is_fetching(group),
+        )
 
     async def ReplicatePack(
         self, request: core_pb2.ReplicatePackRequest, context: Context

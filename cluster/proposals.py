@@ -187,7 +187,7 @@ class ProposalDriver:
                     break
                 await asyncio.sleep(_RETRY_INTERVAL_S)
                 continue
-            if self._is_fetching(group) and time.monotonic() < patient_until:
+            if self.is_fetching(group) and time.monotonic() < patient_until:
                 attempt = await self._attempt_behind_fetches(group, payload, patient_until)
             else:
                 attempt = await asyncio.wrap_future(
@@ -211,7 +211,8 @@ class ProposalDriver:
         outcome = Outcome.NOT_APPLIED if certainty.is_certain() else Outcome.UNKNOWN
         return Answer(outcome, reason=reason, needs_level=held is not None)
 
-    def _is_fetching(self, group: int) -> bool:
+    def is_fetching(self, group: int) -> bool:
+        """Whether files that this replica lacks are arriving."""
         return time.monotonic() < self._stager.fetched_at(group) + _FETCH_PAUSE_S
 
     async def _attempt_behind_fetches(self, group: int, payload: bytes, ends: float) -> Proposal:
@@ -220,7 +221,7 @@ class ProposalDriver:
         began = time.monotonic()
         attempt = asyncio.wrap_future(self._host.propose(group, payload, ends - began))
         while not (await asyncio.wait([attempt], timeout=_LOOK_INTERVAL_S))[0]:
-            goes_on = self._is_fetching(group) and self._host.status(group).leader is not None
+            goes_on = self.is_fetching(group) and self._host.status(group).leader is not None
             if time.monotonic() > (ends if goes_on else began + _ATTEMPT_TIMEOUT_S):
                 return Proposal(Outcome.UNKNOWN, reason="timeout")
             extend_call()

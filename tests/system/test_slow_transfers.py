@@ -5,6 +5,7 @@ import json
 import os
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 from support.git import ENVIRONMENT, WorkTree
@@ -115,6 +116,32 @@ class TestOneCluster:
             push(sites, "n1", large, 50 * MB)
             assert push(sites, "n3", other) > 10, "it must outlast a proposal's usual timeout"
         wait_until_served(sites, other)
+
+    @slow
+    @pytest.mark.parametrize(
+        ("places", "node"), [("n1 n2 far | n3", "n3"), ("n1 n2 n3 | far", "far")]
+    )
+    def test_a_node_whose_log_waits_for_a_pack_serves_the_rest(self, sites, folder, places, node):
+        large, other = WorkTree(folder), WorkTree(folder.with_name(f"quiet-{node}"))
+        push(sites, node, other)
+        sites.link(places, mbit=20)
+        push(sites, "n1", large, 50 * MB)
+        ready, times = f"https://{node}:7420/readyz", []
+        with ThreadPoolExecutor() as pool:
+            waiting = pool.submit(sites.git, "ls-remote", sites.url(node, folder.name))
+            while not wait([waiting], timeout=0.5).done:
+                began = time.monotonic()
+                assert (
+                    other.head() in sites.git("ls-remote", sites.url(node, other.path.name)).stdout
+                )
+                times.append(time.monotonic() - began)
+                sites.client(
+                    "curl", "--fail-with-body", "--noproxy", "*", "--cacert", str(sites.ca()), ready
+                )
+        assert large.head() in waiting.result().stdout
+        print(f"the slowest of {len(times)} reads took {max(times):.1f} s")
+        assert len(times) > 5
+        assert max(times) < 2
 
     @slow
     def test_lfs_waits_no_longer_for_a_slow_voter_than_for_a_dead_one(self, sites, folder):
