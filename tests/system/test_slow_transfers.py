@@ -188,7 +188,6 @@ def test_a_far_node_gets_2000_tiny_packs_in_20_seconds(tmp_path, way):
         sites.add_learner("far")
 
         def packs():
-            time.sleep(0.3)  # counting must leave the CPU to the nodes
             names = {name for _, _, names in os.walk(sites.folder("far")) for name in names}
             return sum(name.endswith(".pack") for name in names)
 
