@@ -250,16 +250,7 @@ class _Core:
         transport = self._transport = self._make_transport(handshake, roster)
         checks = ReplacementChecks(disk.layouts, disk.held, settings.limits, self._metrics)
         stack.push_async_callback(checks.close)
-        packs = PackExchange(
-            clients=self._clients,
-            layouts=disk.layouts,
-            held=disk.held,
-            metrics=self._metrics,
-            on_fatal=_end_process,
-            check_replacement=checks.check_staged,
-            check_space=disk.space.check_taken_over,
-            is_unreached=lambda node: node in map(node_of_replica, transport.unreached()),
-        )
+        packs = self._make_exchange(disk, checks, transport)
         apply = ApplyThread(disk.stores, disk.layouts, _end_process, self._metrics, disk.held)
         handshake.on_change = apply.on_change = settings.on_change
         upkeep = ReplicaUpkeep(
@@ -474,6 +465,20 @@ class _Core:
         )
         stack.callback(self._admission.close)
         self._service.admission = self._admission
+
+    def _make_exchange(
+        self, disk: NodeDisk, checks: ReplacementChecks, transport: PeerTransport
+    ) -> PackExchange:
+        return PackExchange(
+            clients=self._clients,
+            layouts=disk.layouts,
+            held=disk.held,
+            metrics=self._metrics,
+            on_fatal=_end_process,
+            check_replacement=checks.check_staged,
+            check_space=disk.space.check_taken_over,
+            is_unreached=lambda node: node in map(node_of_replica, transport.unreached()),
+        )
 
     def _make_transport(self, handshake: DiskHandshake, roster: Roster) -> PeerTransport:
         settings, identity = self._settings, self._formation.identity
