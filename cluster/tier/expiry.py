@@ -222,7 +222,7 @@ def _is_behind(store: TierStore, own: OwnCluster) -> bool:
     if not (position := own.position()).epoch:
         raise Rejected(
             "the node that answers runs an older quorepo than other nodes that use this tier",
-            next_step="finish the upgrade, or give an endpoint of an upgraded node",
+            next_step="upgrade all nodes, or give an endpoint of an upgraded node",
         )
     return recorded[-1] > position
 

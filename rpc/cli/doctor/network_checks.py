@@ -272,7 +272,7 @@ def check_versions(machine: Machine, others: Sequence[Other]) -> Iterator[Findin
             9,
             "warning",
             f"this program is {__version__}, but other nodes last ran: {listed}",
-            "finish the upgrade: one version on all nodes, restarted one at a time",
+            "install the same version on every node, one node at a time",
         )
     else:
         known = sum(bool(other.version) for other in others)

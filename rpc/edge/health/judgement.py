@@ -319,7 +319,7 @@ def _of_the_cluster(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
             "versions",
             "warning",
             f"nodes run different versions ({listed})",
-            "finish the upgrade: the same version on every node, one node at a time",
+            "install the same version on every node, one node at a time",
         )
 
 
@@ -390,8 +390,9 @@ def _of_settings(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
                 "settings_differ",
                 "warning",
                 f"{key} differs between nodes (one value on {listed})",
-                "during a rolling change, go on with the next node. Otherwise compare the nodes: "
-                "quorepo config show; correct the value, and restart one node at a time",
+                "during a rolling change, go on with the next node. Otherwise compare the files "
+                "with quorepo config show, and correct them. Each key but git.fsck then needs a "
+                "restart, one node at a time, also where the file is right already",
             )
 
 

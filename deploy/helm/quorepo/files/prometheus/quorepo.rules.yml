@@ -245,6 +245,13 @@ groups:
         annotations:
           summary: "the nodes of {{ $labels.job }} have run different versions for a day: what the older one does not know is refused"
           action: "quorepo node list shows them; install the newer quorepo on the others"
+      - alert: QuorepoLevelHeld
+        expr: min by (job) (quorepo_level_known) > max by (job) (quorepo_level_cluster)
+        for: 14d
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.job }} has held its former level for two weeks, and refuses the new release's features"
+          action: "if you need no way back to the former release: quorepo cluster finish-upgrade"
       - alert: QuorepoNodeDraining
         expr: quorepo_node_draining == 1
         for: 1d
