@@ -143,6 +143,7 @@ class PackExchange:
         self._coming: set[_IncomingPack] = set()
         self._streams: dict[_IncomingPack, tuple[int, bytes]] = {}  # of growing files
         self._fetches: list[tuple[int, bytes]] = []
+        self._running_fetches: dict[tuple[int, bytes], tuple[_IncomingPack, asyncio.Timeout]] = {}
         self._fetched_at: dict[int, float] = {}  # by group
         self._received_at: dict[str, float] = {}  # by node
         self._is_unreached = is_unreached
@@ -441,7 +442,11 @@ class PackExchange:
         sender: str,
     ) -> bool:
         """Stores a staged pack durably; true when it was here before."""
-        layout = self._layout(header.group)
+        layout, key = self._layout(header.group), (header.group, header.digest)
+        if (fetch := self._running_fetches.get(key)) and not (
+            fetch[0].received_bytes or header.growing
+        ):
+            self._running_fetches.pop(key)[1].reschedule(0)
         async with self._arriving(header):
             if await self._has(layout, header):
                 return True
@@ -522,14 +527,41 @@ class PackExchange:
         self._fetches.append(key)
         try:
             await self._await_streams(key)
-            async with self._arriving(header):
-                if self._held.has(*key):
-                    return
-                with self._observe("fetch_in"):
-                    async with self._incoming_pack(layout, header, "fetch_in") as incoming:
-                        await self._fetch_from_any(peers, header, incoming, pace)
+            while not await self._fetch_unless_staged(layout, peers, header, pace):  # noqa: ASYNC110
+                await asyncio.sleep(self._limits.retry_interval_s)  # the staged copy gets its turn
         finally:
             self._fetches.remove(key)
+
+    async def _fetch_unless_staged(
+        self,
+        layout: GroupLayout,
+        peers: Sequence[PeerAddress],
+        header: peer_pb2.PackHeader,
+        pace: RateLimit | None,
+    ) -> bool:
+        """Fetches a pack; returns False if it gave way to a staged copy before its first byte.
+
+        An entry can overtake the start of that copy, and the pack would then cross the link twice.
+        """
+        key = (header.group, header.digest)
+        async with self._arriving(header):
+            if self._held.has(*key):
+                return True
+            try:
+                with self._observe("fetch_in"):
+                    async with (
+                        self._incoming_pack(layout, header, "fetch_in") as incoming,
+                        asyncio.timeout(None) as stop,
+                    ):
+                        self._running_fetches[key] = incoming, stop
+                        await self._fetch_from_any(peers, header, incoming, pace)
+            except TimeoutError:
+                if key in self._running_fetches:
+                    raise
+                return False
+            finally:
+                self._running_fetches.pop(key, None)
+        return True
 
     async def _await_streams(self, key: tuple[int, bytes]) -> None:
         """Waits for the rest of a file that is being streamed here, but not for a slow client."""

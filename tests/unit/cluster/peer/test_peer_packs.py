@@ -304,8 +304,25 @@ async def test_concurrent_arrivals_of_one_pack_share_a_transfer(lab: Lab) -> Non
     stages = [one.packs.stage(two.peer, LARGE.header) for _ in range(3)]
     await asyncio.gather(*fetches, *stages)
     assert_holds(two, LARGE)
-    assert counted(one, "fetch_out") + counted(one, "stage_out") == 1
+    assert counted(two, "fetch_in") + counted(two, "stage_in") == 1
     assert counted(one, "stage_out", "already_held") >= 2
+
+
+async def test_a_fetch_without_bytes_gives_way_to_a_staged_copy(lab: Lab, monkeypatch) -> None:
+    one, two = await lab.node("n1"), await lab.node("n2")
+    LARGE.put(one.layout)
+    asked = asyncio.Event()
+
+    async def silent(*_):
+        asked.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(two.packs, "_fetch_from", silent)
+    fetch = asyncio.ensure_future(two.packs.fetch([one.peer], LARGE.header))
+    await asked.wait()
+    await one.packs.stage(two.peer, LARGE.header)
+    await fetch
+    assert_holds(two, LARGE)
 
 
 async def test_cancelled_transfers_leave_nothing(lab: Lab) -> None:
