@@ -279,7 +279,9 @@ class MemberCalls:
             return answer
         done = await asyncio.wrap_future(self._host.transfer_leadership(request.group, target))
         if not done:
-            answer.problem = "the other replica did not take over in time; nothing was changed"
+            answer.problem = (
+                "the other node may be behind, and did not take over; nothing was changed"
+            )
             return answer
         leader_id = await asyncio.wrap_future(
             self._host.wait_for_leader(request.group, _STATUS_TIMEOUT_S)

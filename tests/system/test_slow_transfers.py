@@ -114,6 +114,8 @@ class TestOneCluster:
         sites.link("n1 n2 far | n3", mbit=20)
         with crossing_once(sites, large, 50 * MB):
             push(sites, "n1", large, 50 * MB)
+            sites.api("n1", "ClusterService/TransferLeader", check=False, to_node="n3")
+            assert sites.leaders("n1") == ["n1", "n1"]
             assert push(sites, "n3", other) > 10, "it must outlast a proposal's usual timeout"
         wait_until_served(sites, other)
 

@@ -300,9 +300,13 @@ class Members:
         if asked.dry_run:
             return plan, []
         _refuse(plan, asked, "")
-        transfers = []
-        for group in groups or GROUPS:
-            answer = await self._core.transfer_leader(group, to_node, _TRANSFER_TIMEOUT_S)
+        transfers: list[cluster_pb2.LeaderTransfer] = []
+        # Storage first: a node that still copies a pack fails there, and must not lead the rest.
+        for group in sorted(groups or GROUPS, reverse=True):
+            if to_node and transfers and transfers[-1].problem:
+                answer = core_pb2.CoreTransferResponse(problem="not tried; nothing was changed")
+            else:
+                answer = await self._core.transfer_leader(group, to_node, _TRANSFER_TIMEOUT_S)
             transfers.append(
                 cluster_pb2.LeaderTransfer(
                     group=group,
@@ -311,7 +315,7 @@ class Members:
                     problem=answer.problem,
                 )
             )
-        return plan, transfers
+        return plan, transfers[::-1]
 
     # ---- within
 
