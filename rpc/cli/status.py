@@ -297,7 +297,7 @@ def node_state(node: dict[str, Any], document: dict[str, Any]) -> str:
         leaderless = any(group["leader"] is None for group in document["groups"])
         state = "no leader" if leaderless else "catching up"
     if node.get("serves_without_majority"):
-        state = "no majority: old clones only"
+        state = f"{'behind or ' if node['ready'] else ''}no majority: old clones only"
     if (node.get("condition") or {}).get("lease_problem"):
         state += ", no lease: no writes"
     if node.get("file_users_only"):

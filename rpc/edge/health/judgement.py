@@ -87,6 +87,7 @@ LAG_ENTRIES_MAX = 1000
 _BEHIND_S_MAX = 60.0
 _DRAINED = ("draining", "drained")
 _MAY_BE_OLD = "there is no majority: they may be old"
+_LEARNER_MAY_BE_OLD = "this learner is behind, or has no majority: clones may be old"
 _WHAT_A_CACHE_KEEPS = (
     ". It cannot evict the backlog or a repository that is in use: quorepo tier status"
 )
@@ -117,7 +118,7 @@ class Service:
     @property
     def may_be_old(self) -> bool:
         """Whether its clones may lack acknowledged pushes."""
-        return self.why in (_MAY_BE_OLD, _SUPERSEDED)
+        return self.why in (_MAY_BE_OLD, _LEARNER_MAY_BE_OLD, _SUPERSEDED)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -250,7 +251,8 @@ def service_of(
     if node.condition.superseded_by and can_read and not _is_unfit(node):
         return Service(node.name, clones=True, pushes=False, why=_SUPERSEDED)
     if node.serves_without_majority and not _is_unfit(node):
-        return Service(node.name, clones=True, pushes=False, why=_MAY_BE_OLD)
+        why = _LEARNER_MAY_BE_OLD if node.ready else _MAY_BE_OLD  # a ready node knows a leader
+        return Service(node.name, clones=True, pushes=False, why=why)
     if why := _serves_nothing(node):
         return Service(node.name, clones=False, pushes=False, why=why)
     why = ""

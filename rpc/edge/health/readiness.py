@@ -138,6 +138,8 @@ class Readiness:
         own = self._own_status.message(status, caught_up=self.caught_up)
         if own.condition.superseded_by:  # it answers clones, but no balancer may send them here
             return Service(name, clones=False, pushes=False, why="its cluster was superseded")
+        if status.ready and self._stale_reads.is_copying:  # such a learner still takes pushes
+            own.serves_without_majority = False
         found = service_of(own, self.clock_offset_s)
         if not found.clones or own.serves_without_majority:
             return found

@@ -26,6 +26,7 @@ OVERLAP_AFTER_S = 0.02
 
 _FAR_S = 0.01  # a confirmation within one site is quicker
 _COPYING_S_MAX = 1800.0  # how long a request waits for packs that keep arriving
+_COPYING_KNOWN_S = 3.0  # a learner asks every second
 _PAUSE_S_MIN, _PAUSE_S_MAX = 0.005, 0.25
 
 
@@ -51,6 +52,17 @@ class Confirmations:
         self._ahead: set[asyncio.Task[None]] = set()
         self._read_index = self._applied_index = 0  # the highest that the core has told
         self.fresh_until = 0.0  # by the monotonic clock: the directory may be relied on
+        self._copying_until = 0.0
+
+    @property
+    def silent_s(self) -> float:
+        """The seconds since the last question that a leader answered."""
+        return time.monotonic() - (self.fresh_until - FRESH_S)
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether a leader answers, and this node is behind because packs are still arriving."""
+        return time.monotonic() < self._copying_until
 
     @property
     def is_behind(self) -> bool:
@@ -122,6 +134,8 @@ class Confirmations:
         position = (await self._core.read_index(self._groups, timeout_s, True))[self._groups[-1]]
         self._took_s.append(time.monotonic() - asked_at)
         self.fresh_until = max(self.fresh_until, asked_at + FRESH_S)
+        if position.lag and position.lag.is_copying:
+            self._copying_until = time.monotonic() + _COPYING_KNOWN_S
         applied_index = position.index if position.lag is None else position.lag.applied_index
         self._read_index = max(self._read_index, position.index)
         self._applied_index = max(self._applied_index, applied_index)
@@ -129,4 +143,6 @@ class Confirmations:
 
 
 def _behind() -> Unavailable:
-    return Unavailable(BEHIND, next_step="use another node, or try again later")
+    return Unavailable(
+        BEHIND, next_step="it may be copying a large push: use another node, or try again later"
+    )

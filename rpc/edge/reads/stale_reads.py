@@ -81,6 +81,8 @@ class StaleReads:
         if view is not None:
             self._metrics.old_reads.inc()
             return view
+        if self.is_copying:
+            return await self._reads.open_alone(path)
         raise Unavailable(
             f"this node has no repository {path!r}, and no majority is there to tell whether it "
             "was created since",
@@ -98,9 +100,14 @@ class StaleReads:
         if age_ms is None:
             return ""
         why = "no majority of this cluster answers"
-        if self._reads.states.confirmations.is_behind:
+        if self.is_copying:
             why = "this node has not caught up with the latest writes"
         return f"warning: {why}: what you get may be {age_text(age_ms)} old\n"
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether arriving packs make this node's state old, and not a lost majority."""
+        return self._reads.states.confirmations.is_copying
 
     @property
     def age_ms(self) -> int | None:
@@ -151,19 +158,22 @@ class StaleReads:
         state may be served in its place."""
         asked_ms = self._clock.now_ms()
         patience_s = _PATIENCE_AGAIN_S if self._is_old else _PATIENCE_S
+        confirmations, wait_s = self._reads.states.confirmations, patience_s
         read.add_done_callback(lambda task: task.cancelled() or task.exception())
         try:
             while True:
-                await asyncio.wait((read,), timeout=patience_s)
+                await asyncio.wait((read,), timeout=wait_s)
                 if read.done() and not isinstance(read.exception(), Unavailable):
-                    if not self._reads.states.confirmations.is_behind:
+                    if not confirmations.is_behind:
                         self._note_confirmed(asked_ms)
                     return True
-                if await self._is_fit():
+                # A voter that waits for a pack must not take a short election for an outage.
+                is_due = read.done() or self.is_learner or confirmations.silent_s >= patience_s
+                if is_due and await self._is_fit():
                     return False
                 if read.done():
                     return True
-                patience_s = _PATIENCE_AGAIN_S
+                wait_s = _PATIENCE_AGAIN_S
         finally:
             read.cancel()
 

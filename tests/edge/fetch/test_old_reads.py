@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 from support.git import git, refs_of
 from support.raw_http import request
@@ -98,7 +100,24 @@ def test_a_read_that_waits_is_served_once_the_node_may_serve_old_data(server, lo
     monkeypatch.setattr(core, "lag", core_pb2.GroupLag(repository_ids=["*"]))
     monkeypatch.setattr(core, "status", fit_at_the_second_question)
     monkeypatch.setattr("quorepo.rpc.edge.reads.stale_reads._PATIENCE_S", 0.01)
+    monkeypatch.setattr(server.edge.stale_reads, "is_learner", True)
     assert request(server, "GET", f"/{lost}/info/refs?service=git-upload-pack").headers["Age"]
+
+
+def test_a_voter_that_hears_its_leader_serves_nothing_old(server, lost, monkeypatch):
+    async def during_an_election():
+        return True
+
+    core, before = server.core, server.core.read_indexes
+    core.has_leader = True
+    monkeypatch.setattr(core, "lag", core_pb2.GroupLag(repository_ids=["*"], is_copying=True))
+    monkeypatch.setattr(server.edge.stale_reads, "_is_fit", during_an_election)
+    monkeypatch.setattr("quorepo.rpc.edge.reads.confirmations._COPYING_KNOWN_S", 0)
+    with ThreadPoolExecutor() as pool:
+        read = pool.submit(request, server, "GET", f"/{lost}/info/refs?service=git-upload-pack")
+        eventually(lambda: read.done() or core.read_indexes > before + 20)  # for over 3 s
+        core.lag = None
+    assert (read.result().status, read.result().headers["Age"]) == (200, None)
 
 
 def test_pushes_stay_refused(server, lost, work):
