@@ -10,7 +10,9 @@ RUN rm -rf build \
     && python -m pip install --no-cache-dir --no-index --find-links /wheels --ignore-installed --prefix /installed 'quorepo[otel]'
 
 FROM python:3.12-slim-bookworm
-RUN groupadd --system --gid 10001 quorepo \
+# The base has no bytecode, and the node's user cannot write any. Each process would compile the standard library anew.
+RUN python -m compileall -q -x '/(tests?|site-packages)/' /usr/local/lib/python3.12 \
+    && groupadd --system --gid 10001 quorepo \
     && useradd --system --uid 10001 --gid 10001 --home-dir /var/lib/quorepo --no-create-home quorepo \
     && install -d -o quorepo -g quorepo -m 0700 /var/lib/quorepo
 COPY --from=build /installed /usr/local
@@ -20,7 +22,8 @@ VOLUME /var/lib/quorepo
 # git over HTTPS, gRPC, metrics, peers, their Raft messages
 EXPOSE 7420 7421 7422 7423 7424 7425
 STOPSIGNAL SIGTERM
-HEALTHCHECK --interval=10s --timeout=5s --start-period=60s --retries=3 \
+# A check takes about half a second of CPU time. Docker 25 and newer ask every 5 s until the node first serves.
+HEALTHCHECK --interval=30s --timeout=15s --start-period=5m --retries=2 \
     CMD ["python", "-m", "quorepo.rpc.node.healthcheck", "--config", "/var/lib/quorepo/quorepo.toml"]
 ENTRYPOINT ["quorepo"]
 CMD ["serve", "--config", "/var/lib/quorepo/quorepo.toml"]

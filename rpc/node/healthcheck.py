@@ -37,19 +37,27 @@ def _own_channel(config: NodeConfig) -> grpc.Channel:
     if tls is None:
         return grpc.insecure_channel(address, options=options)
     options.append(("grpc.ssl_target_name_override", name))
-    credentials = grpc.ssl_channel_credentials(trusted_by(tls, config.cluster.tls))
+    own = config.cluster.tls
+    credentials = grpc.ssl_channel_credentials(
+        trusted_by(tls, own),
+        # For a listener with client_ca_file, which admits the nodes' certificates.
+        private_key=own.key_file.read_bytes(),
+        certificate_chain=own.certificate_file.read_bytes(),
+    )
     return grpc.secure_channel(address, credentials, options=options)
 
 
-def serves(config: NodeConfig) -> bool:
-    """Asks the node. False when it does not answer, or answers that it is not ready."""
+def _obstacle(config: NodeConfig) -> str | None:
+    """Asks the node, and returns why it does not serve; None if it does."""
     with _own_channel(config) as channel:
         request = health_pb2.HealthCheckRequest(service="readiness")
         try:
             answer = health_pb2_grpc.HealthStub(channel).Check(request, timeout=_TIMEOUT_S)
-        except grpc.RpcError:
-            return False
-    return bool(answer.status == health_pb2.HealthCheckResponse.SERVING)
+        except grpc.RpcError as error:
+            return f"the node does not answer: {error.details()}"
+    if answer.status == health_pb2.HealthCheckResponse.SERVING:
+        return None
+    return "the node is not ready; see its log, or run: quorepo cluster health"
 
 
 def main() -> int:
@@ -57,10 +65,13 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="quorepo healthcheck")
     parser.add_argument("--config", type=Path, default=Path(DEFAULT_CONFIG))
     try:
-        return 0 if serves(load_config(parser.parse_args().config)) else 1
+        obstacle = _obstacle(load_config(parser.parse_args().config))
     except (QuorepoError, OSError) as error:
-        print(f"quorepo healthcheck: {error}", file=sys.stderr)  # noqa: T201
-        return 1
+        obstacle = str(error)
+    if obstacle is None:
+        return 0
+    print(f"quorepo healthcheck: {obstacle}", file=sys.stderr)  # noqa: T201
+    return 1
 
 
 if __name__ == "__main__":
