@@ -1,8 +1,5 @@
 # Three nodes that form one cluster, with one command line, one configuration and one secret.
-#
-#   quorepo init shared --bootstrap-expect 3 --join n1:7423 --join n2:7423 --join n3:7423
-#   sudo chown -R 10001:10001 shared
-#   docker compose -f deploy/compose.yaml --project-directory . up -d
+# "Containers" in deploy/README.md has the steps up to a first push.
 #
 # Each keeps its data and its certificates in a volume of its own. On three machines run one service
 # on each, with names that resolve there: docs/deployment.md.

@@ -77,6 +77,20 @@ def test_the_healthcheck_of_the_image_exists() -> None:
     assert callable(importlib.import_module(command[2]).main)
 
 
+def test_the_image_compiles_the_standard_library_of_its_base() -> None:
+    """compileall succeeds for a folder that does not exist."""
+    stage = last_stage()
+    version = stage["FROM"].removeprefix("python:").partition("-")[0]
+    assert re.search(rf"compileall [^&]* /usr/local/lib/python{version} ", stage["RUN"])
+
+
+def test_neither_git_nor_the_image_takes_the_secrets_of_compose() -> None:
+    (mount,) = (one for one in compose()["services"]["n1"]["volumes"] if "secrets" in one)
+    folder = Path(mount).parts[0]
+    assert f"/{folder}/" in (ROOT / ".gitignore").read_text().splitlines()
+    assert folder in (ROOT / "deploy" / "Dockerfile.dockerignore").read_text().splitlines()
+
+
 def test_container_compose_and_unit_start_nodes_alike() -> None:
     stage = last_stage()
     command = json.loads(stage["CMD"])
