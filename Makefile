@@ -30,7 +30,7 @@ EVICTING_TESTS := $(addprefix tests/edge/, \
     fetch/test_git_fetch.py ssh/test_git_over_ssh.py grpc/test_grpc_objects.py web/test_history_pages.py \
     lfs/test_lfs_transfers.py mirrors/test_sending.py)
 
-.PHONY: lock docs demo test test-all test-suites test-release test-lowest test-evicting clients test-clients promtool seaweedfs browser kubernetes actionlint check generate clean simulate
+.PHONY: lock docs demo test test-all test-suites test-release test-lowest test-evicting clients test-clients promtool seaweedfs browser kubernetes guest actionlint check generate clean simulate
 
 # $(call install,ENVIRONMENT,LOCK,ARGUMENTS OF PIP). The build backend comes first and from the lock too:
 # for an isolated build pip would take the newest.
@@ -123,6 +123,10 @@ browser:
 # helm, kubectl, etcd and the servers of Kubernetes, for tests/kubernetes.
 kubernetes:
 	tests/kubernetes/install.sh
+
+# Debian for an emulated machine, and a base for the image, for tests/hosts.
+guest: $(VENV)/.dev
+	tests/hosts/install.sh
 
 # The linter of GitHub's workflows, for tests/system/test_workflows.py.
 actionlint:

@@ -1,0 +1,75 @@
+#!/usr/bin/env bash
+# Gets what the tests of this folder need into build/hosts: the guest's Debian, a stand-in for the image's base, and the
+# wheels for both. `make guest` calls it. It needs root, and Debian on x86-64. Debian's packages are pinned only by their
+# release, because a mirror drops the versions that it replaces.
+set -euo pipefail
+checkout=$(cd "$(dirname "$0")/../.." && pwd)
+target=$checkout/build/hosts
+umask 022
+
+image_python=3.12.15
+guest_python=3.13
+guest_packages=systemd-sysv,udev,dbus,kmod,zstd,initramfs-tools,linux-image-cloud-amd64,e2fsprogs,iproute2,procps
+guest_packages+=,openssh-server,python3-venv,ca-certificates,git,sudo,iptables,docker.io,docker-cli,docker-buildx,docker-compose
+
+get() { # FUNCTION INPUTS: runs the function, unless it has run with these inputs
+    if [ "$(cat "$1.done" 2>/dev/null)" != "$2" ]; then
+        echo "hosts: getting $1; see $target/$1.log"
+        rm -rf --one-file-system "$1" "$1.done"
+        "$1" >"$1.log" 2>&1
+        echo "$2" >"$1.done"
+    fi
+    echo "hosts: $1 is ready"
+}
+
+debian() { # RELEASE FOLDER OPTION...: from the mirror that this machine's apt uses
+    local mirror
+    mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
+    unshare --mount debootstrap --variant=minbase "${@:3}" "$1" "$2" "${mirror:?apt knows no mirror of Debian: run apt-get update}"
+}
+
+pack() { # FOLDER
+    rm -rf "$1"/var/{cache/apt,lib/apt/lists}/* "$1"/usr/share/{doc,locale,man}/* "$1/etc/resolv.conf"
+    tar --numeric-owner -C "$1" -cf "$1.tar" .
+    rm -rf --one-file-system "$1"
+}
+
+guest() {
+    debian trixie guest --include="$guest_packages"
+    pack guest
+}
+
+# Like the official image, it has Python in /usr/local, without bytecode.
+base() {
+    debian bookworm base
+    rm -r base/usr/local
+    micromamba create --yes --prefix "$PWD/base/usr/local" --relocate-prefix /usr/local --always-copy --no-pyc \
+        --override-channels --channel conda-forge "python=$image_python" pip
+    find base/usr/local -name __pycache__ -prune -exec rm -r {} +
+    rm -rf base/usr/local/{conda-meta,include,share} base/dev/*
+    pack base
+}
+
+wheels() {
+    local version pip=("$checkout/.venv/bin/python" -m pip) locked=(--no-build-isolation -c "$checkout/deploy/lock.txt")
+    "${pip[@]}" wheel "${locked[@]}" --use-pep517 --wheel-dir wheels pysyncobj # it is published only as source
+    for version in "${image_python%.*}" "$guest_python"; do
+        "${pip[@]}" download "${locked[@]}" --dest wheels --find-links wheels --python-version "$version" --only-binary :all: \
+            setuptools "${checkout}[otel]"
+    done
+}
+
+if ! hash buildah debootstrap mke2fs qemu-system-x86_64 ssh 2>/dev/null; then
+    tools=(buildah debootstrap e2fsprogs openssh-client qemu-system-x86)
+    if [ -z "${CI:-}" ]; then # a developer's machine is not changed unasked
+        echo "hosts: programs are missing; run: apt-get install --no-install-recommends ${tools[*]}" >&2
+        exit 1
+    fi
+    apt-get --quiet=2 update
+    DEBIAN_FRONTEND=noninteractive apt-get --quiet=2 install --yes --no-install-recommends "${tools[@]}"
+fi
+mkdir -p "$target"
+cd "$target"
+get wheels "$image_python $guest_python $(cat "$checkout"/{pyproject.toml,deploy/lock.txt} | sha256sum)"
+get base "$image_python"
+get guest "$guest_packages"
