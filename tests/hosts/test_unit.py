@@ -90,13 +90,9 @@ class Node:
         assert len(found) == 3
         return found
 
-    def write_without_fsync(self):
-        self.run("rm -f /unsynced; echo data > /unsynced")
-
     def come_back(self):
         """Boots after a power cut. The node must become healthy without help."""
         self.guest.boot()
-        assert self.run("find / -maxdepth 1 -name unsynced -size +0") == "", "the cut lost nothing"
         self.run("systemctl is-system-running --wait")
         self.wait_until_healthy()
         assert self.run("systemctl show quorepo --property NRestarts") == "NRestarts=0"
@@ -197,17 +193,19 @@ def test_a_power_cut_during_a_merge_of_packs_loses_nothing(node, tmp_path, path)
     for size in (500, 1_200_000, 500, 1_200_000):
         commits.add(tree.commit("more", {"file": os.urandom(size)}))
         push(tree)
-    node.write_without_fsync()
     optimize = [sys.executable, "-m", "quorepo", *node.command("repo", "optimize", path)]
     until_stopped = "until pgrep --uid quorepo --runstates T; do sleep 0.2; done"
     with subprocess.Popen(optimize) as client:
         try:
             node.run(f"timeout {SLOW_S} sh -c '{until_stopped}'")
+            # This file shows that a cut loses data. A running core may sync the whole disk.
+            node.run("echo data > /unsynced")
             node.guest.cut_power()
         finally:
             client.kill()
 
     node.come_back()
+    assert node.run("find / -maxdepth 1 -name unsynced -size +0") == "", "the cut lost nothing"
     assert node.commits(tmp_path / "copy", path) == commits
     commits.add(tree.commit("after the cut"))
     push(tree)
@@ -235,7 +233,6 @@ def test_a_power_cut_right_after_an_answer_loses_no_acknowledged_push(node, tmp_
             is_over.set()
             node.guest.cut_power()
 
-    node.write_without_fsync()
     with ThreadPoolExecutor(len(sizes)) as pool:
         list(pool.map(push_until_the_cut, sizes))
 
