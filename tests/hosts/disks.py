@@ -26,7 +26,7 @@ _FILES = {
     # There is no gateway, and the only name server is the guest itself, which runs none.
     "etc/systemd/network/eth0.network": "[Match]\nName=eth0\n[Network]\nAddress=10.0.2.15/24\n",
     "etc/resolv.conf": "nameserver 10.0.2.15\n",
-    # For ten minutes only fsync brings data to the disk, so a power cut loses the rest.
+    # Data without fsync may wait ten minutes for the disk, so a power cut loses more.
     "etc/fstab": "/dev/vda / ext4 commit=600 0 0\n",
     "etc/sysctl.d/late.conf": "vm.dirty_expire_centisecs = 60000\n",
     "etc/ssh/sshd_config.d/quick.conf": "UsePAM no\n",

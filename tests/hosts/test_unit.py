@@ -198,7 +198,7 @@ def test_a_power_cut_during_a_merge_of_packs_loses_nothing(node, tmp_path, path)
     with subprocess.Popen(optimize) as client:
         try:
             node.run(f"timeout {SLOW_S} sh -c '{until_stopped}'")
-            # This file shows that a cut loses data. A running core may sync the whole disk.
+            # This file shows that a cut loses data. It comes last, or the kernel may write it.
             node.run("echo data > /unsynced")
             node.guest.cut_power()
         finally:
