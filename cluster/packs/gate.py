@@ -14,8 +14,8 @@ from quorepo.cluster.packs.durable_packs import DurablePacks, PackLost
 from quorepo.cluster.packs.replacements import Replacement, ReplacementChecks, replacement_of
 from quorepo.cluster.packs.transfers import SMALL_BYTES_MAX
 from quorepo.cluster.peer.clients import PeerAddress
-from quorepo.cluster.raft.interface import PackNeed
-from quorepo.cluster.state.commands import command_scope, decode_command, read_scope
+from quorepo.cluster.raft.interface import EVERY_SCOPE, PackNeed
+from quorepo.cluster.state.commands import command_kind, command_scope, decode_command
 from quorepo.cluster.state.levels import LEVEL, level_of
 from quorepo.cluster.state.pack_table import PackLocation
 from quorepo.cluster.state.shared_entries import pushed_packs
@@ -67,6 +67,13 @@ def pack_needs(command: log_pb2.Command) -> list[PackNeed]:
         for pack in packs
         if pack.encoding != log_pb2.PACK_ENCODING_INLINE
     ]
+
+
+def read_scope(command: log_pb2.Command) -> str:
+    """The repository whose readers must see the command; see `PackGate.scope`."""
+    if command_kind(command) in ("stored", "release", "cut_history"):
+        return ""  # they change how long and where data is kept, and no ref, object or setting
+    return command_scope(command) or EVERY_SCOPE
 
 
 def lfs_need(repository_id: str, file: log_pb2.LfsFile, request_id: bytes = b"") -> PackNeed:

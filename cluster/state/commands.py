@@ -14,7 +14,6 @@ from typing import Literal
 
 from google.protobuf.message import DecodeError
 
-from quorepo.cluster.raft.interface import EVERY_SCOPE
 from quorepo.cluster.state.shared_entries import commands_in, sharing_problem
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import FatalError, InvalidArgument
@@ -143,13 +142,6 @@ def command_scope(command: log_pb2.Command) -> str:
             return command.purge_repository.repository_id
         case _:
             return ""
-
-
-def read_scope(command: log_pb2.Command) -> str:
-    """The repository whose readers must see the command; see `PackGate.scope`."""
-    if command_kind(command) in ("stored", "release", "cut_history"):
-        return ""  # they change how long and where data is kept, and no ref, object or setting
-    return command_scope(command) or EVERY_SCOPE
 
 
 def is_foreign(kept: log_pb2.Result, actor: str, request_digest: bytes) -> bool:

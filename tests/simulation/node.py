@@ -14,10 +14,10 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+from quorepo.cluster.packs.gate import read_scope
 from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.interface import Entry, GroupStart, PackNeed
 from quorepo.cluster.snapshot.staging import finish_interrupted
-from quorepo.cluster.state.commands import read_scope
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.errors import FatalError
