@@ -316,7 +316,7 @@ def test_a_node_killed_at_any_step_of_joining(machines: Machines, victim: str, s
     else:
         machines.serve("n2", failpoint=f"{step}=kill")
     if step.startswith(("joining", "enrolment")):
-        assert machines.ended("n2") in (78, -9)
+        assert machines.ended("n2") in (70, -9)  # systemd would not start it again after 78
     else:
         eventually(lambda: "killed by SIGKILL" in machines.log(victim), timeout_s=60, what=step)
         machines.kill(victim)
