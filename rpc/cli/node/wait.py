@@ -50,7 +50,7 @@ def wait(settings: Settings, node: str, limit_s: float) -> None:
         if answered and first_answer is None:
             first_answer = now
         is_late = first_answer is not None and now > first_answer + _KNOWN_AFTER_S
-        is_unknown = found is None and is_late and not is_invited
+        is_unknown = answered and found is None and is_late and not is_invited
         if is_unknown and not (is_invited := _has_join_token(settings, node)):
             raise Failure(
                 f"there is no node {node!r}; nothing was changed",

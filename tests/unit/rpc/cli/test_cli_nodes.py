@@ -110,6 +110,15 @@ def test_wait_outlasts_the_slow_start_of_a_node_with_a_join_token(run, monkeypat
     assert run("node", "wait", "n2").exit_code == code
 
 
+def test_wait_does_not_take_a_missing_answer_for_a_wrong_name(run, monkeypatch):
+    away, back = node("n2", reachable=False), node("n2")
+    looks = iter([(away, "away", True), (None, "no node answers", False), (back, "ready", True)])
+    monkeypatch.setattr(node_wait, "_look", lambda *_: next(looks))
+    monkeypatch.setattr(node_wait, "_KNOWN_AFTER_S", -1)
+    monkeypatch.setattr(node_wait, "_POLL_INTERVAL_S", 0)
+    assert run("node", "wait", "n2").exit_code == 0
+
+
 def test_wait_ends_with_what_is_wrong(
     run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
