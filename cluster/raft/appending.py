@@ -31,7 +31,7 @@ from quorepo.storage.failpoints import failpoint
 # A fetch that failed is started again this often, for as long as the entry waits.
 _WANT_AGAIN_S = 0.2
 # Packs of later entries that are fetched while one entry waits.
-_WANTED_AHEAD_MAX = 32
+_WANTED_AHEAD_MAX = 64
 
 
 @dataclasses.dataclass(slots=True)
