@@ -30,7 +30,7 @@ from quorepo.rpc.edge.request.visits import user_served
 from quorepo.rpc.edge.shared_calls import SharedCalls
 from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
-from quorepo.storage.errors import AlreadyExists, RepositoryNotFound, Unavailable
+from quorepo.storage.errors import AlreadyExists, PermissionDenied, RepositoryNotFound, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.workers.shares import user_of
 
@@ -136,11 +136,14 @@ class FolderRepositories:
         misses.remove(path)
 
     async def may_delete(self, mirror: Mirror) -> bool:
-        """Whether the next read would bring back all that the mirror's repository has."""
+        """Whether the rules allow the deletion, and the next read would bring everything back."""
         if await self.directory.many_rows(other_settings, mirror.repository_id, PULL):
             return False
         view = await self.reads.open(mirror.path)
-        self.repository_rules.check_deletion(view)
+        try:
+            self.repository_rules.check_deletion(view)
+        except PermissionDenied:
+            return False
         return await self.reads.states.in_thread(lambda: all(map(mirror.matches, view.refs)))
 
     async def delete(self, mirror: Mirror, owner: Identity) -> None:

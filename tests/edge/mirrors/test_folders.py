@@ -396,3 +396,16 @@ def test_ssh_shows_progress_and_warnings(api, old, follow, team, tmp_path, monke
     assert "may be behind" in over_ssh("ls-remote", url).stderr
     old.client.mirrors.remove(f"{team}/")
     assert "does not follow it" in over_ssh("ls-remote", url).stderr
+
+
+def test_a_refused_expiry_is_no_failure(api, old, follow, team, endpoint, monkeypatch):
+    with quorepo.Client(endpoint, token=add_user(api, "admin", f"{team}/").token) as client:
+        follow(client)
+    refs_of(old.here)
+    old.client.rules.set("/", "main", no_delete=True)
+    try:
+        with monkeypatch.context() as patch:
+            patch.setattr(runner.Mirror, "is_unread", lambda *_: True)
+            assert old.synced() == {}
+    finally:
+        old.client.rules.remove("/", "main")
