@@ -59,7 +59,8 @@ log = logging.getLogger(__name__)
 _RANDOM = random.SystemRandom()
 _TICK_S, _IDLE_TICK_S = 0.2, 1.0
 # Each run has a process. One server, or all that fail, can take only a part of the slots.
-# Above each bound lies a reserve for other tenants.
+# Above each bound lies a reserve for other tenants. First runs copy whole repositories, so they have
+# a set of slots of their own.
 _RUNS_MAX, _RUNS_OF_A_SERVER_MAX, _RETRIES_MAX = 8, 3, 2
 _FIRST_RETRY_S, _RETRY_S_MAX = 2.0, 300.0
 # Changes start a few runs at once, and then one in each pause. GitHub advises six pushes a minute.
@@ -93,6 +94,10 @@ class _Turn:
     @property
     def is_asked(self) -> bool:
         return self.mirror.asked > self.answered
+
+    @property
+    def is_first(self) -> bool:
+        return not self.mirror.state.success_ms
 
     @property
     def pause_s(self) -> float:
@@ -307,12 +312,15 @@ class MirrorRunner:
     def _start_due(self) -> None:
         self._running = {key: turn for key, turn in self._running.items() if turn.is_running}
         idle = (turn for turn in self._turns.values() if turn.mirror.key not in self._running)
-        if not (due := list(filter(self._due, idle))):
-            return
-        runs = _Runs()
-        for turn in self._running.values():
-            runs.add(turn)
+        due = list(filter(self._due, idle))
+        for is_first in {turn.is_first for turn in due}:
+            runs = _Runs()
+            for turn in self._running.values():
+                if turn.is_first == is_first:
+                    runs.add(turn)
+            self._start([turn for turn in due if turn.is_first == is_first], runs)
 
+    def _start(self, due: list[_Turn], runs: _Runs) -> None:
         def rank(turn: _Turn) -> tuple[int, int, bool, float]:
             held = runs.all.of(user_of(turn.caller)), runs.all.of(turn.caller)
             return *held, not turn.is_asked, turn.due

@@ -22,7 +22,7 @@ from support.waiting import PATIENCE_S, eventually
 import quorepo
 from quorepo import errors
 from quorepo.rpc.edge.fetch import fetch
-from quorepo.rpc.edge.mirrors import folders, freshness, runner
+from quorepo.rpc.edge.mirrors import folders, freshness, pulling, runner
 from quorepo.storage.errors import Unavailable
 from quorepo.types import MirrorFolder
 from quorepo.v1.repository_pb2 import GetArchiveRequest
@@ -409,3 +409,32 @@ def test_a_refused_expiry_is_no_failure(api, old, follow, team, endpoint, monkey
             assert old.synced() == {}
     finally:
         old.client.rules.remove("/", "main")
+
+
+def hold_downloads(monkeypatch, held_count=1):
+    """The first downloads of packs end only after the event. Returns all downloads, and the event."""
+    downloads, go_on, fetch_chosen = [], threading.Event(), pulling.fetch_chosen
+
+    async def held(*arguments):
+        found = await fetch_chosen(*arguments)
+        if len(arguments) > 3:  # else it is a listing
+            downloads.append(arguments[3])
+            if len(downloads) <= held_count:
+                await asyncio.to_thread(go_on.wait, 2 * PATIENCE_S)
+        return found
+
+    monkeypatch.setattr(pulling, "fetch_chosen", held)
+    return downloads, go_on
+
+
+def test_first_downloads_leave_room_for_updates(api, old, follow, team, monkeypatch):
+    monkeypatch.setattr(runner, "_RUNS_OF_A_SERVER_MAX", 1)
+    follow()
+    refs_of(old.here)
+    bare_clone(old.bare, old.served.root / "large.git")
+    downloads, go_on = hold_downloads(monkeypatch)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(listing, api, f"{team}/large")
+        eventually(lambda: downloads)
+        assert advance(old) == refs_of(old.here)[MAIN]
+        go_on.set()
