@@ -48,9 +48,15 @@ class MirrorRecord(msgspec.Struct, frozen=True):
     accepted_loss: bytes = b""  # the `loss` of its state when an admin accepted that
     folder: FolderOptions | None = None
     inherits: bool = False  # a folder created it, and has its owner, credential and options
+    continues: str = ""  # the `lineage` of the record before, if only the credential is new
 
     def __repr__(self) -> str:
         return f"MirrorRecord({self.url!r})"
+
+    @property
+    def lineage(self) -> str:
+        """Names these settings. A new credential keeps it, so that a run under way goes on."""
+        return self.continues or self.request_id
 
     @property
     def patterns(self) -> tuple[str, ...]:

@@ -13,7 +13,7 @@ from urllib.parse import quote, unquote
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_schema import MIRROR
 from quorepo.rpc.edge.access.grants import subjects_of
-from quorepo.rpc.edge.access.mirror_records import PULL, decoded, digest_of
+from quorepo.rpc.edge.access.mirror_records import PULL, decoded
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns, is_literal, starts_of
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Identity, Resource
@@ -128,7 +128,7 @@ def rules_for(directory: Directory, identity: Identity, resource: Resource) -> t
 def _of_mirror(directory: Directory, acting: bytes, repository_id: str) -> list[RefRule]:
     """Returns the rules that reserve a pull mirror's refs for it, or stop a removed mirror."""
     for row in directory.rows(access_lookups.policies_on, MIRROR, (repository_id,)):
-        if row.name == PULL and acting == digest_of(row.record):
+        if row.name == PULL and acting == decoded(row.record).lineage.encode():
             return []
         if row.name == PULL and not acting:
             mirror = decoded(row.record)

@@ -173,6 +173,13 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
             record = msgspec.structs.replace(record, overwrite=request.overwrite)
         if request.accept_missing_lfs and mirror.state.loss:
             record = msgspec.structs.replace(record, accepted_loss=mirror.state.loss)
+        goes_on = (
+            request.HasField("authorization")
+            and not (request.accept_missing_lfs or self.permits.waits(mirror))
+            and record.overwrite == mirror.record.overwrite
+            and owner_name(record.owner) == owner_name(mirror.record.owner)
+        )
+        record = msgspec.structs.replace(record, continues=mirror.lineage if goes_on else "")
         change = _change(resource, mirror.name, record, mirror.digest)
         return (await self.access_calls.commit(request, context, change))[0]
 

@@ -68,10 +68,15 @@ class Permits:
         """
         await self.require_outbound()
         await self.states.confirm()
+        now = self.current(mirror)
+        if why := self.waits(now):
+            raise PermissionDenied(why, next_step="quorepo mirror resume PATH")
+        owner = self.owners.admin_of(now.record.owner, "mirror", now.resource)
+        return dataclasses.replace(owner, mirror=now.lineage.encode())
+
+    def current(self, mirror: Mirror) -> Mirror:
+        """This version of the mirror with its present credential and state. Raises Unavailable."""
         for now in self.of_repository(mirror.repository_id):
             if now.version == mirror.version:
-                if why := self.waits(now):
-                    raise PermissionDenied(why, next_step="quorepo mirror resume PATH")
-                owner = self.owners.admin_of(now.record.owner, "mirror", now.resource)
-                return dataclasses.replace(owner, mirror=now.digest)
+                return now
         raise Unavailable("the mirror was removed or changed meanwhile")

@@ -245,6 +245,10 @@ class _Pull:
             )
         self._may_be_replaced = False
 
+    def _source(self) -> Source:
+        """The source with the present credential, which may be newer than the run."""
+        return self._parts.permits.current(self._mirror).source
+
     def _check_disk(self, *_progress: int) -> None:
         self._parts.disk.check_new()
 
@@ -312,7 +316,7 @@ class _Pull:
         """Copies the LFS files of the new history, except those that the source lacks."""
         parts = self._parts
         files = LfsImport(
-            parts.lfs_imports, view.path, self._identity.user, self._mirror.source, True,
+            parts.lfs_imports, view.path, self._identity.user, self._source(), True,
             LfsOutcome(), self._check_disk, may_be_lost=True,
         )  # fmt: skip
         if tips and await files.are_needed(verified, tips, accepted):

@@ -69,13 +69,16 @@ class Mirror:
     digest: bytes
     state: State
     asked: int
+    lineage: str = ""  # of its own record; `record` may have that of its folder
 
     @classmethod
     def of(cls, row: MirrorRow) -> Mirror:
         """Reads a row."""
         state = msgspec.json.decode(row.state, type=State) if row.state else State()
         record, digest = decoded(row.record), digest_of(row.record)
-        return cls(row.path, row.repository_id, row.name, record, digest, state, row.asked)
+        return cls(
+            row.path, row.repository_id, row.name, record, digest, state, row.asked, record.lineage
+        )
 
     def inheriting(self, folder_of: Callable[[str], MirrorRecord | None]) -> Mirror:
         """The mirror with its folder's settings, if one created it and still follows its URL."""
@@ -89,8 +92,8 @@ class Mirror:
 
     @property
     def version(self) -> bytes:
-        """Changes with its record, and with that of its folder."""
-        return self.digest + self.record.request_id.encode()
+        """Changes with its record and with that of its folder, except for a new credential."""
+        return " ".join((*self.key, self.lineage, self.record.lineage)).encode()
 
     @property
     def is_folder(self) -> bool:

@@ -303,6 +303,8 @@ class MirrorRunner:
                 if mirror.direction == PULL and is_settled and mirror.key not in known:
                     pause_s = _RANDOM.uniform(0, min(mirror.record.interval_s, _SPREAD_S_MAX))
                 turn = _Turn(mirror, time.monotonic() + pause_s, state.answered)
+            elif turn.failures and mirror.record.request_id != turn.mirror.record.request_id:
+                turn.due, turn.failures = time.monotonic(), 0  # the new credential may help
             turn.mirror = mirror
             self._turns[mirror.version] = turn
         for turn in former.values():
@@ -380,7 +382,7 @@ class MirrorRunner:
 
     async def _run_as_owner(self, mirror: Mirror) -> Outcome:
         identity = await self.permits.identity(mirror)
-        mirror = dataclasses.replace(mirror, state=self._state(mirror))  # the turn's may be older
+        mirror = self.permits.current(mirror)  # the turn's may be older
         with self.auditor.visit(
             identity, f"mirror {mirror.direction}", "mirror", "", None
         ) as visit:
@@ -441,7 +443,7 @@ class MirrorRunner:
             scope=mirror.repository_id,
             name=mirror.name,
             record=msgspec.json.encode(state),
-            mirror_digest=mirror.digest,
+            mirror_digest=self.permits.current(mirror).digest,
         )
         await self._propose(note)
 

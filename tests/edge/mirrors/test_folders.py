@@ -438,3 +438,20 @@ def test_first_downloads_leave_room_for_updates(api, old, follow, team, monkeypa
         eventually(lambda: downloads)
         assert advance(old) == refs_of(old.here)[MAIN]
         go_on.set()
+
+
+@pytest.mark.parametrize("is_folder", [True, False])
+def test_a_new_credential_restarts_no_download(old, follow, team, monkeypatch, is_folder):
+    downloads, go_on = hold_downloads(monkeypatch)
+    if is_folder:
+        follow()
+    else:
+        old.client.mirrors.add(old.path, old.url, "pull")
+    with ThreadPoolExecutor() as pool:
+        pool.submit(refs_of, old.here)
+        eventually(lambda: downloads)
+        for header in ("Bearer second", "Bearer third"):
+            old.served.authorization = header
+            old.client.mirrors.resume(f"{team}/" if is_folder else old.path, authorization=header)
+        go_on.set()
+    assert (old.synced(), refs_of(old.here)[MAIN], len(downloads)) == ({}, old.first, 1)
