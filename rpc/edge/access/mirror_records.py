@@ -18,6 +18,7 @@ PULL = "pull"  # the name of a repository's only pull mirror
 _ALL = ("refs/heads/*", "refs/tags/*")
 # Servers read `%2e`, `..;` and the like in their own ways, so only plain names go into a URL.
 _PLAIN_NAME = re.compile(r"\.*[\w~+-][\w.~+-]*", re.ASCII)
+_AZURE_SUFFIX = re.compile(r"(/_git/[^/]+)\.git$")
 
 
 class FolderOptions(msgspec.Struct, frozen=True):
@@ -52,6 +53,14 @@ class MirrorRecord(msgspec.Struct, frozen=True):
 
     def __repr__(self) -> str:
         return f"MirrorRecord({self.url!r})"
+
+    @property
+    def remote_url(self) -> str:
+        """The URL to call and to show. Azure DevOps refuses the `.git` that a folder appends.
+
+        The stored URL keeps it, because 0.7.0 recognizes a folder's mirrors by that URL.
+        """
+        return _AZURE_SUFFIX.sub(r"\1", self.url) if self.inherits else self.url
 
     @property
     def lineage(self) -> str:

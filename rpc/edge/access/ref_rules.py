@@ -132,7 +132,9 @@ def _of_mirror(directory: Directory, acting: bytes, repository_id: str) -> list[
             return []
         if row.name == PULL and not acting:
             mirror = decoded(row.record)
-            name = f"the pull mirror of {mirror.url}; push there, or ask an admin to remove it"
+            name = (
+                f"the pull mirror of {mirror.remote_url}; push there, or ask an admin to remove it"
+            )
             return [RefRule(name, mirror.matcher, repository_id, may_push=False)]
     return [RefRule("the removal of the mirror", re.compile(b""), may_push=False)] if acting else []
 

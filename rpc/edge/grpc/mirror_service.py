@@ -263,7 +263,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
             status.error_time.FromMilliseconds(state.error_ms)
         return pb.Mirror(
             path=mirror.path,
-            url=record.url,
+            url=mirror.url,
             direction=pb.Mirror.Direction.Value(f"DIRECTION_{mirror.direction.upper()}"),
             refs=record.refs,
             overwrite=record.overwrite,

@@ -87,7 +87,7 @@ class FolderRepositories:
         view = await self.reads.find(path)
         if self.mirror_at(path) or (folder := folder_of(self.directory, path)) is None:
             return
-        record = msgspec.structs.replace(folder, url=folder.url_for(path))
+        record = msgspec.structs.replace(folder, url=folder.url_for(path), inherits=True)
         planned = Mirror(path, "", PULL, record, b"", State(), 0)
         if self.permits.waits(planned):
             raise Unavailable(

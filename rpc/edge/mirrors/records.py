@@ -83,10 +83,10 @@ class Mirror:
     def inheriting(self, folder_of: Callable[[str], MirrorRecord | None]) -> Mirror:
         """The mirror with its folder's settings, if one created it and still follows its URL."""
         folder = folder_of(self.path) if self.record.inherits else None
-        if folder is None or folder.url_for(self.path) != self.url:
+        if folder is None or folder.url_for(self.path) != self.record.url:
             return self
         record = msgspec.structs.replace(
-            folder, url=self.url, inherits=True, accepted_loss=self.record.accepted_loss
+            folder, url=self.record.url, inherits=True, accepted_loss=self.record.accepted_loss
         )
         return dataclasses.replace(self, record=record)
 
@@ -123,12 +123,12 @@ class Mirror:
     @property
     def url(self) -> str:
         """The URL of the other server."""
-        return self.record.url
+        return self.record.remote_url
 
     @property
     def source(self) -> Source:
         """The other server, with the credential."""
-        return Source(self.record.url, self.record.authorization)
+        return Source(self.url, self.record.authorization)
 
     @property
     def overwrite(self) -> bool:

@@ -455,3 +455,10 @@ def test_a_new_credential_restarts_no_download(old, follow, team, monkeypatch, i
             old.client.mirrors.resume(f"{team}/" if is_folder else old.path, authorization=header)
         go_on.set()
     assert (old.synced(), refs_of(old.here)[MAIN], len(downloads)) == ({}, old.first, 1)
+
+
+def test_urls_of_azure_devops_get_no_suffix(api, old, follow, team):
+    bare_clone(old.bare, old.served.root / "shop/_git/app")
+    follow()
+    assert refs_of(api.under_test.url(f"{team}/shop/_git/app"))[MAIN] == old.first
+    assert not any(".git" in path for path, _ in old.served.seen)
