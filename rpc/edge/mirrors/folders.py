@@ -123,12 +123,13 @@ class FolderRepositories:
         planned.source.check(self.pulls.config)
         try:
             async with asyncio.timeout(_PROBE_S):
-                with contextlib.suppress(AlreadyExists):  # another node was first
+                # With AlreadyExists, another node was first.
+                with self.permits.pauses.obeying(planned), contextlib.suppress(AlreadyExists):
                     await self.pulls.create(path, planned.source, origin, learner_may=True)
         except TimeoutError:
             raise Unavailable(f"{planned.url} did not answer within {_PROBE_S:g} s") from None
         except SourceFailed as error:
-            if error.status not in _ABSENT:
+            if error.wait_s or error.status not in _ABSENT:
                 step = "try again later" if error.next_step == TRY_LATER else _TELL_ADMIN
                 raise Unavailable(error.message, next_step=step) from error
             advice = self._absent[folder, path] = f"check {planned.url}: {error.message}"

@@ -8,6 +8,7 @@ from quorepo.cluster.state.mirror_lookups import mirrors_of
 from quorepo.rpc.edge.access.mirror_records import folder_of
 from quorepo.rpc.edge.access.outbound_policy import OutboundPolicy
 from quorepo.rpc.edge.access.owners import Owners
+from quorepo.rpc.edge.mirrors.pauses import Pauses
 from quorepo.rpc.edge.mirrors.records import PULL, Mirror
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import States
@@ -29,6 +30,9 @@ class Permits:
     owners: Owners
     states: States
     outbound_policy: OutboundPolicy
+
+    def __post_init__(self) -> None:
+        self.pauses = Pauses()
 
     def of_repository(self, repository_id: str) -> list[Mirror]:
         """The mirrors of a repository by what this node knows."""

@@ -302,6 +302,8 @@ class MirrorRunner:
                 is_settled = state.success_ms and not state.is_failing
                 if mirror.direction == PULL and is_settled and mirror.key not in known:
                     pause_s = _RANDOM.uniform(0, min(mirror.record.interval_s, _SPREAD_S_MAX))
+                if mirror.key in known:
+                    self.permits.pauses.end(mirror)
                 turn = _Turn(mirror, time.monotonic() + pause_s, state.answered)
             elif turn.failures and mirror.record.request_id != turn.mirror.record.request_id:
                 turn.due, turn.failures = time.monotonic(), 0  # the new credential may help
@@ -314,7 +316,7 @@ class MirrorRunner:
     def _start_due(self) -> None:
         self._running = {key: turn for key, turn in self._running.items() if turn.is_running}
         idle = (turn for turn in self._turns.values() if turn.mirror.key not in self._running)
-        due = list(filter(self._due, idle))
+        due = [turn for turn in idle if self._due(turn) and not self._sits_out_pause(turn)]
         for is_first in {turn.is_first for turn in due}:
             runs = _Runs()
             for turn in self._running.values():
@@ -347,14 +349,23 @@ class MirrorRunner:
             return False
         return turn.is_within_rate
 
+    def _sits_out_pause(self, turn: _Turn) -> bool:
+        """Whether the run waits for a pause to end. Readers who cannot wait get a failed run."""
+        left_s, folder = self.permits.pauses.left_s(turn.mirror), turn.mirror.record.folder
+        if turn.is_asked:
+            return folder is not None and 0 < left_s < folder.wait_s
+        return left_s > 0
+
     async def _take(self, turn: _Turn) -> None:
         """One run and its record. Never raises."""
         mirror = turn.mirror
         about = {"path": mirror.path, "direction": mirror.direction, "host": mirror.source.host}
         result: Outcome | str
         asked_s = 0.0
+        if turn.is_asked and not mirror.record.inherits:  # by an admin, and not by a reader
+            self.permits.pauses.end(mirror)
         try:
-            with counted_as(turn.caller):
+            with counted_as(turn.caller), self.permits.pauses.obeying(mirror):
                 result = await self._run_as_owner(mirror)
         except QuorepoError as error:
             result = str(error)
@@ -377,8 +388,6 @@ class MirrorRunner:
             self.failures.report(log, "could not record a mirror's run", mirror.path, error)
             turn.answered = mirror.asked  # else the request would start a run at every tick
         turn.due = time.monotonic() + asked_s + pause_s * _RANDOM.uniform(0.9, 1.1)
-        if asked_s and mirror.record.inherits:  # readers must not end the source's Retry-After
-            turn.paid_until = time.monotonic() + asked_s + (_BURST - 1) * turn.pause_s
 
     async def _run_as_owner(self, mirror: Mirror) -> Outcome:
         identity = await self.permits.identity(mirror)

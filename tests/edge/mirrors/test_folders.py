@@ -462,3 +462,18 @@ def test_urls_of_azure_devops_get_no_suffix(api, old, follow, team):
     follow()
     assert refs_of(api.under_test.url(f"{team}/shop/_git/app"))[MAIN] == old.first
     assert not any(".git" in path for path, _ in old.served.seen)
+
+
+@pytest.mark.parametrize("first", ["sha1", "new"])
+def test_a_pause_holds_for_all_that_use_the_credential(api, old, follow, team, first):
+    follow(refuse_stale=True, wait_s=300)
+    refs_of(old.here)
+    old.synced()
+    fail(old, 403, Retry_After="3000")
+    old.served.seen.clear()
+    for name in (first, "sha1", "new", "other"):
+        assert "needs a pause" in refusal(api.under_test.url(f"{team}/{name}"))
+    assert len(old.served.seen) == 1
+    old.served.instead = None
+    old.client.mirrors.resume(f"{team}/", authorization="Bearer other")
+    assert advance(old) == refs_of(old.here)[MAIN]
