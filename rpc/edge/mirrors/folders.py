@@ -125,7 +125,7 @@ class FolderRepositories:
             async with asyncio.timeout(_PROBE_S):
                 # With AlreadyExists, another node was first.
                 with self.permits.pauses.obeying(planned), contextlib.suppress(AlreadyExists):
-                    await self.pulls.create(path, planned.source, origin, learner_may=True)
+                    await self.pulls.create(path, planned.source, origin, for_reader=True)
         except TimeoutError:
             raise Unavailable(f"{planned.url} did not answer within {_PROBE_S:g} s") from None
         except SourceFailed as error:

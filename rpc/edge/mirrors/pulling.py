@@ -87,14 +87,16 @@ class PullRuns:
     def __post_init__(self) -> None:
         # By repository, so that a ref which stays diverged is not fetched at every run.
         self.diverged: dict[str, set[RefChange]] = {}
+        self.spares = SpareProcesses()  # the runner ends the idle ones
 
     async def create(
-        self, path: str, source: Source, origin: Origin, *, learner_may: bool = False
+        self, path: str, source: Source, origin: Origin, *, for_reader: bool = False
     ) -> None:
         """Makes an empty repository with the source's object format and default branch."""
-        await self.permits.require_outbound(learner_may=learner_may)
+        await self.permits.require_outbound(learner_may=for_reader)
+        spares = self.spares if for_reader else None
         async with source_process(
-            source, self.config, self.node.proxy_url, "; nothing was made"
+            source, self.config, self.node.proxy_url, "; nothing was made", spares
         ) as ask:
             found = await fetch_chosen(ask, [b"refs/heads/"], self.limits.refs_per_push_max)
         content = Content(found.object_format, [], found.head)

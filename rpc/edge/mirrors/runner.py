@@ -36,7 +36,7 @@ from quorepo.rpc.edge.access.owners import owner_name
 from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.background import BackgroundJob, leads
 from quorepo.rpc.edge.core_client.client import Core
-from quorepo.rpc.edge.imports.fetching import SourceFailed, SpareProcesses
+from quorepo.rpc.edge.imports.fetching import SourceFailed
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
 from quorepo.rpc.edge.mirrors.permits import Permits
@@ -170,7 +170,7 @@ class MirrorRunner:
         self._followed: list[Mirror] = []
         self._turns: dict[bytes, _Turn] = {}  # by the mirror's version
         self._running: dict[tuple[str, str], _Turn] = {}  # also those that are ending
-        self._spares = SpareProcesses()
+        self._spares = self.pulls.spares
         self._reported: dict[tuple[str, str], float] = {}  # when, by step and path
         # The path of each mirror that needs an admin; every node knows them.
         self.troubled_paths: list[str] = []

@@ -22,6 +22,7 @@ from support.waiting import PATIENCE_S, eventually
 import quorepo
 from quorepo import errors
 from quorepo.rpc.edge.fetch import fetch
+from quorepo.rpc.edge.imports import fetching
 from quorepo.rpc.edge.mirrors import folders, freshness, pulling, runner
 from quorepo.storage.errors import Unavailable
 from quorepo.types import MirrorFolder
@@ -477,3 +478,11 @@ def test_a_pause_holds_for_all_that_use_the_credential(api, old, follow, team, f
     old.served.instead = None
     old.client.mirrors.resume(f"{team}/", authorization="Bearer other")
     assert advance(old) == refs_of(old.here)[MAIN]
+
+
+def test_a_first_clone_reuses_an_idle_process(api, old, follow, team, monkeypatch):
+    monkeypatch.setattr(fetching, "_REUSED_S", 3600)
+    follow()
+    assert listing(api, f"{team}/missing").status == 404
+    monkeypatch.setattr(fetching._Process, "start", None)
+    assert refs_of(old.here)[MAIN] == old.first
