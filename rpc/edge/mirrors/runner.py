@@ -59,8 +59,8 @@ log = logging.getLogger(__name__)
 _RANDOM = random.SystemRandom()
 _TICK_S, _IDLE_TICK_S = 0.2, 1.0
 # Each run has a process. One server, or all that fail, can take only a part of the slots.
-# Above each bound lies a reserve for other tenants. First runs copy whole repositories, so they have
-# a set of slots of their own.
+# Above each bound lies a reserve for other tenants. First runs copy whole repositories, so they
+# have a set of slots of their own.
 _RUNS_MAX, _RUNS_OF_A_SERVER_MAX, _RETRIES_MAX = 8, 3, 2
 _FIRST_RETRY_S, _RETRY_S_MAX = 2.0, 300.0
 # Changes start a few runs at once, and then one in each pause. GitHub advises six pushes a minute.

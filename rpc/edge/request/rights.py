@@ -121,7 +121,7 @@ class Identity:
     proof: Proof | None = dataclasses.field(default=None, repr=False, compare=False)
     revalidator: Revalidator | None = dataclasses.field(default=None, repr=False, compare=False)
     minted_by: str = ""  # of a token that the cluster signed: the user that began the chain
-    mirror: bytes = b""  # the digest of the mirror that acts as this user
+    mirror: bytes = b""  # the lineage of the mirror that acts as this user
 
     @property
     def reads_all(self) -> bool:

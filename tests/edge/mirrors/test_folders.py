@@ -413,7 +413,7 @@ def test_a_refused_expiry_is_no_failure(api, old, follow, team, endpoint, monkey
 
 
 def hold_downloads(monkeypatch, held_count=1):
-    """The first downloads of packs end only after the event. Returns all downloads, and the event."""
+    """The first downloads end only after the event. Returns all downloads, and the event."""
     downloads, go_on, fetch_chosen = [], threading.Event(), pulling.fetch_chosen
 
     async def held(*arguments):
