@@ -278,7 +278,7 @@ class PackExchange:
                 async for chunk in self._chunks(batches, progress if header.growing else None):
                     if enough.done():
                         break
-                    began = time.monotonic()
+                    began = progress.write_began_at = time.monotonic()
                     await wait(call.write(peer_pb2.StagePackRequest(chunk=chunk, grown=is_grown())))
                     progress.wrote(len(chunk), time.monotonic() - began)
                     self.narrow_links.wrote(peer.node, len(chunk), began, time.monotonic())

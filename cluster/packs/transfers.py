@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import math
 import time
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
 from typing import TypeVar
@@ -20,6 +21,7 @@ _UNREACHED_LOOKS_MAX = 3
 _QUEUED_FACTOR = 10  # a transfer may be silent this much longer behind others from the same peer
 _SLOW_BYTES_PER_S = 10e6
 _JUDGED_AFTER_S = 1.0
+_BLOCKED_S = 2.0  # a large socket buffer takes megabytes at once, and then nothing for seconds
 _WRITE_S_MAX = 0.25  # no more of one write counts, so a paused peer does not pass for a slow link
 
 
@@ -29,16 +31,19 @@ class Progress:
 
     sent_bytes: int = 0
     writing_s: float = 0.0
+    write_began_at: float = math.inf  # of the write that waits now
     is_alive: bool = False  # the peer answers pings, or takes bytes
 
     def wrote(self, size_bytes: int, seconds: float) -> None:
         """Counts one write, and how long the link held it up."""
-        self.sent_bytes += size_bytes
+        self.sent_bytes, self.write_began_at = self.sent_bytes + size_bytes, math.inf
         self.writing_s += min(seconds, _WRITE_S_MAX)
 
     @property
     def is_slow(self) -> bool:
         """Whether the copy moves steadily over a narrow link."""
+        if self.is_alive and time.monotonic() > self.write_began_at + _BLOCKED_S:
+            return True
         return self.writing_s >= max(_JUDGED_AFTER_S, self.sent_bytes / _SLOW_BYTES_PER_S)
 
 
