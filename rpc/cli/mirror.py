@@ -267,7 +267,9 @@ def _show(mirrors: Sequence[Mirror], settings: Settings) -> set[str]:
             note(f"{name}: left {ref.name} alone: {ref.reason}")
         if more := found.left_alone_count - len(found.left_alone):
             note(f"{name}: left {more} more refs alone")
-        if _has_diverged(mirror):
+        if _has_diverged(mirror) and mirror.folder:
+            note(f"next: save what only {mirror.path} has, and delete it; a fetch creates it anew")
+        elif _has_diverged(mirror):
             side = "here" if mirror.direction == "pull" else "on the remote"
             note(
                 f"next: make both sides agree, or drop the commits and refs that differ {side}: "

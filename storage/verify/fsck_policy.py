@@ -107,6 +107,13 @@ def can_be_relaxed(message_id: str) -> bool:
     return message_id not in _FATAL
 
 
+def way_out(path: str, message_id: str) -> str:
+    """The end of a refusal, with the setting that allows this flaw; empty if none does."""
+    if not message_id or not can_be_relaxed(message_id):
+        return ""
+    return f'; an operator can allow it: git.fsck = {{ "{path}" = {{ {message_id} = "warn" }} }}'
+
+
 class FsckPolicy:
     """How severe each fsck message is. The default is git's for received objects."""
 

@@ -20,9 +20,12 @@ def follow_the_page(home, organization_url, authorization, cluster_url, endpoint
         "QUOREPO_TOKEN": token,
         "FORGE": forge,
         "ORG": organization,
-        "CLUSTER": cluster_url,
+        "CLUSTER": re.sub(r"//.*@", "//", cluster_url),
+        "CACHE_TOKEN": token,
+        "GIT_TERMINAL_PROMPT": "0",
     }
     steps = "".join(re.findall(r"```bash\n(.*?)```", _PAGE.read_text(), re.DOTALL))
+    steps += 'test "$(git ls-remote --get-url "$FORGE/third/party")" = "$FORGE/third/party"'
     command = ["bash", "-ec", f"{steps}\ngit -C app remote get-url --push origin"]
     done = subprocess.run(
         command, cwd=home, env=environment, capture_output=True, text=True, check=False

@@ -265,7 +265,7 @@ class Fetches:
             lists = isinstance(request, LsRefsRequest) or (
                 isinstance(request, FetchRequest) and request.want_refs
             )
-            await self.reads.sources.refresh(path, "refs" if lists else "stored", tell)
+            await self._refresh(path, request, tell)
             if not tell and (behind := self.reads.sources.warning(path)):
                 warning, asked, known = warning + behind, None, None
             if lists or owes:  # the client takes `want-ref`'s answer for the refs' values too
@@ -273,7 +273,7 @@ class Fetches:
                 if may_be_old and not tell:
                     warning = warning or self.stale_reads.warning()
             if isinstance(request, LsRefsRequest):
-                answer = await self._ls_refs(request, view)
+                answer = self.reads.sources.corrected(path, await self._ls_refs(request, view))
             elif isinstance(request, ObjectInfoRequest):
                 answer = await self._object_info(request, view)
             elif isinstance(request, BundleUriRequest):
@@ -306,6 +306,13 @@ class Fetches:
                 doomed = self.fetch_cache.drop_idle(doomed)
 
         return BackgroundJob("purged answers", step, self.storage_config.sweep_interval_s)
+
+    async def _refresh(self, path: str, request: V2Request, tell: Tell | None) -> None:
+        if isinstance(request, LsRefsRequest):
+            await self.reads.sources.refresh(path, "listing", tell, request.prefixes)
+        else:
+            names = request.want_refs if isinstance(request, FetchRequest) else ()
+            await self.reads.sources.refresh(path, "refs" if names else "stored", tell, names)
 
     async def _parse(self, view: RepositoryView, version: int, body: bytes) -> V2Request:
         limits = self.limits

@@ -12,7 +12,7 @@ import functools
 import math
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from cachetools import LRUCache
 
@@ -23,9 +23,10 @@ from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.mirror_records import folder_of
 from quorepo.rpc.edge.callbacks.previews import PreviewReader
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.mirrors import skipped_refs
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
 from quorepo.rpc.edge.mirrors.permits import ORPHANED, Permits
-from quorepo.rpc.edge.mirrors.records import READ_PRECISION, Mirror, State
+from quorepo.rpc.edge.mirrors.records import HEAD, READ_PRECISION, Mirror, State
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.sources import Need
@@ -73,8 +74,45 @@ class Freshness:
     def __post_init__(self) -> None:
         self._checks: LRUCache[bytes, _Checks] = LRUCache(_REMEMBERED_MAX)  # by version
 
-    async def refresh(self, path: str, need: Need, tell: Tell | None = None) -> bool:
+    async def refresh(
+        self, path: str, need: Need, tell: Tell | None = None, refs: Collection[bytes] | None = None
+    ) -> bool:
         """See `Sources`."""
+        has_waited = await self._update(path, "refs" if need == "listing" else need, tell)
+        if need in ("refs", "listing") and (mirror := self._with_skipped_refs(path)):
+            self._refuse_skipped(mirror, refs, is_corrected=need == "listing")
+        return has_waited
+
+    def corrected(self, path: str, listing: bytes) -> bytes:
+        """See `Sources`."""
+        mirror = self._with_skipped_refs(path)
+        if mirror is None or (behind := mirror.state.behind) is None or not behind.source_values:
+            return listing
+        if _refuses_stale(mirror):
+            return skipped_refs.with_source_values(listing, behind.source_values)
+        # A clone of an unborn HEAD would succeed, and check nothing out.
+        if listing.startswith(b"unborn ", 4) and (head := behind.source_values.get(HEAD)):
+            return skipped_refs.with_source_values(listing, {HEAD: head})
+        return listing
+
+    def _with_skipped_refs(self, path: str) -> Mirror | None:
+        mirror = self.folders.mirror_at(path) if self._is_followed(path) else None
+        return mirror if mirror and mirror.record.folder and mirror.state.left_alone_count else None
+
+    def _refuse_skipped(
+        self, mirror: Mirror, refs: Collection[bytes] | None, *, is_corrected: bool = False
+    ) -> None:
+        """Raises Unavailable if the reader names an absent ref, or must not get an old one."""
+        state, is_strict = mirror.state, _refuses_stale(mirror)
+        named = skipped_refs.absent(state).intersection(refs or ())
+        if is_strict and state.behind and not is_corrected:
+            old = state.behind.source_values.keys()
+            named |= set(old) if refs is None else old & refs
+        if named or (is_strict and state.behind is None):
+            problem = skipped_refs.describe(state, named)
+            raise Unavailable(_behind(mirror, problem), next_step="meanwhile, use that URL")
+
+    async def _update(self, path: str, need: Need, tell: Tell | None) -> bool:
         arrived, mirror = time.monotonic(), None
         if self._is_followed(path):
             if self.folders.mirror_at(path) is None:
@@ -106,9 +144,9 @@ class Freshness:
         elif not state.success_ms or (is_old and options.refuse_stale):
             self.metrics.mirror_reads.labels("refused").inc()
             raise Unavailable(_behind(mirror, problem), next_step="meanwhile, use that URL")
-        elif tell:
-            tell(self.warning(path))
-        self.metrics.mirror_reads.labels("stale" if problem else "fresh").inc()
+        if tell and (warning := self.warning(path)):
+            tell(warning)
+        self.metrics.mirror_reads.labels("stale" if problem or state.left_alone else "fresh").inc()
         return True
 
     async def refresh_revision(self, path: str, revision: bytes) -> None:
@@ -123,7 +161,9 @@ class Freshness:
             if len(oid) == len(view.object_format.zero):
                 look = functools.partial(self.reads.stored_here, view, [oid])
                 need = "stored" if await self.reads.states.in_thread(look) else "missing"
-        await self.refresh(path, need)
+        await self._update(path, need, None)
+        if need == "refs" and (mirror := self._with_skipped_refs(path)):
+            self._refuse_skipped(mirror, skipped_refs.named_by(mirror.state, revision))
 
     def warning(self, path: str) -> str:
         """See `Sources`."""
@@ -136,6 +176,7 @@ class Freshness:
         problem, checks = _problem(mirror.state), self._checks.get(mirror.version)
         if checks and checks.answered == mirror.state.answered:
             problem = problem or checks.problem
+        problem = problem or skipped_refs.describe(mirror.state)
         return problem and f"warning: {_behind(mirror, problem)}\n"
 
     async def _refuse_if_never_filled(self, path: str) -> None:
@@ -195,9 +236,11 @@ class Freshness:
 
 
 def _problem(state: State) -> str:
-    if state.is_failing:
-        return state.last_error
-    return f"{state.left_alone_count} refs were not updated" if state.left_alone_count else ""
+    return state.last_error if state.is_failing else ""
+
+
+def _refuses_stale(mirror: Mirror) -> bool:
+    return mirror.record.folder is not None and mirror.record.folder.refuse_stale
 
 
 def _behind(mirror: Mirror, problem: str) -> str:

@@ -9,28 +9,34 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import logging
+import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+
+from cachetools import LRUCache
 
 from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import ImportsSection, NodeSection
 from quorepo.rpc.edge.access.ref_patterns import starts_of
+from quorepo.rpc.edge.access.ref_rules import rules_for
 from quorepo.rpc.edge.audit.auditor import AuditedVisit
 from quorepo.rpc.edge.core_client.batches import beside_the_log
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.imports.fetching import (
     Ask,
-    Fetched,
     Source,
     SourceFailed,
+    SourceNotAllowed,
     SpareProcesses,
     fetch_chosen,
     source_process,
 )
 from quorepo.rpc.edge.imports.lfs_import import LfsImport, LfsImports, LfsOutcome
 from quorepo.rpc.edge.mirrors.permits import Permits
-from quorepo.rpc.edge.mirrors.records import Mirror, Outcome
+from quorepo.rpc.edge.mirrors.records import HEAD, UNCOUNTED, Behind, Mirror, Outcome, OwnRefs
+from quorepo.rpc.edge.mirrors.refusals import Refusals, SearchBudget
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin, Origins
@@ -47,10 +53,11 @@ from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecker
 from quorepo.rpc.edge.writes.transactions import Series, Transactions, refusal_reasons
 from quorepo.rpc.edge.writes.verification import Target, Verification, Verified, Verifier
 from quorepo.storage.disk.disk_space import DiskReserve
-from quorepo.storage.errors import Unavailable
+from quorepo.storage.errors import CorruptPack, LimitExceeded, QuorepoError, Unavailable
 from quorepo.storage.history.history_source import History
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
+from quorepo.storage.verify.fsck_policy import way_out
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +68,13 @@ _KEPT_MAX = 1000  # names in the replicated state
 # After a forced push the source may have forgotten our tip, so it is told of ancestors too.
 _HAVE_DEPTHS, _BRANCHES_WALKED_MAX = (1, 2, 4, 8, 16, 32, 64, 128, 256), 20
 _COMMIT = 1  # the type of an object in a pack
+_MIRRORS_REMEMBERED_MAX = 100_000
+
+Note = Callable[..., Awaitable[None]]  # stores the fields of `State` that its keywords name
+
+
+class _FilesFailed(QuorepoError):
+    """Raised when LFS files did not come, although the source may have them."""
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -87,6 +101,7 @@ class PullRuns:
     def __post_init__(self) -> None:
         # By repository, so that a ref which stays diverged is not fetched at every run.
         self.diverged: dict[str, set[RefChange]] = {}
+        self._refusals: LRUCache[str, Refusals] = LRUCache(_MIRRORS_REMEMBERED_MAX)
         self.spares = SpareProcesses()  # the runner ends the idle ones
 
     async def create(
@@ -103,20 +118,20 @@ class PullRuns:
         await self.new_repositories.make_empty(path, content, origin)
 
     async def run(
-        self,
-        mirror: Mirror,
-        view: RepositoryView,
-        identity: Identity,
-        spares: SpareProcesses,
-        note_loss: Callable[[str], Awaitable[None]],
+        self, mirror: Mirror, view: RepositoryView, identity: Identity, note: Note
     ) -> Outcome:
         """Raises a QuorepoError that names the cause; refs that were set before stay set.
 
-        `note_loss` stores a warning before refs come without their LFS files, so that the next run
-        looks for the files even if this one never ends.
+        `note` stores what the next run must know even if this one never ends.
         """
         mirror.source.check(self.config)
-        return await _Pull(self, mirror, view, identity, note_loss).run(spares)
+        rules = rules_for(self.permits.directory, identity, mirror.resource)
+        terms = mirror.version, mirror.path, self.verifier.fsck.digest, rules
+        is_sync = mirror.asked > mirror.state.answered and not mirror.record.inherits
+        refusals = self._refusals.get(view.repository_id)
+        if refusals is None or refusals.terms != terms or is_sync:
+            refusals = self._refusals[view.repository_id] = Refusals(terms)
+        return await _Pull(self, mirror, view, identity, note, refusals).run()
 
 
 class _Pull:
@@ -128,7 +143,8 @@ class _Pull:
         mirror: Mirror,
         view: RepositoryView,
         identity: Identity,
-        note_loss: Callable[[str], Awaitable[None]],
+        note: Note,
+        refusals: Refusals,
     ) -> None:
         self._parts, self._mirror, self._view, self._identity = parts, mirror, view, identity
         self._target = Target(view.path, view, view.object_format)
@@ -136,30 +152,35 @@ class _Pull:
         self._left: dict[bytes, str] = {}
         self._diverged: set[RefChange] = set()
         self._unsettled: set[bytes] = set()  # deleted at the source during this run
-        self._note_loss = note_loss
+        self._note, self._refusals = note, refusals
+        self._starts = [start for one in mirror.record.patterns for start in starts_of(one)]
+        self._theirs: dict[bytes, bytes] = {}  # the source's refs that the mirror chooses
+        self._their_head = b""
+        self._received = 0  # bytes of the last download
+        self._last_refusal = ""
         self._may_lack_files = bool(mirror.state.loss)
         self._may_be_replaced = False  # the source, by a repository with another history
         self._changed = 0
 
-    async def run(self, spares: SpareProcesses) -> Outcome:
+    async def run(self) -> Outcome:
         parts, mirror, view = self._parts, self._mirror, self._view
-        self._visible = await parts.reads.states.in_thread(
-            lambda: dict(parts.new_repositories.visible(list(view.refs.items())))
-        )
-        if self._visible and not mirror.state.success_ms:  # as after an import, or another mirror
+        await self._use(view)
+        before = self._visible
+        if before and not mirror.state.success_ms:  # as after an import, or another mirror
             self._may_lack_files = True
-        async with Upload(parts.reads.states.layout(view.group), parts.disk) as upload:
-            async with source_process(
-                mirror.source, parts.config, parts.node.proxy_url, spares=spares
-            ) as ask:
-                source, theirs = await self._fetch(ask, upload)
-            changes, kept = await parts.reads.states.in_thread(lambda: self._compare(theirs))
-            # The default branch can be deleted only when HEAD has left it.
-            last = [c for c in changes if c.new is None and c.name == view.head]
-            changes = self._possible([c for c in changes if c not in last], view.head)
-            if changes:
-                await self._apply(changes, upload if source.objects else None)
-        head = await self._follow_head(source.head, theirs)
+        theirs = self._theirs = await self._list()
+        is_empty = not any(map(mirror.matches, before))
+        if is_empty and OwnRefs.of(mirror.state.kept) is not OwnRefs.NONE:
+            await self._note(kept=())
+        changes, kept = await parts.reads.states.in_thread(lambda: self._compare(theirs))
+        # The default branch goes only when HEAD has left it, unless it is in a new ref's way.
+        last = [c for c in changes if c.new is None and c.name == view.head]
+        if last and any(_collide(view.head, c.name) for c in changes if c.new):
+            last = []
+        await self._take_all(self._possible([c for c in changes if c not in last], None))
+        if mirror.record.inherits and is_empty and self._left and not self._changed:
+            raise SourceFailed(next(iter(self._left.values())))  # or clones would be empty
+        head = await self._follow_head(self._their_head, theirs)
         if last := self._possible(last, head):
             await self._apply(last, None)
         parts.diverged[view.repository_id] = self._diverged
@@ -167,20 +188,41 @@ class _Pull:
         self._left |= dict.fromkeys(orphaned, _ORPHANED)
         diverged = orphaned | {change.name for change in self._diverged}
         kept |= diverged
-        kept |= self._maybe_own({*self._left, *self._unsettled}.intersection(self._visible))
+        kept |= self._maybe_own({*self._left, *self._unsettled}.intersection(before))
         known = tuple(sorted(kept)) if len(kept) <= _KEPT_MAX else None
         lacking, loss = await self._bring_older_files() if self._may_lack_files else ("", b"")
         unmatched = await parts.reads.states.in_thread(lambda: mirror.unmatched(theirs))
         warning = "; ".join(filter(None, (lacking, unmatched)))
         named = tuple(sorted(diverged)[:_KEPT_MAX])
-        return Outcome(self._changed, self._left, known, warning, loss, named)
+        return Outcome(self._changed, self._left, known, warning, loss, named, self._behind(head))
 
-    async def _fetch(self, ask: Ask, upload: Upload) -> tuple[Fetched, dict[bytes, bytes]]:
-        """The source's answer, and its refs that the mirror chooses."""
+    def _behind(self, head: bytes) -> Behind | None:
+        if not (self._left and self._mirror.record.inherits):
+            return None
+        values = {name: self._theirs.get(name, b"") for name in self._left if name in self._visible}
+        if self._left.keys() & {HEAD, head, self._their_head}:
+            values[HEAD] = self._theirs.get(self._their_head, b"")
+        return Behind(values) if len(values) <= _KEPT_MAX else None
+
+    async def _use(self, view: RepositoryView) -> None:
+        parts = self._parts
+        if view.repository_id != self._mirror.repository_id:
+            raise Unavailable("the repository was renamed meanwhile")
+        self._view, self._target = view, Target(view.path, view, view.object_format)
+        self._visible = await parts.reads.states.in_thread(
+            lambda: dict(parts.new_repositories.visible(list(view.refs.items())))
+        )
+
+    def _process(self) -> AbstractAsyncContextManager[Ask]:
+        parts = self._parts
+        return source_process(self._source(), parts.config, parts.node.proxy_url, "", parts.spares)
+
+    async def _list(self) -> dict[bytes, bytes]:
+        """Returns the source's refs that the mirror chooses."""
         parts, view, ours = self._parts, self._view, self._visible
-        starts = [start for one in self._mirror.record.patterns for start in starts_of(one)]
-        refs_max = parts.limits.refs_per_push_max
-        source = await fetch_chosen(ask, starts, refs_max)
+        async with self._process() as ask:
+            source = await fetch_chosen(ask, self._starts, parts.limits.refs_per_push_max)
+        self._their_head = source.head
         visible = parts.new_repositories.visible(source.refs)
         theirs = {name: oid for name, oid in visible if self._mirror.matches(name)}
         if not theirs and any(map(self._mirror.matches, ours)):
@@ -193,25 +235,98 @@ class _Pull:
         self._may_be_replaced = await parts.reads.states.in_thread(
             lambda: self._is_doubtful(theirs)
         )
-        known, tips = self._known_diverged(), set(ours.values())
-        wanted = {
-            name: oid
-            for name, oid in theirs.items()
-            if oid not in tips and RefChange(name, oid, ours.get(name)) not in known
-        }
-        if not wanted:
-            return source, theirs
+        return theirs
+
+    async def _take_all(self, changes: list[RefChange]) -> None:
+        """Applies the changes, in several downloads if a refused ref spoils the first."""
+        refusals, budget = self._refusals, SearchBudget(len(changes))
+        batches, changed = refusals.batches(changes), self._changed
+        for change in changes:
+            if reason := refusals.reason(change):
+                self._left[change.name] = self._last_refusal = reason
+        if batches and self._may_be_replaced:  # any of them may prove the common history
+            batches = [[change for batch in batches for change in batch]]
+        while batches:
+            batch = batches.pop(0)
+            if budget.is_spent and all(change.name in self._left for change in batch):
+                continue
+            if changed != self._changed:  # so that no object comes twice
+                changed = self._changed
+                await self._use(await self._parts.reads.open(self._view.path))
+            batches[:0] = filter(None, await self._take(batch, budget))
+
+    async def _take(self, batch: list[RefChange], budget: SearchBudget) -> list[list[RefChange]]:
+        """Tries the changes with one download. Returns the smaller batches to try instead."""
+        parts, began, tips = self._parts, time.monotonic(), set(self._visible.values())
+        self._reopen(batch)
+        batch = self._outstanding(batch)
+        wanted = {change.name for change in batch if change.new and change.new not in tips}
+        fault: QuorepoError | None = None
+        self._received = 0
+        try:
+            async with Upload(parts.reads.states.layout(self._view.group), parts.disk) as upload:
+                has_pack = bool(wanted) and await self._download(sorted(wanted), upload)
+                if batch := self._outstanding(batch):
+                    await self._apply(batch, upload if has_pack else None)
+        except (CorruptPack, LimitExceeded, _FilesFailed) as error:
+            wanted = {c.name for c in batch if c.name in wanted} or {c.name for c in batch if c.new}
+            if not wanted or error.metadata.get("limit") == "imports.timeout_s":
+                raise
+            fault = error
+        batch = [change for change in batch if change not in self._diverged]
+        suspects = [change for change in batch if change.name in wanted]
+        others = [change for change in batch if fault and change.name not in wanted]
+        reasons = {c: self._left[c.name] for c in suspects if c.name in self._left}
+        if fault:
+            reasons = dict.fromkeys(suspects, self._explain(fault, len(suspects)))
+        # Quotas and callbacks judge a whole pack too, so one ref may be the cause of all refusals.
+        if reasons and len(reasons) == len(suspects):
+            self._last_refusal = reasons[suspects[0]]
+            is_head = wanted == {self._their_head}
+            budget.spend(self._received, time.monotonic() - began, is_head=is_head)
+            if len(suspects) > 1 and not budget.is_spent:
+                self._reopen(suspects)
+                suspects.sort(key=lambda change: change.name != self._their_head)
+                middle = 1 if self._their_head in wanted else len(suspects) // 2
+                return [others + suspects[:middle], suspects[middle:]]
+        self._refusals.add(reasons, is_lasting=len(suspects) == 1 and _is_lasting(fault))
+        self._left |= {change.name: reason for change, reason in reasons.items()}
+        return [others]
+
+    def _reopen(self, changes: list[RefChange]) -> None:
+        for change in changes:
+            self._left.pop(change.name, None)
+
+    def _outstanding(self, changes: list[RefChange]) -> list[RefChange]:
+        """The changes with the source's latest values, except those that are needless by now."""
+        latest = (RefChange(c.name, self._theirs.get(c.name), c.expected) for c in changes)
+        return [change for change in latest if change.new != self._visible.get(change.name)]
+
+    def _explain(self, fault: QuorepoError, refs: int) -> str:
+        shared = f"one of {refs} refs that came together was refused: " if refs > 1 else ""
+        return f"{shared}{fault}{way_out(self._view.path, fault.metadata.get('message_id', ''))}"
+
+    async def _download(self, wanted: list[bytes], upload: Upload) -> bool:
+        """Fetches the objects that these refs need. Returns whether there are any."""
+        parts, view, ours, theirs = self._parts, self._view, self._visible, self._theirs
+
+        def on_progress(received: int, _objects: int) -> None:
+            self._received = received
+            self._check_disk()
+
         parts.transactions.backlog.check()
         nearest = [ours[name] for name in (view.head, *wanted) if name in ours]
         older = await parts.reads.states.in_thread(lambda: list(_ancestors(view, nearest)))
-        haves = list(dict.fromkeys([*older, *nearest, *tips]))[:_HAVES_MAX]
+        haves = list(dict.fromkeys([*older, *nearest, *ours.values()]))[:_HAVES_MAX]
         await parts.permits.identity(self._mirror)
-        source = await fetch_chosen(
-            ask, starts, refs_max, list(wanted), haves, upload.path, self._check_disk
-        )
+        refs_max = parts.limits.refs_per_push_max
+        async with self._process() as ask:
+            source = await fetch_chosen(
+                ask, self._starts, refs_max, wanted, haves, upload.path, on_progress
+            )
         # The source may have moved since the listing, and the pack has its later values.
-        later = dict(source.refs)
-        self._unsettled = wanted.keys() - later.keys()
+        later, self._their_head, self._received = dict(source.refs), source.head, source.received
+        self._unsettled |= set(wanted) - later.keys()
         for name in wanted:
             if (oid := later.get(name) or ours.get(name)) is None:
                 del theirs[name]
@@ -220,7 +335,7 @@ class _Pull:
         self._may_be_replaced |= await parts.reads.states.in_thread(
             lambda: self._is_doubtful(theirs)
         )
-        return source, theirs
+        return bool(source.objects)
 
     def _is_doubtful(self, theirs: Mapping[bytes, bytes]) -> bool:
         """Whether refs would be deleted although no value of the source's is one of ours."""
@@ -240,6 +355,8 @@ class _Pull:
         tips, ours = [one.new for one in changes if one.new], list(set(self._visible.values()))
         checker = self._parts.rule_checker
         if not await checker.shares_history(self._view, tips, ours, verified.packs):
+            if self._last_refusal:  # the refused refs may be the common history
+                raise SourceFailed(self._last_refusal)
             raise SourceFailed(
                 "the source shares no history with the repository; nothing was changed",
                 next_step="restore the source; or drop the history here, and on push mirrors, "
@@ -275,13 +392,13 @@ class _Pull:
         if self._mirror.overwrite:
             return set()
         kept = self._mirror.state.kept
-        return names if kept is None else names.intersection(kept)
+        return names if OwnRefs.of(kept) is OwnRefs.UNKNOWN else names.intersection(kept or ())
 
     def _leave_diverged(self, change: RefChange) -> None:
         self._left[change.name] = _DIVERGED
         self._diverged.add(change)
 
-    def _possible(self, changes: list[RefChange], head: bytes) -> list[RefChange]:
+    def _possible(self, changes: list[RefChange], head: bytes | None) -> list[RefChange]:
         view = self._view
         refused = early_refusals(changes, view.refs, head, view.object_format, self._parts.limits)
         self._left |= {changes[position].name: why for position, why in refused.items()}
@@ -308,7 +425,7 @@ class _Pull:
             files = await self._bring_files(view, verified, tips, list(set(self._visible.values())))
             if files.missing():
                 self._may_lack_files = True
-                await self._note_loss(files.outcome.warning)
+                await self._note(warning=files.outcome.warning, loss=UNCOUNTED)
             verified = dataclasses.replace(verified, lost_lfs_files=files.missing())
             await self._commit(verified, verification, changes)
 
@@ -323,7 +440,12 @@ class _Pull:
         )  # fmt: skip
         if tips and await files.are_needed(verified, tips, accepted):
             await parts.permits.identity(self._mirror)
-            await files.add_to(view)
+            try:
+                await files.add_to(view)
+            except (SourceFailed, SourceNotAllowed) as error:
+                if isinstance(error, SourceFailed) and error.wait_s:
+                    raise
+                raise _FilesFailed(str(error)) from error
         return files
 
     async def _bring_older_files(self) -> tuple[str, bytes]:
@@ -338,7 +460,12 @@ class _Pull:
             return [oid for name, oid in visible if mirror.matches(name)]
 
         stored = Verified(Target(view.path, view, view.object_format))
-        files = await self._bring_files(view, stored, await parts.reads.states.in_thread(tips), [])
+        try:
+            files = await self._bring_files(
+                view, stored, await parts.reads.states.in_thread(tips), []
+            )
+        except _FilesFailed as error:  # the refs are up to date all the same
+            return str(error), UNCOUNTED
         loss = hashlib.sha256(b"".join(sorted(files.missing()))).digest()
         if not files.missing() or loss == mirror.record.accepted_loss:
             return "", b""
@@ -410,6 +537,16 @@ class _Pull:
         if isinstance(visit := current_visit(), AuditedVisit):
             record.on_end = visit.note_change
         return record
+
+
+def _collide(one: bytes, other: bytes) -> bool:
+    return one.startswith(other + b"/") or other.startswith(one + b"/")
+
+
+def _is_lasting(fault: QuorepoError | None) -> bool:
+    """Whether only another configuration would admit the same objects."""
+    facts = fault.metadata if fault else {}
+    return "message_id" in facts or facts.get("limit", "").endswith("bytes_max")
 
 
 def _ancestors(view: RepositoryView, tips: Sequence[bytes]) -> Iterator[bytes]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
 import hashlib
 from collections.abc import Callable, Collection
 from typing import Literal
@@ -20,6 +21,27 @@ Direction = Literal["pull", "push"]
 PULL: Direction = "pull"
 PUSH: Direction = "push"
 READ_PRECISION = 0.1  # of `State.read_ms`, as a share of the time after which a mirror expires
+UNCOUNTED = b"?"  # the loss of a run that could not count it; no admin can accept it
+HEAD = b"HEAD"
+
+
+class OwnRefs(enum.Enum):
+    """What a pull mirror knows of refs with commits that did not come from its source."""
+
+    UNKNOWN = enum.auto()  # any ref may have some
+    NONE = enum.auto()
+    LISTED = enum.auto()
+
+    @classmethod
+    def of(cls, kept: tuple[bytes, ...] | None) -> OwnRefs:
+        """Reads `State.kept`, which keeps the form that 0.7.0 reads."""
+        return cls.UNKNOWN if kept is None else cls.LISTED if kept else cls.NONE
+
+
+class Behind(msgspec.Struct, frozen=True):
+    """All skipped refs of a folder's mirror that have an old value here, including HEAD."""
+
+    source_values: dict[bytes, bytes]  # empty for a ref that the source has deleted
 
 
 class State(msgspec.Struct, frozen=True):
@@ -38,6 +60,7 @@ class State(msgspec.Struct, frozen=True):
     loss: bytes = b""
     diverged: tuple[bytes, ...] = ()
     read_ms: int = 0  # in a mirrored folder: when a reader last asked for a run
+    behind: Behind | None = None  # as in `Outcome`; 0.7.0 leaves it out
 
     @property
     def is_troubled(self) -> bool:
@@ -51,11 +74,12 @@ class Outcome:
 
     changed: int = 0  # refs
     left_alone: dict[bytes, str] = dataclasses.field(default_factory=dict)  # reasons by ref
-    # Of a pull: the refs that hold commits of this side's own. None: any ref may.
+    # Of a pull: the refs that hold commits of this side's own; see `OwnRefs`.
     kept: tuple[bytes, ...] | None = None
     warning: str = ""  # why the copy is incomplete
     loss: bytes = b""  # names the set of the missing LFS files, unless an admin has accepted it
     diverged: tuple[bytes, ...] = ()  # the first of a pull's refs that stay for that reason
+    behind: Behind | None = None  # without it, any ref may be one of `left_alone`
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -134,7 +158,7 @@ class Mirror:
     def overwrite(self) -> bool:
         """Whether it may overwrite a ref that has diverged."""
         if self.record.inherits:  # a push may have come between the repository and its mirror
-            return self.state.kept == ()
+            return OwnRefs.of(self.state.kept) is OwnRefs.NONE
         return self.record.overwrite
 
     def matches(self, ref: bytes) -> bool:

@@ -41,7 +41,15 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
 from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.pulling import PullRuns
-from quorepo.rpc.edge.mirrors.records import PULL, PUSH, READ_PRECISION, Mirror, Outcome, State
+from quorepo.rpc.edge.mirrors.records import (
+    PULL,
+    PUSH,
+    READ_PRECISION,
+    Mirror,
+    Outcome,
+    OwnRefs,
+    State,
+)
 from quorepo.rpc.edge.mirrors.sending import MirrorSender
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
@@ -72,7 +80,6 @@ _REVIEW_S, _REVIEWED_AT_ONCE, _SWEPT_MAX = 10.0, 50, 50
 _NOTE_IDLE_MS, _NOTE_CHANGE_MS = 3_600_000, 5000  # between two records of the same result
 _REFS_NAMED_MAX, _TEXT_CHARACTERS_MAX = 20, 500
 _REPORT_S = 60.0  # between two lines about the same fault
-_UNCOUNTED = b"?"  # the loss of a run that has not ended; no admin can accept it
 
 
 @dataclasses.dataclass
@@ -400,9 +407,9 @@ class MirrorRunner:
             if view.repository_id != mirror.repository_id:
                 raise Unavailable("the repository was renamed meanwhile")
             if mirror.direction == PULL:
-                note_loss = functools.partial(self._note_loss, mirror)
-                outcome = await self.pulls.run(mirror, view, identity, self._spares, note_loss)
-                if outcome.kept == () and not outcome.left_alone:  # the source has all of it
+                note = functools.partial(self._note_early, mirror)
+                outcome = await self.pulls.run(mirror, view, identity, note)
+                if OwnRefs.of(outcome.kept) is OwnRefs.NONE and not outcome.left_alone:
                     await self._expire_if_unread(mirror)
                 return outcome
             how = mirror.source, mirror.matches, mirror.overwrite
@@ -429,9 +436,10 @@ class MirrorRunner:
         found = (m for m in self.permits.of_repository(mirror.repository_id) if m.key == mirror.key)
         return next(found, mirror)
 
-    async def _note_loss(self, mirror: Mirror, warning: str) -> None:
-        loss_fields = {"warning": warning[:_TEXT_CHARACTERS_MAX], "loss": _UNCOUNTED}
-        await self._store(mirror, msgspec.structs.replace(self._state(mirror), **loss_fields))
+    async def _note_early(self, mirror: Mirror, **facts: object) -> None:
+        new = msgspec.structs.replace(self._state(mirror), **facts)
+        warning = new.warning[:_TEXT_CHARACTERS_MAX]
+        await self._store(mirror, msgspec.structs.replace(new, warning=warning))
 
     async def _note(self, mirror: Mirror, result: Outcome | str) -> None:
         """Stores a run's result if it differs or the stored one is old. Most runs log no entry."""
@@ -478,4 +486,5 @@ def _after(state: State, result: Outcome | str) -> State:
         warning=result.warning[:_TEXT_CHARACTERS_MAX],
         loss=result.loss,
         diverged=result.diverged,
+        behind=result.behind,
     )

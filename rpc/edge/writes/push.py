@@ -92,7 +92,7 @@ from quorepo.storage.git.receive_pack import (
 )
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.verify.fsck_policy import can_be_relaxed
+from quorepo.storage.verify.fsck_policy import way_out
 
 log = logging.getLogger(__name__)
 
@@ -688,11 +688,7 @@ class _Push:
 
     def _way_out(self, error: QuorepoError) -> str:
         """Names the setting with which an operator can allow such objects."""
-        message_id = error.metadata.get("message_id", "")
-        if not message_id or not can_be_relaxed(message_id):
-            return ""
-        setting = f'git.fsck = {{ "{self._path}" = {{ {message_id} = "warn" }} }}'
-        return f"; an operator can allow it: {setting}"
+        return way_out(self._path, error.metadata.get("message_id", ""))
 
     def _refuse_pack(self, reason: str) -> None:
         self._outcome.unpack = reason

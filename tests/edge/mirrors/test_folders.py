@@ -23,7 +23,7 @@ import quorepo
 from quorepo import errors
 from quorepo.rpc.edge.fetch import fetch
 from quorepo.rpc.edge.imports import fetching
-from quorepo.rpc.edge.mirrors import folders, freshness, pulling, runner
+from quorepo.rpc.edge.mirrors import folders, freshness, pulling, refusals, runner
 from quorepo.storage.errors import Unavailable
 from quorepo.types import MirrorFolder
 from quorepo.v1.repository_pb2 import GetArchiveRequest
@@ -486,3 +486,78 @@ def test_a_first_clone_reuses_an_idle_process(api, old, follow, team, monkeypatc
     assert listing(api, f"{team}/missing").status == 404
     monkeypatch.setattr(fetching._Process, "start", None)
     assert refs_of(old.here)[MAIN] == old.first
+
+
+def spoil(old, *branches):
+    """Gives the branches a commit that fails fsck."""
+    for name in branches:
+        tree, who = old.git("rev-parse", "main^{tree}").stdout.strip(), "A<a@b> 1 +0000"
+        text = f"tree {tree}\nparent {old.first}\nauthor {who}\ncommitter {who}\n\n{name}\n"
+        made = old.git("hash-object", "-wtcommit", "--literally", "--stdin", stdin=text.encode())
+        old.git("update-ref", f"refs/heads/{name}", made.stdout.strip())
+
+
+def test_a_refused_ref_holds_up_no_other_and_comes_once(old, follow, work, monkeypatch):
+    follow()
+    spoil(old, "odd")
+    good = advance(old, "refs/heads/other")
+    assert refs_of(old.here)["refs/heads/other"] == good
+    downloads, _ = hold_downloads(monkeypatch, 0)
+    assert advance(old) == refs_of(old.here)[MAIN]
+    said = work.git("fetch", old.here, "odd", check=False).stderr
+    assert "refs/heads/odd was not updated" in said
+    assert f'git.fsck = {{ "{old.path}" = {{ missingSpaceBeforeEmail' in said
+    assert downloads == [[MAIN.encode()]]
+    advance(old, "odd")
+    assert old.synced() == {}
+
+
+def test_a_search_that_costs_too_much_goes_on_in_later_runs(old, follow, monkeypatch):
+    monkeypatch.setattr(refusals, "_CHEAP_FAILURES", 2)
+    monkeypatch.setattr(refusals, "_FIRST_RETRY_S", 0)
+    follow()
+    refs_of(old.here)
+    old.synced()
+    spoil(old, "a", "c")
+    for name in "bd":
+        advance(old, f"refs/heads/{name}")
+    assert "one of 2 refs" in old.synced()["refs/heads/b"]
+    eventually(lambda: list(old.synced()) == ["refs/heads/a", "refs/heads/c"])
+
+
+def test_refuse_stale_fails_only_the_readers_of_a_refused_ref(api, old, follow, team, tmp_path):
+    follow(refuse_stale=True)
+    git("clone", old.here, job := str(tmp_path / "job"))
+    old.client.rules.set(f"{team}/", "*", max_file_bytes=100)
+    main = advance(old)
+    advance(old, "topic", {"video": "x" * 200})
+    git("clone", "--single-branch", old.here, str(tmp_path / "main"))
+    assert git("rev-parse", "HEAD", cwd=tmp_path / "main").stdout.strip() == main
+    assert refs_of(old.here) == refs_of(old.url)
+    for version in (0, 2):
+        done = git("-C", job, "-c", f"protocol.version={version}", "fetch", check=False)
+        assert done.returncode
+        assert "refs/heads/topic was not updated" in done.stderr
+    for name, status in {"main": 200, "topic": 503}.items():
+        assert get(api, f"/{old.path}.git/archive/{name}.tar.gz").status == status
+    old.client.rules.remove(f"{team}/", "*")
+    git("-C", job, "fetch")
+
+
+@pytest.mark.parametrize("refuse_stale", [False, True])
+def test_a_clone_without_the_default_branch_fails(old, follow, tmp_path, refuse_stale):
+    follow(refuse_stale=refuse_stale)
+    spoil(old, "main")
+    done = git("clone", old.here, str(tmp_path / "a"), check=False)
+    assert (done.returncode, "refs/heads/main was not updated" in done.stderr) == (128, True)
+    git("clone", "--single-branch", "--branch=topic", old.here, str(tmp_path / "b"))
+
+
+def test_forced_pushes_are_followed_after_a_broken_first_run(old, follow, monkeypatch):
+    follow()
+    with monkeypatch.context() as patch:
+        patch.setattr(pulling._Pull, "_follow_head", None)  # comes after the refs are set
+        assert "internal error" in refusal(old.here)
+        old.work.git("commit", "--amend", "--message=rewritten")
+        old.push("main")
+    assert refs_of(old.here)[MAIN] == old.work.head()

@@ -154,8 +154,8 @@ def test_lfs_files_come_before_their_refs_unless_the_source_has_lost_them(old):
     old.work.commit("large", {"a.bin": pointer(kept), "b.bin": pointer(lost)})
     old.push("main")
     old.client.mirrors.add(old.path, old.url, "pull")
-    assert "a download failed (500)" in old.status().last_error
-    assert not refs_of(old.here)
+    assert "a download failed (500)" in old.synced()[MAIN]
+    assert [refs_of(old.here).get(name) for name in (MAIN, TOPIC)] == [None, old.first]
     codes["download"] = 200
     assert old.synced() == {}
     assert is_in_step(old)
@@ -307,7 +307,7 @@ def test_refs_come_from_a_source_with_lfs_off_but_not_from_a_failing_one(old):
         assert f"({status}): LFS is off" in run(status).warning
         assert is_in_step(old)
     assert "serves no LFS" in run(200, "text/html").warning
-    assert "(500)" in run(500).last_error
+    assert "(500)" in run(500).left_alone[0].reason
     for status in (403, 429):
         assert "a pause of 600 s" in run(status, Retry_After="600").last_error
     assert "a pause of 50 s" in run(429, Retry_After="50").last_error
@@ -339,3 +339,20 @@ def test_files_that_came_before_a_pause_stay(api, old):
     old.push("main")
     assert "a pause of 50 s" in old.status().last_error
     assert Lfs(api.under_test.address, old.path).download(b"early") == b"early"
+
+
+def test_the_default_branch_may_move_below_its_own_name_and_back(old):
+    old.follow()
+    for name in ("main/v2", "main"):
+        old.git("branch", "--move", name)
+        assert old.synced() == {}
+        assert is_in_step(old)
+
+
+def test_a_branch_over_the_quota_holds_up_no_other(old, client, team):
+    old.follow()
+    client.rules.set(f"{team}/", "*", max_total_bytes=15_000)
+    small = old.work.commit("small")
+    old.work.commit("large", {"large": random.Random(0).randbytes(20_000)})
+    old.push("main~:refs/heads/main", "main:topic")
+    assert (list(old.synced()), refs_of(old.here)[MAIN]) == ([TOPIC], small)

@@ -1,0 +1,82 @@
+"""Finds the refs that spoil a pull mirror's download, and decides when they are tried again."""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import time
+from collections.abc import Sequence
+
+from quorepo.rpc.edge.request.record import RefChange
+from quorepo.storage.limits import MIB
+
+_FIRST_RETRY_S, _RETRY_S_MAX, _LASTING_S = 5.0, 3600.0, 86400.0
+_CHEAP_FAILURES, _CHEAP_BYTES, _CHEAP_S = 32, 16 * MIB, 30.0
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Refusal:
+    change: RefChange
+    reason: str
+    pause_s: float
+    retry_at: float  # monotonic; the same for all refs of one download
+
+
+class Refusals:
+    """The refused downloads of one mirror, in the leader's memory.
+
+    `terms` stands for the settings and rules under which they were refused.
+    """
+
+    def __init__(self, terms: object) -> None:
+        self.terms = terms
+        self._known: dict[bytes, _Refusal] = {}
+
+    def add(self, reasons: dict[RefChange, str], *, is_lasting: bool = False) -> None:
+        """Remembers the refusals of one download. Each repeat doubles the pause."""
+        pauses = [2 * self._known[c.name].pause_s for c in reasons if self.reason(c)]
+        pause_s = min(max(pauses, default=_FIRST_RETRY_S), _RETRY_S_MAX)
+        retry_at = time.monotonic() + (_LASTING_S if is_lasting else pause_s)
+        self._known |= {c.name: _Refusal(c, why, pause_s, retry_at) for c, why in reasons.items()}
+
+    def reason(self, change: RefChange) -> str:
+        """Why this very change was refused; empty if it was not."""
+        known = self._known.get(change.name)
+        return known.reason if known and known.change == change else ""
+
+    def batches(self, changes: Sequence[RefChange]) -> list[list[RefChange]]:
+        """Groups the changes that are worth a try now, and forgets the refs that need no change.
+
+        Refs without a refusal come first, then refused refs that have moved, then the retries.
+        """
+        self._known = {c.name: self._known[c.name] for c in changes if c.name in self._known}
+        groups: dict[tuple[bool, float], list[RefChange]] = collections.defaultdict(list)
+        now = time.monotonic()
+        for change in changes:
+            known = self._known.get(change.name) if change.new else None
+            retry_at = known.retry_at if known and known.change == change else 0
+            if retry_at <= now:
+                groups[known is not None, retry_at].append(change)
+        return [groups[key] for key in sorted(groups)]
+
+
+class SearchBudget:
+    """Bounds the downloads that one run wastes on the search for refused refs."""
+
+    def __init__(self, refs: int) -> None:
+        self._assured = 2 + refs.bit_length()  # enough to find one ref, however large it is
+        self._failures, self._bytes, self._seconds = 0, 0, 0.0
+
+    def spend(self, size: int, seconds: float, *, is_head: bool) -> None:
+        """Counts a refused download. Most refs share a fault of the default branch."""
+        self._failures += 1
+        self._bytes += size
+        self._seconds += seconds
+        if is_head:
+            self._assured = 0
+
+    @property
+    def is_spent(self) -> bool:
+        """Whether the rest of the search must wait for a later run."""
+        is_cheap = self._bytes < _CHEAP_BYTES and self._seconds < _CHEAP_S
+        return self._failures >= (_CHEAP_FAILURES if is_cheap else self._assured)

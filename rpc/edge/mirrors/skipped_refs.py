@@ -1,0 +1,50 @@
+"""Decides what the readers of a mirrored folder learn of the refs that its last run skipped."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+
+from quorepo.rpc.edge.mirrors.records import HEAD, State
+from quorepo.storage.git.pktline import FLUSH, encode
+
+_NAMED_MAX = 3
+
+
+def describe(state: State, first: Collection[bytes] = ()) -> str:
+    """Names some skipped refs with their reasons, those of `first` before all; or is empty."""
+    named = sorted(state.left_alone, key=lambda ref: ref[0].encode() not in first)[:_NAMED_MAX]
+    parts = [f"{name} was not updated: {reason}" for name, reason in named]
+    if more := state.left_alone_count - len(named):
+        parts.append(f"{more} more refs were not updated")
+    return "; ".join(parts)
+
+
+def absent(state: State) -> set[bytes]:
+    """The skipped refs of which the mirror is known to have no value."""
+    if state.behind is None:
+        return set()
+    return {name.encode() for name, _ in state.left_alone} - state.behind.source_values.keys()
+
+
+def named_by(state: State, revision: bytes) -> set[bytes]:
+    """The skipped refs with whose full or short name a text such as `main.tar.gz` begins."""
+    text = revision or HEAD
+    starts = (text[: end.start()] for end in re.finditer(rb"[/.~^@:]|$", text[:1024]))
+    folders = (b"", b"refs/", b"refs/heads/", b"refs/tags/")
+    names = {folder + (start or HEAD) for start in starts for folder in folders}
+    return names & {*absent(state), *(state.behind.source_values if state.behind else ())}
+
+
+def with_source_values(listing: bytes, values: dict[bytes, bytes]) -> bytes:
+    """Puts the source's values into an answer to `ls-refs`, in place of the old ones.
+
+    git lists all branches even to clone one. This way only a client that wants a skipped ref fails.
+    """
+    lines = listing.removesuffix(FLUSH).splitlines(keepends=True)
+    for number, line in enumerate(lines):
+        _, name, *attributes = line.split()
+        if (oid := values.get(name)) is not None:
+            target = [each for each in attributes if each.startswith(b"symref-target:")]
+            lines[number] = oid and encode(b" ".join([oid.hex().encode(), name, *target]) + b"\n")
+    return b"".join([*lines, FLUSH])
