@@ -363,7 +363,8 @@ class _Push:
         ):
             visit.relies_on_advertisement, consistency = True, "local"
         try:
-            view = await self._pushes.reads.find(self._path, consistency=consistency)
+            with Phase("confirm"):  # timings and traces show it for every push
+                view = await self._pushes.reads.find(self._path, consistency=consistency)
         except (Unavailable, asyncio.CancelledError) as caught:
             problem = error_to_tell(caught)
             view = await self._pushes.reads.find(self._path, consistency="local")

@@ -186,7 +186,7 @@ def test_git_is_told_of_a_cancel_while_it_waits_for_the_leader(
     create(api, path)
     work.commit("first")
     reads, reached = api.under_test.edge.reads, threading.Event()
-    confirm = reads.states.confirm
+    confirm = reads.states.confirmations.ask
 
     async def no_leader_for_a_post(*arguments, **named):
         if (visit := visits.current_visit()) and visit.may_tell_cancel:
@@ -194,7 +194,8 @@ def test_git_is_told_of_a_cancel_while_it_waits_for_the_leader(
             await asyncio.Event().wait()
         return await confirm(*arguments, **named)
 
-    monkeypatch.setattr(reads.states, "confirm", no_leader_for_a_post)
+    monkeypatch.setattr(reads.states.confirmations, "ask", no_leader_for_a_post)
+    monkeypatch.setattr("quorepo.rpc.edge.request.conversation._PUSH_FOLLOWS_S", 0)
     done = start_git("http", command, "URL", "main")
     assert reached.wait(60)
     assert client.observation.cancel(running(client, path).id).cancelled
