@@ -16,6 +16,8 @@ from quorepo.storage.history.history_source import (
     mode_number,
 )
 
+CHANGES_PER_STEP = 10  # of a budget
+
 
 @dataclass(frozen=True, slots=True)
 class Side:
@@ -91,6 +93,7 @@ def changed_paths(
     paths = paths or PathFilter()
     found: list[Change] = []
     pending: list[tuple[bytes, bytes | None, bytes | None]] = [(b"", old, new)]
+    differing = 0
     while pending:
         prefix, old_tree, new_tree = pending.pop()
         if old_tree == new_tree:
@@ -101,6 +104,9 @@ def changed_paths(
             was, now = before.get(name), after.get(name)
             if was == now:
                 continue
+            differing += 1
+            if differing % CHANGES_PER_STEP == 0:
+                history.spend()
             path = prefix + name
             was_folder = was is not None and is_folder(was[0])
             now_folder = now is not None and is_folder(now[0])

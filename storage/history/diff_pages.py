@@ -61,7 +61,6 @@ class PageOfDiff(Question[DiffPage]):
     def answer(self, history: History) -> DiffPage:
         old = history.root_of(self.old)[1] if self.old else None
         changes = changed_paths(history, old, history.root_of(self.new)[1])
-        history.spend(len(changes) // 10)
         bytes_max = self.diff_file_bytes_max
         options = RenameOptions(pairs_max=_RENAME_PAIRS_MAX, blob_bytes_max=bytes_max)
         changes, _ = find_renames(history, changes, options)

@@ -6,11 +6,12 @@ sides, then the most similar pairs. `storage/history/similarity.py` scores the p
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict, deque
 from dataclasses import dataclass
+from itertools import islice
 from typing import TypeVar
 
-from quorepo.storage.history.changed_paths import Change, Side
+from quorepo.storage.history.changed_paths import CHANGES_PER_STEP, Change, Side
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.similarity import SCORE_MAX, Similarity
 
@@ -64,6 +65,7 @@ class _Finder:
     def __init__(self, history: History, changes: list[Change], options: RenameOptions) -> None:
         self.gave_up = False
         self._similarity = Similarity(history, options.blob_bytes_max)
+        self._history = history
         self._changes = changes
         self._options = options
         self._min_score = options.similarity * SCORE_MAX // 100
@@ -87,52 +89,45 @@ class _Finder:
 
     def result(self) -> list[Change]:
         # A source that stays, or that has more than one target, is copied to all but the last.
-        uses = Counter(id(source) for source, _, _ in self._found.values())
-        kept = {id(s) for s in self._sources if s.side.path in self._remaining()}
+        uses = Counter(source.side.path for source, _, _ in self._found.values())
+        kept = {c.old.path for c in self._changes if c.old is not None and c.new is not None}
         result = []
         for change in self._changes:
             found = self._found.get(change.path) if change.old is None else None
             if found is not None:
                 source, score, _ = found
-                uses[id(source)] -= 1
-                is_copy = id(source) in kept or uses[id(source)] > 0
+                uses[source.side.path] -= 1
+                is_copy = source.side.path in kept or uses[source.side.path] > 0
                 percent = score * 100 // SCORE_MAX
                 change = change.renamed_from(source.side, percent, is_copy=is_copy)
-            elif change.new is None and self._is_renamed(change):
+            elif change.new is None and change.path in uses:
                 continue
             result.append(change)
         return result
-
-    def _remaining(self) -> set[bytes]:
-        """Returns the paths of the changed files that exist in both trees."""
-        return {c.old.path for c in self._changes if c.old is not None and c.new is not None}
-
-    def _is_renamed(self, change: Change) -> bool:
-        return any(source.side == change.old for source, _, _ in self._found.values())
 
     def _record(self, target: Side, source: _Source, score: int) -> None:
         self._found[target.path] = (source, score, source.is_used)
         source.is_used = True
 
     def _find_identical(self) -> None:
-        by_oid: dict[bytes, list[_Source]] = {}
+        by_content: defaultdict[tuple[bytes, int], deque[_Source]] = defaultdict(deque)
         for source in self._sources:
-            by_oid.setdefault(source.side.oid, []).append(source)
+            by_content[_content(source.side)].append(source)
         for target in self._targets:
-            best, best_score = None, -1
-            for source in by_oid.get(target.oid, ())[:_IDENTICAL_TRIED_MAX]:
-                side = source.side
-                if not (side.is_regular and target.is_regular) and side.mode != target.mode:
-                    continue
-                if source.is_used and not self._options.copies:
-                    continue
-                score = (not source.is_used) + _same_name(side.path, target.path)
+            sources = by_content.get(_content(target))
+            if not sources:
+                continue
+            self._history.spend(min(len(sources), _IDENTICAL_TRIED_MAX) // CHANGES_PER_STEP)
+            best, best_score = sources[0], -1
+            for source in islice(sources, _IDENTICAL_TRIED_MAX):
+                score = (not source.is_used) + _same_name(source.side.path, target.path)
                 if score > best_score:
                     best, best_score = source, score
                 if score == 2:
                     break
-            if best is not None:
-                self._record(target, best, SCORE_MAX)
+            self._record(target, best, SCORE_MAX)
+            if not self._options.copies:
+                sources.remove(best)
 
     def _find_by_name(self) -> None:
         """Pairs the unmatched files whose base name is unique, under a higher minimum score."""
@@ -171,6 +166,11 @@ class _Finder:
 
     def _open_targets(self) -> list[Side]:
         return [target for target in self._targets if target.path not in self._found]
+
+
+def _content(side: Side) -> tuple[bytes, int]:
+    """Returns what identical files share: the object, and the type without the executable bit."""
+    return side.oid, side.mode & 0o170000
 
 
 def _by_unique_name(items: list[tuple[bytes, _T]]) -> dict[bytes, _T]:

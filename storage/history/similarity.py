@@ -31,9 +31,9 @@ class Similarity:
 
     def score(self, old: Side, new: Side, min_score: int) -> int:
         """How similar two files are, of SCORE_MAX; 0 when it can't be `min_score`."""
+        self._history.spend()
         if not (old.is_regular and new.is_regular):
             return 0
-        self._history.spend()
         old_size, new_size = self._size(old), self._size(new)
         larger, smaller = max(old_size, new_size), min(old_size, new_size)
         if larger * (SCORE_MAX - min_score) < (larger - smaller) * SCORE_MAX:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import re
 import tempfile
+import time
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ from hypothesis import strategies as st
 from support.repositories.stored_histories import StoredHistory
 
 from quorepo.storage.history.blame import blame, count_lines
-from quorepo.storage.history.changed_paths import Change, PathFilter, changed_paths
+from quorepo.storage.history.changed_paths import Change, PathFilter, Side, changed_paths
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.patches import file_patch, quoted
 from quorepo.storage.history.renames import RenameOptions, find_renames
@@ -182,3 +183,18 @@ def test_what_is_too_large_is_left_out_of_a_patch_and_said_to_be(stored: StoredH
 )
 def test_unusual_paths_are_quoted_as_git_quotes_them(path: bytes, shown: bytes) -> None:
     assert quoted(path) == shown
+
+
+@pytest.mark.parametrize("contents", [1, 10_000], ids=["equal files", "distinct files"])
+def test_a_large_moved_folder_is_paired_whole_and_cheaply(tmp_path: Path, contents: int) -> None:
+    history = StoredHistory(tmp_path / "r", 1, 3).history
+    old, new = (
+        [Side(b"%s/%05d" % (folder, n), 0o100644, b"%20d" % (n % contents)) for n in range(10_000)]
+        for folder in (b"old", b"new")
+    )
+    changes = [Change(None, side) for side in new] + [Change(side, None) for side in old]
+    start_s = time.thread_time()
+    found, gave_up = find_renames(history, changes, RenameOptions())
+    assert time.thread_time() - start_s < 3  # comparing all pairs takes ten times as long
+    assert not gave_up
+    assert found == [Change(*pair, 100) for pair in zip(old, new, strict=True)]
