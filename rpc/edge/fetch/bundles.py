@@ -183,13 +183,14 @@ class Bundles:
             job = BuildPack(request, Negotiation(), list(bundle.wants), [], out, by_reference=True)
             return await cache.within_reserve(self._disk, out, self._run(job, view))
 
-        answer = await cache.build(key, view.object_format, build, lambda _text: None)
-        try:
-            with cache.using(answer), answer.open() as parts:
-                yield BundleFile(bundle.header, answer, parts)
-        except (DamagedPack, Unavailable):
-            cache.drop(key)
-            raise
+        with cache.using(key):
+            answer = await cache.build(key, view.object_format, build, lambda _text: None)
+            try:
+                with answer.open() as parts:
+                    yield BundleFile(bundle.header, answer, parts)
+            except (DamagedPack, Unavailable):
+                cache.drop(key)
+                raise
 
     async def _offered(self, view: RepositoryView) -> Bundle | None:
         tips = await self._reads.states.in_thread(lambda: view.git_view().tips())

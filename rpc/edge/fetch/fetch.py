@@ -524,14 +524,15 @@ class _Fetch:
             # A node that is busy says so in an ERR packet, as long as that can be.
             self._fetches.fetch_slots.check_room()
         self._answering = True
-        if answer is None:
-            with self._phase("pack"):
-                answer = await self._build(key, seen, negotiation)
-                if not answer.fits(seen, view.pack_digests):  # a client of another view began it
-                    key += seen
+        with cache.using(key), contextlib.ExitStack() as stack:
+            if answer is None:
+                with self._phase("pack"):
                     answer = await self._build(key, seen, negotiation)
-        preamble = self._take_preamble()
-        with cache.using(answer):
+                    if not answer.fits(seen, view.pack_digests):  # it was begun for another view
+                        key += seen
+                        stack.enter_context(cache.using(key))
+                        answer = await self._build(key, seen, negotiation)
+            preamble = self._take_preamble()
             try:
                 small = small_reply(request, answer, preamble)
                 if small is not None:

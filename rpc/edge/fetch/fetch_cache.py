@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import shutil
 import uuid
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -64,7 +64,6 @@ class Answer:
     is_sealed: bool
     packs: frozenset[bytes] = frozenset()  # the digests of the stored packs among the parts
     only_for: bytes | None = None  # a `view_digest`, if it has more objects than its key names
-    users: int = 0  # requests that are sending it now
     warm_until_s: float = 0.0  # so long `read_ahead` takes all parts to be in the page cache
     _trailer: asyncio.Future[bytes] | None = field(default=None, repr=False)
 
@@ -122,6 +121,9 @@ class FetchCache:
         self._bytes = 0
         # No LRUCache, because an answer that is being sent must stay.
         self._answers: OrderedDict[bytes, Answer] = OrderedDict()
+        self._users: Counter[bytes] = Counter()  # requests that wait for an answer or send it
+        # Answers that can never fit push no others out, and leave with their last user.
+        self._oversized: dict[bytes, int] = {}
         self._builds: SharedCalls[Answer] = SharedCalls()
         self._negotiations = sized_cache(_NEGOTIATED_IDS_MAX, _ids)
         self._negotiating: SharedCalls[Negotiation] = SharedCalls()
@@ -154,6 +156,7 @@ class FetchCache:
     def drop(self, key: bytes) -> None:
         """Forget an answer that turned out to be no good any more."""
         answer = self._answers.pop(key, None)
+        self._oversized.pop(key, None)
         if answer is not None:
             self._remove(answer)
 
@@ -163,8 +166,7 @@ class FetchCache:
 
     def drop_idle(self, keys: set[bytes]) -> set[bytes]:
         """Drops these answers. Returns the keys of those that are still being built or sent."""
-        busy = {key for key in keys if (answer := self._answers.get(key)) and answer.users}
-        busy.update(filter(self.is_building, keys))
+        busy = {key for key in keys if key in self._users or self.is_building(key)}
         for key in keys - busy:
             self.drop(key)
         return busy
@@ -224,13 +226,20 @@ class FetchCache:
         return await self._negotiating.run(key, call, lambda _text: None)
 
     @contextlib.contextmanager
-    def using(self, answer: Answer) -> Iterator[None]:
-        """Keeps an answer's file until the block ends, even if it exceeds the cache's size."""
-        answer.users += 1
+    def using(self, key: bytes) -> Iterator[None]:
+        """Keeps the answer for `key` until the block ends, even if it exceeds the cache's size.
+
+        Enter it before `build`: another waiter may finish with the answer before this one wakes.
+        """
+        self._users[key] += 1
         try:
             yield
         finally:
-            answer.users -= 1
+            self._users[key] -= 1
+            if not self._users[key]:
+                del self._users[key]
+                if key in self._oversized:
+                    self.drop(key)
             self._trim()
 
     async def _build(
@@ -271,8 +280,8 @@ class FetchCache:
             raise
         self._answers[key] = answer
         self._bytes += answer.file_bytes
-        # Room is made when the first waiting request has finished with the answer; it has no user
-        # yet.
+        if answer.file_bytes > self._bytes_max:
+            self._oversized[key] = answer.file_bytes
         return answer
 
     def _check_room(self, disk: DiskReserve, file: Path) -> None:
@@ -289,13 +298,14 @@ class FetchCache:
             disk.check_new(disk.reserve_bytes)
 
     def _is_full(self) -> bool:
-        return self._bytes > self._bytes_max or len(self._answers) > _ANSWERS_MAX
+        kept_bytes = self._bytes - sum(self._oversized.values())
+        return kept_bytes > self._bytes_max or len(self._answers) > _ANSWERS_MAX
 
     def _trim(self) -> None:
         if not self._is_full():
             return
-        for key, answer in list(self._answers.items()):
-            if not answer.users:
+        for key in list(self._answers):
+            if key not in self._users:
                 self.drop(key)
                 if not self._is_full():
                     return
@@ -303,9 +313,8 @@ class FetchCache:
     def _drop_unused(self) -> bool:
         """Makes room on a full disk. Says whether there was something to drop."""
         before = self._bytes
-        for key, answer in list(self._answers.items()):
-            if not answer.users:
-                self.drop(key)
+        for key in self._answers.keys() - self._users.keys():
+            self.drop(key)
         return self._bytes < before
 
     def _remove(self, answer: Answer) -> None:

@@ -144,7 +144,7 @@ def test_the_least_recently_used_answer_makes_room(tmp_path: Path) -> None:
     async def scenario() -> None:
         for key in (b"a", b"b", b"a", b"c", b"a", b"b"):
             answer = await cache.build(key, SHA1, builder(100, built), silence)
-            with cache.using(answer):
+            with cache.using(key):
                 assert answer.file.stat().st_size == 100
 
     run(scenario())
@@ -162,14 +162,33 @@ def test_an_answer_larger_than_the_limit_lives_as_long_as_it_is_sent(
 
     async def scenario() -> None:
         answer = await cache.build(b"a", SHA1, builder(100, []), silence)
-        with cache.using(answer):
-            with cache.using(answer):
+        with cache.using(b"a"):
+            with cache.using(b"a"):
                 assert cache.get(b"a") is answer
             assert answer.file.exists()
         assert cache.get(b"a") is None
 
     run(scenario())
     assert list((tmp_path / "tmp").iterdir()) == []
+
+
+@pytest.mark.parametrize(("large", "is_small_kept"), [(100, False), (101, True)])
+def test_all_waiters_get_their_answer_while_a_download_fills_the_cache(
+    tmp_path: Path, large: int, is_small_kept: bool
+) -> None:
+    cache = FetchCache(files_in(tmp_path), 100)
+
+    async def fetch() -> bytes:
+        with cache.using(b"small"):
+            return (await cache.build(b"small", SHA1, builder(10, []), silence)).file.read_bytes()
+
+    async def scenario() -> None:
+        with cache.using(b"large"):
+            await cache.build(b"large", SHA1, builder(large, []), silence)
+            assert await asyncio.gather(fetch(), fetch(), fetch()) == [bytes(10)] * 3
+        assert cache.keys() == {b"small" if is_small_kept else b"large"}
+
+    run(scenario())
 
 
 def test_a_full_disk_is_emptied_of_kept_answers_first(tmp_path: Path) -> None:
