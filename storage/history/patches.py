@@ -45,6 +45,9 @@ def file_patch(
     A file of more than `bytes_max` bytes is not read, and neither is a patch kept that is longer.
     With `attributes`, `diff` and `-diff` go before the guess whether a file is binary.
     """
+    if change.old and change.new and change.old.oid == change.new.oid:
+        history.spend(2)
+        return FilePatch(_head(change) if with_text else None)  # there is nothing to compare
     for side in (change.old, change.new):
         if (
             side is not None

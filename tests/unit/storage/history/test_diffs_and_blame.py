@@ -198,3 +198,11 @@ def test_a_large_moved_folder_is_paired_whole_and_cheaply(tmp_path: Path, conten
     assert time.thread_time() - start_s < 3  # comparing all pairs takes ten times as long
     assert not gave_up
     assert found == [Change(*pair, 100) for pair in zip(old, new, strict=True)]
+
+
+def test_a_file_above_the_limit_has_a_patch_if_it_only_moves(stored: StoredHistory) -> None:
+    history = stored.history
+    files = [one.new for one in changed_paths(history, None, stored.tree(stored.commits[0]))]
+    old = next(side for side in files if side.is_regular and history.size(side.oid) > 1)
+    change = Change(old, Side(b"moved", old.mode, old.oid), 100)
+    assert file_patch(history, change, 3, 1, with_text=True).text.endswith(b"\nrename to moved\n")
