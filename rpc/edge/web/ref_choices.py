@@ -14,6 +14,8 @@ from quorepo.storage.packs.packfile import COMMIT
 _SHOWN_MAX = 15  # of each kind; the chooser links to the whole lists
 _SORTED_MAX = 5000
 _KEY = "ref choices"
+_VERSION_START = re.compile(rb"(?<![^/])(?=\d+\.\d)")
+_PRERELEASE = re.compile(rb"(?<=\d)[._]?(?=(?:dev|alpha|beta|pre|preview|rc)(?![a-z])|[abm]\d)")
 
 
 async def ref_choices(states: States, view: RepositoryView) -> dict[str, list[tuple[bytes, bytes]]]:
@@ -45,5 +47,7 @@ def _first(refs: RefsView, prefix: bytes) -> list[bytes]:
 
 
 def version_key(name: bytes) -> bytes:
-    """Sorts v2.9 before v2.10-rc1, and that before v2.10."""
+    """Sorts in this order: v2.9, 2.10.dev0, 2.10a1, v2.10-rc1, 2.10, v2.10.1."""
+    name = _VERSION_START.sub(b"v", name.lower())
+    name = _PRERELEASE.sub(b"-", name).replace(b"-dev", b"--dev")
     return re.sub(rb"[0-9]+", lambda number: number[0].zfill(12), name) + b"."

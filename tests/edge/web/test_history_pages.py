@@ -13,6 +13,7 @@ from support.pages import Browser, Shown
 from support.repositories.packing import git_bytes
 
 from quorepo.rpc.edge.reads import history as history_reads
+from quorepo.rpc.edge.web.ref_choices import version_key
 from quorepo.v1 import common_pb2, repository_pb2
 
 HOSTILE = b"<img src=x onerror=alert(1)>\xff"
@@ -274,3 +275,9 @@ def test_an_empty_sha256_repository_has_pages_before_and_after_its_first_push(ap
     work.git("push", api.under_test.url("new"), "main")
     for name in (oid, oid[:40], oid[:7].upper()):
         assert listed(site.get(f"/new.git/commits/{name}/file.txt")) == [oid]
+
+
+def test_versions_sort_across_spellings_and_after_their_prereleases():
+    names = b"1.1.1 1.1.1a v7.4.3 9.1.dev0 9.1a1 v9.1-beta.2 9.1.RC1 9.1rc2 9.1 9.1.1 V10.0"
+    tags = [b"refs/tags/" + name for name in names.split()]
+    assert sorted(tags[::-1], key=version_key) == tags
