@@ -35,7 +35,7 @@ from quorepo.rpc.edge.web.charsets import charset_of
 from quorepo.rpc.edge.web.history_pages import compared
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
-from quorepo.rpc.edge.web.spots import Spot, Spots
+from quorepo.rpc.edge.web.spots import Spot, Spots, picture_type_of
 from quorepo.storage.errors import NotFound
 from quorepo.storage.history import streams
 from quorepo.storage.history.archive_files import may_substitute
@@ -93,6 +93,10 @@ class Downloads:
         spot, view = await self.spots.or_detour(page), page.view
         if isinstance(spot, str):
             return page.redirect(spot)
+        if spot.target and picture_type_of(spot.entry.name):
+            end = await self.history.read(view, spot.followed, small=True)
+            if end and end.entry.type == BLOB and end.picture_type:
+                return page.redirect(end.url("raw") + page.query_text)
         if spot.entry.type != BLOB:
             raise NotFound("this path is a folder or a submodule, and only a file has raw content")
         pointer = spot.pointer if _wants_lfs(page) else None

@@ -70,8 +70,7 @@ class Spot:
     @property
     def picture_type(self) -> str:
         """The media type; empty unless the file is a picture."""
-        ending = posixpath.splitext(self.entry.name)[1].lower()
-        return "" if self.entry.mode == LINK_MODE else _PICTURES.get(ending, "")
+        return "" if self.entry.mode == LINK_MODE else picture_type_of(self.entry.name)
 
     def at(self, history: History, path: bytes) -> Spot:
         """Another entry of the same commit. Reads packs. Raises NotFound, InvalidArgument."""
@@ -114,6 +113,11 @@ class Spot:
     def submodule(self, history: History) -> Submodule | None:
         """The repository of this entry, if `.gitmodules` names one that a browser can reach."""
         return submodules(history, self.page, self.root).get(self.entry.path)
+
+
+def picture_type_of(name: bytes) -> str:
+    """Returns the media type for a picture's file name; empty for any other name."""
+    return _PICTURES.get(posixpath.splitext(name)[1].lower(), "")
 
 
 def link_target(history: History, oid: bytes) -> bytes:

@@ -385,6 +385,16 @@ def test_paths_lead_through_submodules_and_symbolic_links(api, get, commits, wor
         assert get(root + missing).status == 404
 
 
+def test_only_a_picture_is_served_in_place_of_its_symbolic_link(api, get, work, path):
+    kept = {"plain": "art/a.png", "out.png": "../a.png", "loop.png": "loop.png", "dir.png": "art"}
+    for name, target in {"logo.png": "plain", **kept}.items():
+        os.symlink(target, work.path / name)
+    work.commit("one", {"art/a.png": PICTURE})
+    work.git("push", api.under_test.url(path), "main")
+    assert arrival(get, f"/{path}.git/raw/main/logo.png").body == PICTURE
+    assert {name: get(f"/{path}.git/raw/main/{name}").text for name in kept} == kept
+
+
 def test_every_choice_of_a_revision_leads_to_a_page(api, get, work, path):
     work.git("tag", "without", work.commit("one", {"src/old": "old"}))
     work.commit("two", {"src/new/file": "new"})
