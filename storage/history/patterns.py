@@ -70,6 +70,16 @@ _OF_UNICODE: _Classes = {
 # The libraries differ on the cases of the Turkish İ and ı, and of the Greek iota below.
 _ODD_CASES = tuple(character.encode() for character in "\u0130\u0131\u0345")
 
+# Each ends with a range, so that a `-` after it stands for itself.
+_POSIX_CLASSES = {
+    b"alnum": b"0-9A-Za-z", b"alpha": b"A-Za-z", b"ascii": rb"\x00-\x7f", b"blank": rb" \t-\t",
+    b"cntrl": rb"\x7f\x00-\x1f", b"digit": b"0-9", b"graph": rb"!-\~", b"lower": b"a-z",
+    b"print": rb" -\~", b"punct": rb"!-/:-@\[-`{-\~", b"space": rb" \t-\r", b"upper": b"A-Z",
+    b"word": b"_0-9A-Za-z", b"xdigit": b"0-9A-Fa-f",
+}  # fmt: skip
+_ESCAPE_OR_SET = re.compile(rb"\\.|\[(\^?+\]?+(?:\\.|\[:\^?\w+:\]|[^\]])*+)")
+_ESCAPE_OR_CLASS = re.compile(rb"\\.|\[:(\^?\w+):\]")
+
 
 def compile_pattern(pattern: bytes, *, regular_expression: bool, ignore_case: bool) -> Pattern:
     """The pattern, for lines. It can take long: call it in a worker. Raises InvalidArgument."""
@@ -77,6 +87,7 @@ def compile_pattern(pattern: bytes, *, regular_expression: bool, ignore_case: bo
         raise InvalidArgument("pattern must not be empty, and must not have a line end")
     if not regular_expression:
         return _AnyCase(pattern) if ignore_case else re.compile(re.escape(pattern))
+    pattern = _expand_posix_classes(pattern)
     flags = re.MULTILINE | (re.IGNORECASE if ignore_case else 0)
     try:
         if not any(_BYTE_ESCAPE.findall(pattern)):
@@ -86,6 +97,19 @@ def compile_pattern(pattern: bytes, *, regular_expression: bool, ignore_case: bo
     except (re.error, OverflowError, RecursionError, ValueError) as error:
         raise InvalidArgument(f"pattern is not a valid regular expression: {error}") from None
     return for_re2(pattern, ignore_case=ignore_case) or known
+
+
+def _expand_posix_classes(pattern: bytes) -> bytes:
+    """Rewrites `[[:digit:]]` as `[0-9]`, because `re` would take it for a set of letters."""
+
+    def members(found: re.Match[bytes]) -> bytes:
+        if found[1] and found[1] not in _POSIX_CLASSES:
+            raise InvalidArgument(f"pattern has the unknown character class {found[0].decode()}")
+        return _POSIX_CLASSES.get(found[1], found[0])
+
+    return _ESCAPE_OR_SET.sub(
+        lambda part: b"[" + _ESCAPE_OR_CLASS.sub(members, part[1]) if part[1] else part[0], pattern
+    )
 
 
 def sees_line_ends(source: bytes) -> bool:

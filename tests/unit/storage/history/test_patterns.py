@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.history.patterns import compile_pattern, for_re2
 
-pytest.importorskip("re2", reason="no wheel for this machine")
+re2 = pytest.importorskip("re2", reason="no wheel for this machine")
 
 pytestmark = pytest.mark.filterwarnings("ignore:Possible nested set:FutureWarning")
 
@@ -168,3 +168,19 @@ def test_what_is_no_expression_for_python_is_refused(source: bytes) -> None:
 def test_plain_text_is_plain() -> None:
     pattern = compile_pattern(b"a.b(", regular_expression=False, ignore_case=True)
     assert starts(pattern, b"axb( A.B(") == [5, 5]
+
+
+@pytest.mark.parametrize(
+    "form", [b"[[:%b:]]", b"[^[:%b:]]", b"[][:%b:]-z]", b"[[:%b:][:digit:]]", rb"\[?[:%b:]"]
+)
+def test_posix_classes_mean_what_they_mean_to_re2(form: bytes) -> None:
+    names = b"alnum alpha ascii blank cntrl digit graph lower print punct space upper word xdigit"
+    text = b"\n".join(b"%c" % byte for byte in range(128))
+    for name in names.split():
+        pattern = compile_pattern(form % name, regular_expression=True, ignore_case=False)
+        assert starts(pattern, text) == starts(re2.compile(form % name), text), name
+
+
+def test_an_unknown_posix_class_is_refused() -> None:
+    with pytest.raises(InvalidArgument, match=r"class \[:digits:\]"):
+        compile_pattern(b"[[:digits:]]", regular_expression=True, ignore_case=False)
