@@ -280,4 +280,4 @@ def test_an_empty_sha256_repository_has_pages_before_and_after_its_first_push(ap
 def test_versions_sort_across_spellings_and_after_their_prereleases():
     names = b"1.1.1 1.1.1a v7.4.3 9.1.dev0 9.1a1 v9.1-beta.2 9.1.RC1 9.1rc2 9.1 9.1.1 V10.0"
     tags = [b"refs/tags/" + name for name in names.split()]
-    assert sorted(tags[::-1], key=version_key) == tags
+    assert sorted(tags, key=version_key, reverse=True) == tags[::-1]
