@@ -128,6 +128,10 @@ class EdgeMetrics:
         )
 
     def _declare_health(self) -> None:
+        self.loop_lag = self._histogram(
+            "quorepo_event_loop_lag_seconds",
+            "How long a probe waited for the edge's event loop, as all requests do; two a second.",
+        )
         self.learner_behind = self._gauge(
             "quorepo_learner_behind_seconds",
             "How old this learner's state may be: below 2 while it keeps up, and 0 on a voter.",

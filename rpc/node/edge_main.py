@@ -36,6 +36,7 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
     from quorepo.rpc.edge.access.tls import listener_certificates
     from quorepo.rpc.edge.access.users_file import load_users
     from quorepo.rpc.edge.config_watch import ConfigWatch
+    from quorepo.rpc.edge.health.loop_lag import watch_loop_lag
     from quorepo.rpc.edge.http.http_server import start_server
     from quorepo.rpc.edge.wiring import open_edge
     from quorepo.rpc.node.edge_stop import EdgeStop
@@ -79,6 +80,7 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
         loop.add_signal_handler(signal.SIGHUP, _reload, config_watch, *tls.values())
         report_listening()
         freeze_imports()
+        stack.enter_context(watch_loop_lag(edge.metrics.loop_lag.observe))
         log.info(
             "edge is serving",
             extra=fields(

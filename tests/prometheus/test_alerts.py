@@ -215,6 +215,13 @@ def test_a_failing_check_of_the_health_is_told_though_health_is_silent(tmp_path)
     check_alerts(tmp_path, series, {"QuorepoBackgroundJobFails": (5 * MINUTE + 15, None)})
 
 
+def test_a_loop_that_keeps_lagging_is_told_and_one_pause_is_not(tmp_path):
+    name = 'quorepo_event_loop_lag_seconds_sum{instance="n1",job="quorepo"}'
+    check_alerts(tmp_path, node("n1") | {name: "0 60+1x100"}, {})
+    fires = {"QuorepoEventLoopBlocked": (5 * MINUTE + 30, None)}
+    check_alerts(tmp_path, node("n1") | {name: "0+14x100"}, fires)
+
+
 def test_a_stuck_webhook_is_told(tmp_path):
     series = node("n1") | problem("n1", "webhook_stuck")
     check_alerts(tmp_path, series, {"QuorepoWebhookStuck": (0, None)})

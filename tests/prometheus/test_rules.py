@@ -42,7 +42,7 @@ def test_alerts_name_metrics_that_exist(metrics):
     declared = set(re.findall(r"^# TYPE (\S+)", metrics, re.MULTILINE))
     used = set().union(*(metrics_in(alert["expr"]) for alert in ALERTS))
     assert len(used) > 20
-    assert {name.removesuffix("_bucket") for name in used} <= declared
+    assert {re.sub("_(bucket|sum)$", "", name) for name in used} <= declared
 
 
 def test_alerts_of_what_may_happen_once_see_the_first_time(metrics):

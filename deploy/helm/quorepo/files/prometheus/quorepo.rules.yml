@@ -459,6 +459,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} keeps refusing clients as busy ({{ $labels.limit }})"
           action: "quorepo status shows the queues; raise workers.count if the machine has cores left, or send clients to other nodes"
+      - alert: QuorepoEventLoopBlocked
+        expr: rate(quorepo_event_loop_lag_seconds_sum[2m]) > 0.2
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "all requests on {{ $labels.instance }} keep waiting for its event loop"
+          action: "check whether the machine lacks CPU or memory; the log (event loop is blocked) and quorepo profile name the code"
       - alert: QuorepoCallbacksFail
         expr: sum by (job) (rate(quorepo_callbacks_total{result=~"failed|busy"}[2m])) > 0
         for: 3m
