@@ -80,6 +80,15 @@ def commit_keys(
     return found
 
 
+def certificate_of(connection: Connection, name: str, digest: bytes) -> list[tuple[bytes, int]]:
+    """A user's OpenPGP certificate with this fingerprint, and the credential's `expires_ms`."""
+    return connection.execute(
+        "SELECT record, expires_ms FROM credentials CROSS JOIN policies p"
+        " ON p.kind = ? AND scope = '/' AND name = hex(digest) WHERE user = ? AND digest = ?",
+        (OPENPGP_CERTIFICATE, name, digest),
+    ).fetchall()
+
+
 def owner_of(connection: Connection, digest: bytes) -> list[str]:
     """The user that has this credential, usable or not."""
     query = "SELECT user FROM credentials WHERE digest = ?"

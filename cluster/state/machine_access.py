@@ -103,7 +103,14 @@ def _remove_user(context: Context, command: access_pb2.RemoveUser) -> Applied:
 def _add_credential(context: Context, command: access_pb2.AddCredential) -> Applied:
     if not _has_user(context, command.user):
         return _no_user(command.user)
-    if not _store(context, command):
+    if command.replaces:
+        stored = access_lookups.certificate_of(context.connection, command.user, command.digest)
+        if not stored or hashlib.sha256(stored[0][0]).digest() != command.replaces:
+            return _exists("this key was changed or removed meanwhile; nothing was changed")
+        if command.label:
+            query = "UPDATE credentials SET label = ? WHERE digest = ?"
+            _write(context, query, command.label, command.digest)
+    elif not _store(context, command):
         return _exists(f"this {command.kind} is registered already")
     if command.certificate:
         insert, name = "INSERT OR REPLACE INTO policies VALUES (?, '/', ?, ?)", command.digest.hex()
@@ -111,7 +118,8 @@ def _add_credential(context: Context, command: access_pb2.AddCredential) -> Appl
         for key_id in command.key_ids:
             _write(context, insert, OPENPGP_KEY, f"{key_id}/{name.upper()}", command.digest)
     named = command.digest[:ID_BYTES].hex()
-    return _done(context, f"{command.kind} add", command.user, "", named, command)
+    verb = "update" if command.replaces else "add"
+    return _done(context, f"{command.kind} {verb}", command.user, "", named, command)
 
 
 def _store(context: Context, credential: access_pb2.AddCredential) -> bool:

@@ -150,6 +150,7 @@ class UserServiceServicer:
 
     def AddKey(self, request, context):
         """Gives a user an SSH key, or an OpenPGP key for signed commits.
+        Another export of the user's OpenPGP key is merged into it; one with nothing new is ALREADY_EXISTS.
         A key that users add for themselves ends with the token they call with.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -54,6 +54,7 @@ class UserServiceStub:
     """Ends a token, the tokens that were minted with it, and the connections that they opened."""
     AddKey: _grpc.UnaryUnaryMultiCallable[_user_pb2.AddKeyRequest, _user_pb2.NewCredential]
     """Gives a user an SSH key, or an OpenPGP key for signed commits.
+    Another export of the user's OpenPGP key is merged into it; one with nothing new is ALREADY_EXISTS.
     A key that users add for themselves ends with the token they call with.
     """
     RemoveKey: _grpc.UnaryUnaryMultiCallable[_user_pb2.RemoveKeyRequest, _access_pb2.AccessChange]
@@ -88,6 +89,7 @@ class UserServiceAsyncStub(UserServiceStub):
     """Ends a token, the tokens that were minted with it, and the connections that they opened."""
     AddKey: _aio.UnaryUnaryMultiCallable[_user_pb2.AddKeyRequest, _user_pb2.NewCredential]  # type: ignore[assignment]
     """Gives a user an SSH key, or an OpenPGP key for signed commits.
+    Another export of the user's OpenPGP key is merged into it; one with nothing new is ALREADY_EXISTS.
     A key that users add for themselves ends with the token they call with.
     """
     RemoveKey: _aio.UnaryUnaryMultiCallable[_user_pb2.RemoveKeyRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
@@ -167,6 +169,7 @@ class UserServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_user_pb2.NewCredential, _abc.Awaitable[_user_pb2.NewCredential]]:
         """Gives a user an SSH key, or an OpenPGP key for signed commits.
+        Another export of the user's OpenPGP key is merged into it; one with nothing new is ALREADY_EXISTS.
         A key that users add for themselves ends with the token they call with.
         """
 

@@ -391,6 +391,7 @@ def add_key(name: str, file: str, label: str, request_id: str | None, settings: 
 
     FILE is the public key's file as OpenSSH or PuTTYgen saves it, - for standard input, or the key
     in quotes. Unless you are an admin of /, the key expires with the token that you call with.
+    Add an OpenPGP key again after you extend or revoke it, or change its subkeys.
 
     \b
     Example:

@@ -16,6 +16,7 @@ _RFC_4716 = re.compile(
     r"^---- BEGIN SSH2 PUBLIC KEY ----\n((?:(?!---- ).*\n)*)---- END SSH2 PUBLIC KEY ----",
     re.MULTILINE,
 )
+_BINARY_OPENPGP = re.compile(rb"(\x98.|\x99..|\xc6..?)\x04", re.DOTALL)  # a public key packet
 _WANTED = "give one key as in ~/.ssh/id_ed25519.pub, or as PuTTYgen's 'Save public key' writes it"
 CERTIFICATE = (
     "is a certificate, which never logs in here; give the plain key, such as id_ed25519.pub "
@@ -40,6 +41,8 @@ def public_lines(content: str | bytes, wanted: str) -> list[str]:
 
 def openpgp_block(content: str | bytes) -> str:
     """An armored OpenPGP key without its comments; empty for other text. Raises ValueError."""
+    if isinstance(content, bytes) and _BINARY_OPENPGP.match(content):
+        raise ValueError("is a binary OpenPGP key; export it with `gpg --armor --export KEY`")
     lines = public_lines(content, f"{_WANTED}, or the output of `gpg --armor --export KEY`")
     begin = "-----BEGIN PGP PUBLIC KEY BLOCK-----"
     if begin not in lines:

@@ -24,6 +24,10 @@ _ARMOR = re.compile(
 )
 _SIGNATURE_BYTES_MAX = 16 * 1024
 _SSH_KEY_OFFSET = 14  # after the magic, the version and the key's length (PROTOCOL.sshsig)
+_CURVE_OFFSET = 7  # after a key's version, time, algorithm and the OID's length (RFC 9580, 5.5)
+_UNSUPPORTED_CURVES = {"2b24030302080101": "Brainpool", "2b8104000a": "secp256k1"}  # by OID
+_SKEW_S = 30 * 60  # what Sequoia tolerates
+_NEW_KEY = "make another key: gpg --quick-generate-key ADDRESS ed25519"
 
 
 class Certificate(NamedTuple):
@@ -56,9 +60,65 @@ def read_certificate(armored: bytes) -> Certificate:
         packets = pgp.packet.PacketPile.from_bytes(content)
         ids = sorted({packet.key_id.upper() for packet in packets if packet.key_id})
     except RuntimeError as error:
-        raise ValueError(f"is no usable OpenPGP key ({_first_line(error)})") from None
+        cause = _why_unusable(armored) or f"{_first_line(error)}; export it again"
+        raise ValueError(f"is no usable OpenPGP key: {cause}") from None
     name = str(names[0]) if names else ""
     return Certificate(bytes.fromhex(found[0].fingerprint), ids, name, content)
+
+
+def _why_unusable(armored: bytes) -> str:
+    """The cause and the cure for a key that Sequoia refuses; empty if they are unknown."""
+    pgp = _sequoia().packet
+    try:
+        key, *packets = pgp.PacketPile.from_bytes(armored)
+        if key.signature_type == pgp.SignatureType.KeyRevocation:
+            return "it is only a revocation; pass it to `gpg --import`, and export the whole key"
+        for oid, curve in _UNSUPPORTED_CURVES.items():
+            if key.body[_CURVE_OFFSET:].hex().startswith(oid):
+                return f"its curve ({curve}) is not supported; {_NEW_KEY}"
+        sized = (pgp.PublicKeyAlgorithm.DSA, pgp.PublicKeyAlgorithm.RSAEncryptSign)
+        if key.key_algorithm in sized and (bits := int.from_bytes(key.body[6:8])) < 2048:
+            return f"it has only {bits} bits; {_NEW_KEY}"
+        own = [packet for packet in packets if packet.issuer_key_id == key.key_id]
+        if any(packet.hash_algorithm == pgp.HashAlgorithm.SHA1 for packet in own):
+            renew = f"gpg --cert-digest-algo SHA512 --quick-set-expire {key.fingerprint.upper()} 2y"
+            return (
+                f"its self-signatures use SHA-1; renew them with `{renew}`, repeat that with '*' "
+                "at the end for its subkeys, and export it again"
+            )
+    except (ValueError, RuntimeError):  # it is damaged, which the caller reports
+        return ""
+    return ""
+
+
+def merged(stored: bytes, uploaded: bytes) -> bytes:
+    """Returns the union of two exports of one OpenPGP key.
+
+    It keeps every revocation, and the replaced self-signatures, which earlier commits need.
+    """
+    parse = _sequoia().Cert.from_bytes
+    return bytes(parse(stored).merge(parse(uploaded)))
+
+
+def with_revocations(certificate: bytes, later: bytes) -> bytes:
+    """Returns an OpenPGP key with the revocations that another export has for it or its subkeys."""
+    pgp, revocations, packets = _sequoia(), _revocations(later), []
+    for packet in pgp.packet.PacketPile.from_bytes(certificate):
+        packets += [bytes(packet), *revocations.get((packet.key_id or "").upper(), ())]
+    return bytes(pgp.Cert.from_bytes(b"".join(packets)))
+
+
+@functools.lru_cache(maxsize=64)
+def _revocations(certificate: bytes) -> dict[str, list[bytes]]:
+    """The revocation packets of a certificate, by the id of the key that they follow."""
+    pgp, key_id = _sequoia().packet, ""
+    kinds = (pgp.SignatureType.KeyRevocation, pgp.SignatureType.SubkeyRevocation)
+    found: dict[str, list[bytes]] = {}
+    for packet in pgp.PacketPile.from_bytes(certificate):
+        key_id = packet.key_id or key_id
+        if packet.signature_type in kinds:
+            found.setdefault(key_id.upper(), []).append(bytes(packet))
+    return found
 
 
 @functools.lru_cache(maxsize=64)
@@ -134,6 +194,7 @@ def verifies(payload: bytes, signature: bytes, certificates: Sequence[bytes]) ->
             # Sequoia judges a key at the time in the signature, which the signer can choose.
             key_id = signer_of(signature)
             alive = [one for one in certificates if expiry_of(one, key_id) > time.time()]
+            alive = [one for one in alive if key_id not in _revocations(one)]
             usable = [one for one in map(pgp.Cert.from_bytes, alive) if not one.is_revoked]
             return bool(pgp.verify(payload, lambda _ids: usable, signature=parsed).valid_sigs)
         import asyncssh
@@ -143,6 +204,23 @@ def verifies(payload: bytes, signature: bytes, certificates: Sequence[bytes]) ->
         return asyncssh.validate_sshsig(payload, signature, "signer", allowed, namespace=_NAMESPACE)
     except (ValueError, RuntimeError):  # the libraries' ways to say no
         return False
+
+
+def unsupported_form(signature: bytes) -> str:
+    """Why no key can make this signature good, or empty. `signer_of` must have accepted it."""
+    if not signature.startswith(b"-----BEGIN PGP"):
+        is_certified = b"-cert-v01@openssh.com" in _ssh_key_in(signature)[:64]
+        return "it is signed with an SSH certificate, not a plain key" if is_certified else ""
+    pgp = _sequoia().packet
+    try:
+        (packet,) = pgp.PacketPile.from_bytes(signature)
+        if packet.signature_type == pgp.SignatureType.Text:
+            return "its signature is in text mode, not in binary mode"
+    except RuntimeError:
+        return "its signature is of an unknown type"
+    if packet.signature_created and packet.signature_created.timestamp() > time.time() + _SKEW_S:
+        return "its signature is dated in the future; check the signer's clock"
+    return ""
 
 
 def _ssh_key_in(signature: bytes) -> bytes:

@@ -18,7 +18,13 @@ from msgspec import Struct
 
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.git.commit_signatures import split_commit, with_signature
-from quorepo.storage.git.signature_formats import is_openpgp, sign, signer_of, verifies
+from quorepo.storage.git.signature_formats import (
+    is_openpgp,
+    sign,
+    signer_of,
+    unsupported_form,
+    verifies,
+)
 from quorepo.storage.git.walk import commits_between
 from quorepo.storage.history.rule_jobs import NewPack, open_with_new
 from quorepo.storage.packs.pack_set import PackSet
@@ -135,15 +141,17 @@ def signature_problem(objects: PackSet, oid: bytes, keyring: Keyring) -> str:
         return "it has no signature"
     if not (key := signer_of(signature)):
         return "its signature is damaged, or neither SSH nor OpenPGP"
+    if key in keyring and verifies(payload, signature, keyring[key]):
+        if source := _UNVERIFIED.search(payload.partition(b"\n\n")[0]):
+            return f"it copies {source[1].decode()}, which had no good signature of a known key"
+        return ""
+    if problem := unsupported_form(signature):
+        return problem
     if key not in keyring:
         if not is_openpgp(signature):  # as `ssh-keygen -l` shows it
             key = "SHA256:" + base64.b64encode(bytes.fromhex(key)).decode().rstrip("=")
         return f"its key {key} is unknown or expired, or its user is disabled"
-    if not verifies(payload, signature, keyring[key]):
-        return "its signature is bad, or its key is expired, revoked or too weak"
-    if source := _UNVERIFIED.search(payload.partition(b"\n\n")[0]):
-        return f"it copies {source[1].decode()}, which had no good signature of a known key"
-    return ""
+    return "its signature is bad, or its key is expired, revoked or too weak"
 
 
 def is_by_server(commit: bytes) -> bool:

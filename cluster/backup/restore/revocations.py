@@ -12,13 +12,15 @@ from google.protobuf.message import Message
 
 from quorepo.cluster.backup.restore.draft import Draft, wrap
 from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_schema import ID_BYTES
+from quorepo.cluster.state.access_schema import ID_BYTES, OPENPGP_CERTIFICATE
 from quorepo.cluster.state.commands import DIRECTORY_GROUP, ROLES
 from quorepo.cluster.state.formats import RECOVERY_FORMAT
 from quorepo.cluster.state.machine import load_position
 from quorepo.cluster.state.migrations import migrate
 from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, group_cut
 from quorepo.internal.v1 import access_pb2
+from quorepo.storage.errors import Rejected
+from quorepo.storage.git.signature_formats import with_revocations
 
 _Changes = Iterator[tuple[str, Message | None]]  # for people, and for the state machine
 
@@ -75,6 +77,7 @@ class _Comparison:
         if self._is_cut and not self._descends:
             yield "check users and grants: another timeline's revocation history is truncated", None
         yield from self._users()
+        yield from self._openpgp_keys()
         yield from self._grants()
         yield from self._bindings()
         yield from self._issuers()
@@ -105,6 +108,25 @@ class _Comparison:
         for user, group in self._lacking("SELECT user, group_name FROM group_members"):
             if self._happened("group remove", user, "", group):
                 yield f"{user} has left {group}", access_pb2.SetGroupMember(group=group, user=user)
+
+    def _openpgp_keys(self) -> _Changes:
+        """Gives each key its later revocations, but no later subkey or extension."""
+        query, kind = "SELECT name, record FROM policies WHERE kind = ?", OPENPGP_CERTIFICATE
+        later = dict(self._later.execute(query, (kind,)).fetchall())
+        for name, then in self._own.execute(query, (kind,)).fetchall():
+            if later.get(name, then) == then:
+                continue
+            try:
+                kept = with_revocations(then, later[name])
+            except (Rejected, RuntimeError) as error:  # Sequoia is missing, or cannot read it
+                (user,) = access_lookups.owner_of(self._own, digest := bytes.fromhex(name))
+                removal = access_pb2.RemoveCredential(user=user, kind="key", id=digest[:ID_BYTES])
+                yield f"key {name} of {user} may be revoked, and is removed ({error})", removal
+                continue
+            if kept != then:
+                update = "UPDATE policies SET record = ? WHERE kind = ? AND name = ?"
+                self._own.execute(update, (kept, kind, name))
+                yield f"key {name} has its later revocations", None
 
     def _grants(self) -> _Changes:
         """Gives each subject, in each scope, the lower of its two roles. A grant hides the grants

@@ -34,7 +34,8 @@ def unread_changes(log: ArchivedLog, after: int) -> Iterator[str]:
 def _describe(command: log_pb2.Command) -> str:
     """Returns an empty text for a command that revokes nothing."""
     kind = command.change_access.WhichOneof("kind")
-    if command.WhichOneof("kind") not in ("change_access", None) or kind in _REVOKE_NOTHING:
+    is_harmless = kind in _REVOKE_NOTHING and not command.change_access.add_credential.replaces
+    if command.WhichOneof("kind") not in ("change_access", None) or is_harmless:
         return ""
     if kind is None:
         return f"a change of an unknown kind, by {command.actor}"

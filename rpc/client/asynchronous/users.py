@@ -134,7 +134,7 @@ class Users:
             label: empty: the key's comment.
 
         Raises:
-            AlreadyExists: a user has this key.
+            AlreadyExists: a user has this key, unless the export updates this user's OpenPGP key.
         """
         request = pb.AddKeyRequest(
             request_id=codecs.request_uuid(request_id),

@@ -17,6 +17,7 @@ from quorepo.cluster.state import access_lookups, caller_lookups
 from quorepo.cluster.state.access_schema import (
     BINDING,
     FORGE_LEVEL,
+    KEY_UPDATE_LEVEL,
     MIRROR,
     OUTSIDE_LEVEL,
     TENANT_LEVEL,
@@ -198,6 +199,8 @@ def new_key(*, replace: bool) -> ChangeAccess:
 
 def _level_of(change: ChangeAccess) -> int:
     """Returns the cluster level that a change needs so that all nodes apply and enforce it."""
+    if change.add_credential.replaces:
+        return KEY_UPDATE_LEVEL
     policy = change.set_policy
     is_for_signatures = policy.kind == RULE and is_about_signatures(Rule.FromString(policy.record))
     if is_for_signatures or change.add_credential.certificate:

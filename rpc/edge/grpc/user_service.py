@@ -10,7 +10,7 @@ from functools import partial
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_lookups import CredentialRow, UserRow
-from quorepo.cluster.state.access_schema import ID_BYTES, OPENPGP_DIGEST_BYTES
+from quorepo.cluster.state.access_schema import ID_BYTES, KEY_UPDATE_LEVEL, OPENPGP_DIGEST_BYTES
 from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.rpc.common.public_keys import openpgp_block, openssh_line
 from quorepo.rpc.common.tokens import new_token, token_digest
@@ -29,8 +29,15 @@ from quorepo.rpc.edge.health.node_reports import NodeReports
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.rights import ANYONE, EVERYTHING, checked_name
-from quorepo.storage.errors import AppliedBefore, InvalidArgument, LimitExceeded, NotFound, Rejected
-from quorepo.storage.git.signature_formats import read_certificate
+from quorepo.storage.errors import (
+    AlreadyExists,
+    AppliedBefore,
+    InvalidArgument,
+    LimitExceeded,
+    NotFound,
+    Rejected,
+)
+from quorepo.storage.git.signature_formats import merged, read_certificate
 from quorepo.v1 import access_pb2, user_pb2, user_pb2_grpc
 
 _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
@@ -38,6 +45,7 @@ _TOKEN_TTL_S = 365 * 86_400
 _LABEL_CHARACTERS_MAX = 200
 _DIGEST_BYTES = 32
 _CERTIFICATE_BYTES_MAX = 64 * 1024
+_MERGED_BYTES_MAX = 2 * _CERTIFICATE_BYTES_MAX
 _FINGERPRINT = "SHA256:"
 
 _Adding = user_pb2.AddUserRequest | user_pb2.CreateTokenRequest | user_pb2.AddKeyRequest
@@ -176,16 +184,47 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         """Adds an SSH or OpenPGP key. A key has one user, because it alone says who logs in."""
         await self._authorize_for(request.user)
         if "-----BEGIN PGP " in request.public_key:
-            key = await self._states.in_thread(lambda: _openpgp_key(request))
-            return await self._add_another(request, context, key, "")
+            return await self._add_openpgp_key(request, context)
         try:
             digest = hashlib.sha256(ssh_key(request.public_key, "this key")).digest()
         except ValueError as error:
             raise InvalidArgument(str(error)) from None
         comment = " ".join(openssh_line(request.public_key).split()[2:])
-        label = _label(request.label or comment[:_LABEL_CHARACTERS_MAX])
+        label = _label(request.label or _as_label(comment))
         key = entries.AddCredential(user=request.user, kind="key", digest=digest, label=label)
         return await self._add_another(request, context, key, "")
+
+    async def _add_openpgp_key(
+        self, request: user_pb2.AddKeyRequest, context: Context
+    ) -> user_pb2.NewCredential:
+        """Adds an OpenPGP key, or merges the upload into the key that the user has."""
+        key = await self._states.in_thread(lambda: _openpgp_key(request))
+        await self._states.confirm()
+        rows = await self._directory.many_rows(access_lookups.certificate_of, key.user, key.digest)
+        stored, expires_ms = rows[0] if rows else (b"", 0)
+        if stored:
+            key.certificate = await self._states.in_thread(lambda: merged(stored, key.certificate))
+        try:
+            if stored in (b"", key.certificate):  # apply tells a repeated request from a duplicate
+                return await self._add_another(request, context, key, "")
+            await self._directory.require_level(
+                KEY_UPDATE_LEVEL,
+                "a key cannot be updated before the upgrade is finished, so the stored key stays "
+                "valid; if it is revoked, remove it now with `quorepo user key remove`",
+            )
+            if len(key.certificate) > _MERGED_BYTES_MAX:
+                raise Rejected(
+                    f"the updated key would exceed {_MERGED_BYTES_MAX} bytes; nothing was changed",
+                    next_step="remove the key, and add its newest export",
+                )
+            key.replaces = hashlib.sha256(stored).digest()
+            key.label, key.expires_ms = request.label, expires_ms
+            change = entries.ChangeAccess(add_credential=key)
+            return await self._add(request, context, change, key, "")
+        except AlreadyExists as error:
+            if stored != key.certificate:
+                error.next_step = "to update the key, add it again for the user who has it"
+            raise
 
     async def RevokeToken(
         self, request: user_pb2.RevokeTokenRequest, context: Context
@@ -337,20 +376,20 @@ class UserService(user_pb2_grpc.UserServiceServicer):
 def _openpgp_key(request: user_pb2.AddKeyRequest) -> entries.AddCredential:
     try:
         if len(request.public_key) > _CERTIFICATE_BYTES_MAX:
-            raise ValueError(f"has more than {_CERTIFICATE_BYTES_MAX} bytes")
+            raise ValueError(
+                f"has more than {_CERTIFICATE_BYTES_MAX} bytes; use "
+                "`gpg --armor --export --export-options export-minimal,no-export-attributes KEY`"
+            )
         found = read_certificate(openpgp_block(request.public_key).encode())
         if len(found.fingerprint) != OPENPGP_DIGEST_BYTES:
             raise ValueError("is not of OpenPGP version 4")
     except ValueError as error:
-        raise InvalidArgument(
-            f"this key {error}",
-            next_step="use `gpg --armor --export --export-options export-minimal KEY`",
-        ) from None
+        raise InvalidArgument(f"this key {error}") from None
     return entries.AddCredential(
         user=request.user,
         kind="key",
         digest=found.fingerprint,
-        label=_label(request.label or found.user_id[:_LABEL_CHARACTERS_MAX]),
+        label=_label(request.label or _as_label(found.user_id)),
         certificate=found.content,
         key_ids=found.key_ids,
     )
@@ -392,6 +431,11 @@ def _group(name: str) -> str:
     if group == ANYONE:
         raise InvalidArgument(f"{ANYONE} has no list of members: every caller is in it")
     return group
+
+
+def _as_label(name: str) -> str:
+    """The name or comment in a key as a valid label."""
+    return "".join(c if c.isprintable() else " " for c in name[:_LABEL_CHARACTERS_MAX])
 
 
 def _label(text: str) -> str:

@@ -1,9 +1,11 @@
 """The rule for signatures, and the server's signature. git signs and verifies, with real keys."""
 
+import asyncio
 import functools
 import shutil
 import subprocess
 import tempfile
+import time
 import uuid
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
@@ -362,18 +364,108 @@ def test_a_backdated_signature_of_an_expired_key_is_bad(gpg):
         signature_formats.sign(gpg("--export-secret-keys", "old").encode(), b"x")
 
 
-def test_an_expired_subkey_counts_only_after_it_is_extended(gpg, user, endpoint, tmp_path):
-    then, fingerprint = nine_days_old_key(gpg, "never", "1d")
-    signature = then("--detach-sign", text="x").encode()
-    assert not signature_formats.verifies(b"x", signature, [gpg("--export").encode()])
-    *_, subkey, _ = pysequoia.packet.PacketPile.from_bytes(gpg("--export").encode())
-    old = pysequoia.Cert.from_bytes(gpg("--export").encode())
-    gpg("--quick-set-expire", fingerprint, "1y", subkey.fingerprint)
-    both = old.merge(pysequoia.Cert.from_bytes(gpg("--export").encode()))
-    assert signature_formats.verifies(b"x", signature, [bytes(both)])
+@pytest.fixture
+def problem(admin, user, work, push):
+    """Pushes a commit that this gpg signs onto `main`, and gives the refusal."""
+
+    def problem(gpg, *options):
+        work.commit(uuid.uuid4().hex)
+        payload = work.git("cat-file", "commit", "HEAD").stdout
+        signature = gpg(*options, "--detach-sign", text=payload).strip().replace("\n", "\n ")
+        oid = altered(work, "\n\n", f"\ngpgsig {signature}\n\n")
+        refusal = push(f"{oid}:refs/heads/main").get("main", "")
+        work.git("reset", "--hard", "HEAD~" if refusal else oid)
+        return refusal
+
+    yield problem
+    admin.users.remove(user.user)
+
+
+def test_an_expired_subkey_counts_only_after_it_is_extended(gpg, user, endpoint, tmp_path, problem):
     run = functools.partial(runner(tmp_path, endpoint), QUOREPO_TOKEN=TOKEN)
-    assert "date in the OpenPGP key" in run("user", "key", "add", user.user, str(both)).stdout
-    run("user", "key", "remove", user.user, fingerprint.upper())
+    then, fingerprint = nine_days_old_key(gpg, "1y", "1d")
+    run("user", "key", "add", user.user, gpg("--export"))
+    old = then("--export-secret-keys")
+    assert "its key is expired" in problem(then)
+    *_, subkey, _ = pysequoia.packet.PacketPile.from_bytes(gpg("--export").encode())
+    gpg("--quick-set-expire", fingerprint, "2y")
+    gpg("--quick-set-expire", fingerprint, "1y", subkey.fingerprint)
+    assert "date in the OpenPGP key" in run("user", "key", "add", user.user, gpg("--export")).stdout
+    assert "text mode" in problem(gpg, "--textmode")
+    assert "clock" in problem(gpg, f"--faked-system-time={int(time.time()) + 7200}")
+    go_back(gpg, fingerprint, old)
+    assert not problem(then)
+
+
+def go_back(gpg, fingerprint, secret):
+    gpg("--yes", "--delete-secret-and-public-key", fingerprint)
+    gpg("--import", text=secret)
+
+
+@pytest.mark.parametrize("chosen", ["", "key 2\n"], ids=["key", "subkey"])
+def test_nothing_undoes_a_revocation(api, admin, user, gpg, problem, chosen, monkeypatch):
+    then, fingerprint = nine_days_old_key(gpg, "1y", "1y")
+    add, secret = functools.partial(admin.users.add_key, user.user), gpg("--export-secret-keys")
+    add(old := gpg("--export"), label="mine")
+    assert not problem(then)
+    # The reason "superseded" would spare a signature with an earlier date.
+    answers = f"{chosen}revkey\ny\n2\n\ny\nsave\n"
+    gpg("--command-fd=0", "--no-tty", "--edit-key", fingerprint, text=answers)
+    revoked, request_id = gpg("--export"), str(uuid.uuid4())
+    go_back(gpg, fingerprint, secret)
+    gpg("--quick-add-uid", fingerprint, "another")
+    with monkeypatch.context() as patch:
+        patch.setattr(type(api.under_test.edge.directory), "level", 12)
+        with pytest.raises(errors.Rejected, match="remove it now"):
+            add(revoked)
+    admin.users.add(stranger := f"{user.user}-2")
+    with pytest.raises(errors.AlreadyExists, match="the user who has it"):
+        admin.users.add_key(stranger, revoked)
+    core = api.under_test.core
+    propose = core.propose
+
+    async def overtaken(group, command, *more):
+        if command.change_access.add_credential.replaces:
+            assert command.level == 13
+            monkeypatch.setattr(core, "propose", propose)
+            await asyncio.to_thread(add, revoked, request_id=request_id)
+        return await propose(group, command, *more)
+
+    monkeypatch.setattr(core, "propose", overtaken)
+    with pytest.raises(errors.AlreadyExists, match="meanwhile"):
+        add(gpg("--export"))
+    assert add(revoked, request_id=request_id).id == fingerprint[:16]
+    with pytest.raises(errors.AlreadyExists, match="registered already"):
+        add(old)
+    go_back(gpg, fingerprint, secret)
+    assert "revoked" in problem(then)
+    assert admin.users.get(user.user).keys[-1].label == "mine"
+
+
+def test_a_refused_key_is_told_its_cause_and_cure(admin, user, gpg, problem):
+    def refusal(key):
+        with pytest.raises(errors.InvalidArgument) as caught:
+            admin.users.add_key(user.user, key)
+        return str(caught.value)
+
+    in_2014 = ("--faked-system-time=20140601T000000", "--cert-digest-algo=SHA1", "--utf8-strings")
+    gpg(*in_2014, "--quick-generate-key", "A\u3000B", "rsa2048", "sign", "never")
+    told = refusal(gpg("--export"))
+    assert "SHA-1" in told
+    gpg(*told.split("`")[1].split()[1:])
+    admin.users.add_key(user.user, gpg("--export"))
+    assert not problem(gpg)
+    assert "--armor" in refusal(bytes(pysequoia.Cert.from_bytes(gpg("--export").encode())))
+    for kind, cause in (
+        ("brainpoolP256r1", "Brainpool"),
+        ("secp256k1", "secp"),
+        ("dsa1024", "bits"),
+    ):
+        gpg("--quick-generate-key", kind, kind, "sign")
+        assert cause in refusal(gpg("--export", kind))
+    key = pysequoia.Tsk.generate("ada")
+    revocation = bytes(key.extract_certificate().revoke(key.certifier()))
+    assert "gpg --import" in refusal(pysequoia.armor(revocation, pysequoia.ArmorKind.PublicKey))
 
 
 @pytest.mark.parametrize(

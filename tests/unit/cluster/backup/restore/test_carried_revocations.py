@@ -5,6 +5,7 @@ import hashlib
 import itertools
 import random
 
+import pysequoia
 import pytest
 from support.backup.lost_cluster import LostCluster, id_of
 
@@ -176,6 +177,24 @@ def test_a_revocation_below_a_path_goes_by_the_paths_of_its_time(lost, node):
     node.restore("--at", moment)
     kept = {scope for (scope,) in node.rows("SELECT scope FROM grants WHERE role != 'none'")}
     assert kept == {id_of("team/leaves"), id_of("other/stays")}
+
+
+def test_an_openpgp_key_gets_its_later_revocation_and_nothing_else(lost, node):
+    secret = pysequoia.Tsk.generate("ada")
+    old = secret.extract_certificate()
+    grown = bytes(old.add_user_id("later", secret.certifier()))
+    revoked = bytes(pysequoia.Cert.from_bytes(grown + bytes(old.revoke(secret.certifier()))))
+    key = {"user": "ada", "kind": "key", "digest": bytes.fromhex(old.fingerprint)}
+    lost.add_user("ada")
+    lost.access(add_credential={**key, "certificate": bytes(old)})
+    moment = lost.save()
+    replaces = hashlib.sha256(bytes(old)).digest()
+    lost.access(add_credential={**key, "certificate": revoked, "replaces": replaces})
+    lost.save()
+    assert "later revocations" in node.restore("--at", moment)["revoked"][0]
+    ((kept,),) = node.rows("SELECT record FROM policies WHERE kind = 'openpgp certificate'")
+    assert pysequoia.Cert.from_bytes(kept).is_revoked
+    assert b"later" not in kept
 
 
 def test_a_timeline_that_branched_off_earlier_revokes_only_what_it_removed(lost, node):
