@@ -44,6 +44,15 @@ class RefRule:
     max_repository_bytes: int = 0
     require_signatures: bool = False
     pushers: frozenset[str] = frozenset()
+    set_from: str = ""  # the folder or repository whose admins may change a stored rule
+
+    def vouches_for(self, other: RefRule) -> bool:
+        """Whether history under this rule satisfies the signature rule `other`.
+
+        It must be set from at least as high, and accept API commits of no further pushers.
+        """
+        is_as_high = self.set_from in (other.set_from, *Resource(other.set_from).scopes)
+        return self.require_signatures and is_as_high and self.pushers <= other.pushers
 
     def matches(self, ref: bytes) -> bool:
         """Whether the rule holds for this full ref name."""
@@ -158,6 +167,7 @@ def _stored(directory: Directory, names: tuple[str, ...], resource: Resource) ->
                 max_repository_bytes=rule.max_repository_bytes,
                 require_signatures=rule.require_signatures,
                 pushers=frozenset(rule.pushers),
+                set_from=rule.set_from or path,
             )
         )
     return rules

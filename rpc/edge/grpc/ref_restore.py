@@ -154,11 +154,11 @@ class RefRestores:
             if after_prune is None or after_prune.repository_id != view.repository_id:
                 raise RepositoryNotFound(target.path)
             await self._reads.states.in_thread(lambda: _check_objects(after_prune, changes))
-            return Verified(target)
+            return Verified(target, is_restore=True)
 
         answer = json.dumps({"restore": _digest(view, changes)}).encode("ascii")
         result = await self._transactions.commit(
-            Verified(Target(view.path, view, view.object_format)),
+            Verified(Target(view.path, view, view.object_format), is_restore=True),
             changes,
             atomic=True,
             origin=origin,

@@ -20,6 +20,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.ambiguous_names import ambiguous
+from quorepo.rpc.edge.writes.rule_history import held_under
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.errors import PermissionDenied
 from quorepo.storage.history.rule_jobs import FindForced, FindLargeFiles, NewPack, SharesHistory
@@ -188,8 +189,11 @@ class RuleChecks:
         packs: Sequence[log_pb2.PackAddition] = (),
         *,
         is_new: bool = False,
+        is_restore: bool = False,
     ) -> dict[bytes, str]:
         """Checks ancestry, files and signatures. `is_new`: no ref of `view` is accepted yet.
+
+        `is_restore`: a value that a ref held under a signature rule needs no signatures.
 
         Raises: Unavailable, LimitExceeded, as workers do.
         """
@@ -202,9 +206,17 @@ class RuleChecks:
         before = None if is_new else view
         for rule, changes in self._matched:
             if rule.max_file_bytes:
-                await self._check_history(rule, changes, before, "file_bytes", self._large_files)
-            if rule.require_signatures:
-                await self._check_history(rule, changes, before, "signature", self._unsigned)
+                await self._check_history(
+                    rule, [rule], changes, before, "file_bytes", self._large_files
+                )
+            if rule.require_signatures and changes:
+                vouchers = [other for other, _ in self._matched if other.vouches_for(rule)]
+                held: set[bytes] = set()
+                if is_restore and view:
+                    for voucher in vouchers:
+                        held |= await held_under(self._checker.states, view, voucher, rule, changes)
+                left = [change for change in changes if change.name not in held]
+                await self._check_history(rule, vouchers, left, before, "signature", self._unsigned)
         return self.refused
 
     async def _check_ancestry(self) -> None:
@@ -224,6 +236,7 @@ class RuleChecks:
     async def _check_history(
         self,
         rule: RefRule,
+        vouchers: Sequence[RefRule],
         changes: Sequence[RefChange],
         view: RepositoryView | None,
         check: str,
@@ -231,7 +244,7 @@ class RuleChecks:
     ) -> None:
         """Refuses the changes in whose new commits `find` reports a fault.
 
-        History that any ref under the rule has already is accepted. There may be very many such
+        History that any ref under one of `vouchers` has is accepted. There may be very many such
         refs, so the old values and the default branch are tried first.
         """
         changes = [c for c in changes if c.new and c.new != c.expected]
@@ -241,12 +254,12 @@ class RuleChecks:
         refs, head = (view.refs, view.head) if view else ({}, b"")
         tips = [change.new or b"" for change in changes]
         near = {change.expected for change in changes if change.expected}
-        if head in refs and rule.matches(head):
+        if head in refs and any(one.matches(head) for one in vouchers):
             near.add(refs[head])
         faults = await find(rule, tips, [*near]) if near else []
         if not near or any(faults):
             every = await self._checker.states.in_thread(
-                lambda: {oid for name, oid in refs.items() if rule.matches(name)}
+                lambda: {oid for one in vouchers for name, oid in refs.items() if one.matches(name)}
             )
             if not near or every != near:
                 faults = await find(rule, tips, [*every])

@@ -262,7 +262,9 @@ class Gate:
             return checks.refused
         async with _turn(proposal.walks):
             with admitted():  # a push slot, `walks` or api.calls_max bounds these jobs
-                refused = await checks.with_objects(view, target.object_format, new)
+                refused = await checks.with_objects(
+                    view, target.object_format, new, is_restore=proposal.verified.is_restore
+                )
                 if view and terms.uses_lfs and (visit := proposal.origin.visit):
                     left = [change for change in walked if change.name not in refused]
                     refused |= await self._lfs_checker.refusals(

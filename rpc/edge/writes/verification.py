@@ -73,6 +73,7 @@ class Verified:
     packs: Sequence[log_pb2.PackAddition] = ()
     lacks_lfs_pointers: bool = False  # it is known that the packs have none
     lost_lfs_files: frozenset[bytes] = frozenset()  # that a mirror's source lacks too
+    is_restore: bool = False  # the refs go back to values that they had
 
 
 @dataclasses.dataclass(eq=False, repr=False)

@@ -260,9 +260,42 @@ def test_a_restored_ref_is_checked(admin, app, work, push):
     assert admin.commits.get(app, "main").oid == good
     first = admin.commits.get(app, "v1").oid
     rewound = rewind(first)
+    assert "it has no signature" in push("HEAD:main")["main"]
+    admin.rules.set(app, "main", require_signatures=True, no_delete=True)
+    admin.refs.restore(app, ["main"], before=rewound)
+    assert admin.commits.get(app, "main").oid == good
+    admin.rules.remove(app, "main")
+    work.commit("while no rule held")
+    assert not push("HEAD:main")
+    rewound = rewind(first)
+    admin.rules.set(app, "main", require_signatures=True)
     with denied("it has no signature"):
         admin.refs.restore(app, ["main"], before=rewound)
     assert admin.commits.get(app, "main").oid == first
+
+
+def test_a_restore_brings_nothing_from_before_the_move_under_a_rule(admin, app, team, push):
+    admin.rules.set(f"{team}strict/", "stable", require_signatures=True)
+    assert not push("main:refs/heads/stable")
+    assert not push(":stable")
+    deleted = admin.repositories.get(app).revision
+    admin.repositories.rename(app, moved := f"{team}strict/app")
+    with denied("it has no signature"):
+        admin.refs.restore(moved, ["stable"], before=deleted)
+
+
+def test_only_a_rule_as_high_and_as_strict_vouches_for_history(admin, app, team, user, push):
+    def refusal(name, path, **more):
+        admin.rules.set(path, name, require_signatures=True, **more)
+        return push(f"main:refs/heads/{name}").get(name, "")
+
+    assert "no signature" in refusal("higher", team)
+    assert "no signature" in refusal("owned", app, sign_commits=True)
+    admin.rules.set(app, "main", require_signatures=True, pushers=user.user)
+    assert "no signature" in refusal("stricter", app)
+    assert not refusal("equal", app, pushers=user.user)
+    admin.rules.set(team, "main", require_signatures=True)
+    assert not refusal("lower", app)
 
 
 def test_content_from_the_api_counts_only_for_named_pushers(

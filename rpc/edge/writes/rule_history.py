@@ -1,0 +1,67 @@
+"""Finds the values that refs held under a signature rule, which a restore may bring back."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import Sequence
+from sqlite3 import Connection
+
+from google.protobuf import text_format
+
+from quorepo.cluster.state import access_lookups, undo_lookups
+from quorepo.cluster.state.recovery_schema import group_cut
+from quorepo.rpc.edge.access.ref_rules import RefRule
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
+from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.edge.request.rights import Resource
+from quorepo.v1.rule_pb2 import Rule
+
+
+async def held_under(
+    states: States,
+    view: RepositoryView,
+    voucher: RefRule,
+    rule: RefRule,
+    changes: Sequence[RefChange],
+) -> set[bytes]:
+    """The names of the refs that had their new value while `voucher` vouched for `rule`."""
+    since_ms = await states.in_group(GROUP_DIRECTORY, lambda c: _since_ms(c, view, voucher, rule))
+
+    def read(connection: Connection) -> set[bytes]:
+        wanted = {(c.name, c.new) for c in changes if c.new and voucher.matches(c.name)}
+        held: set[bytes] = set()
+        rows = undo_lookups.changes_before(connection, view.repository_id, view.row.counter + 1, 0)
+        with contextlib.closing(rows):
+            for _counter, _position, name, old, _new, time_ms, *_ in rows:
+                if time_ms <= since_ms or len(held) == len(wanted):
+                    break
+                if (name, old) in wanted:
+                    held.add(name)
+        return held
+
+    return await states.in_group(view.group, read)
+
+
+def _since_ms(directory: Connection, view: RepositoryView, voucher: RefRule, rule: RefRule) -> int:
+    """The log time since which the history proves that `voucher` has held for the repository."""
+    since_ms = group_cut(directory)[1]
+    # The history does not say from where an earlier version was set, so the lowest place counts.
+    path = voucher.scope if voucher.scope.endswith("/") else view.path
+    versions = access_lookups.rule_versions(directory, voucher.scope, voucher.pattern)
+    for age, (time_ms, summary) in enumerate(versions):
+        then = text_format.Parse(summary, Rule(), allow_unknown_field=True)
+        version = dataclasses.replace(
+            voucher,
+            require_signatures=then.require_signatures,
+            pushers=frozenset(then.pushers),
+            set_from=path,
+        )
+        if age and not version.vouches_for(rule):
+            break
+        since_ms = time_ms
+    for time_ms, former in access_lookups.former_paths(directory, view.repository_id):
+        if voucher.scope not in Resource(former, view.repository_id).scopes:
+            since_ms = max(since_ms, time_ms)
+    return since_ms
