@@ -13,6 +13,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.storage.git.advertise import PushClient, RefsView
+from quorepo.storage.objectformat import ObjectFormat
 
 UPLOAD_PACK = "git-upload-pack"
 RECEIVE_PACK = "git-receive-pack"
@@ -38,6 +39,11 @@ async def encoded_refs(
         return view.encoded(key, encode)
     with Phase("refs"):
         return await states.in_thread(lambda: view.encoded(key, encode))
+
+
+def is_blank_sha1(view: RepositoryView) -> bool:
+    """Whether a repository has the default object format, and neither objects nor refs."""
+    return view.object_format is ObjectFormat.SHA1 and not view.pack_rows and not view.refs
 
 
 def push_client(user_agent: str) -> PushClient:

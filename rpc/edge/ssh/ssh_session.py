@@ -15,7 +15,7 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.audit.auditor import AuditedVisit
 from quorepo.rpc.edge.fetch.fetch import Fetches
 from quorepo.rpc.edge.metrics import EdgeMetrics
-from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK, protocol_version
+from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK, is_blank_sha1, protocol_version
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
@@ -181,6 +181,11 @@ class GitCommand:
             self._tell(
                 "quorepo: nothing was pushed or created; git 2.40 and older can't create a SHA-256 "
                 f"repository over SSH: quorepo repo create {path} --object-format sha256\n"
+            )
+        elif commands == b"" and advertised.view and is_blank_sha1(advertised.view):
+            self._tell(
+                "quorepo: nothing was pushed; this empty repository has SHA-1, and a SHA-256 "
+                "history needs one from: quorepo repo create PATH --object-format sha256\n"
             )
         if (change := current_change()) is not None:
             change.is_read = True  # git had nothing to push

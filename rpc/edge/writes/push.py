@@ -36,7 +36,12 @@ from quorepo.rpc.edge.access.repeats import Repeats
 from quorepo.rpc.edge.core_client.batches import beside_the_log
 from quorepo.rpc.edge.core_client.rejections import RequestExpired, foreign_request
 from quorepo.rpc.edge.metrics import EdgeMetrics
-from quorepo.rpc.edge.reads.advertisement import RECEIVE_PACK, Advertisement, encoded_refs
+from quorepo.rpc.edge.reads.advertisement import (
+    RECEIVE_PACK,
+    Advertisement,
+    encoded_refs,
+    is_blank_sha1,
+)
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Consistency, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -142,7 +147,7 @@ class Pushes:
         self, path: str, version: int, preamble: bytes = b"", client: PushClient = "any"
     ) -> Advertisement:
         """The refs for a push. A client that asks for protocol 2 gets 0: git has no 2 for pushes.
-        Nothing is created here. `client` decides what is offered where there is no repository yet.
+        Nothing is created here. `client` decides what is offered where there are no objects yet.
 
         Raises:
             NotFound: no such repository, and a push may not create it.
@@ -164,6 +169,9 @@ class Pushes:
             raise
         if (visit := current_visit()) and visit.conversation and visit.conversation.begin():
             visit.conversation.expect_push(visit.identity.user, path)
+        if view is not None and is_blank_sha1(view):
+            # Without the offer of SHA-256, git gives up before it can be told what to do.
+            return Advertisement(preamble + advertise_unborn(spoken, client), view)
         if view is not None:
             key = f"{RECEIVE_PACK} {spoken} {len(preamble)}"
             if self.push_config.land_prefix and not view.has_encoded(key):
@@ -729,8 +737,9 @@ def _advise_on_format(error: InvalidArgument, target: Target) -> None:
     if is_empty and error.metadata.get("client_format") == ObjectFormat.SHA256.value:
         path = shlex.quote(target.path)
         error.next_step = (
-            "the repository has no refs, and the first upload of git-lfs creates one with sha1; "
-            f"if your push created it, run `quorepo repo delete {path}` and "
+            "the repository has no refs; `repo create` without options or the first upload of "
+            "git-lfs creates one with sha1; if it is new and has no grants or rules of its own, "
+            f"run `quorepo repo delete {path}` and "
             f"`quorepo repo create {path} --object-format sha256`, then push again"
         )
 

@@ -102,6 +102,15 @@ def test_an_empty_repository_keeps_the_format_it_was_created_with(server, path, 
     assert "does not support this repository's hash algorithm" in refused.stderr
 
 
+@needs_openssh
+def test_a_sha256_push_into_an_empty_sha1_repository_is_told_the_cure(ssh, path, tmp_path):
+    create(ssh.server, path, "sha1")
+    work, environment = tree_in(tmp_path, "sha256"), with_key(ssh.keys["write"])
+    for url in (ssh.server.url(path), ssh.url(path)):
+        refused = work.git("push", url, "main", environment=environment, check=False)
+        assert "--object-format sha256" in refused.stderr
+
+
 def test_a_format_that_nobody_offered_is_refused(server, path):
     create = f"{'0' * 40} {'1' * 40} refs/heads/main"
     answer = push(server, path, commands(create, capabilities="report-status object-format=md5"))
