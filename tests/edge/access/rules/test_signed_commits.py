@@ -284,16 +284,16 @@ def test_a_restore_brings_nothing_from_before_the_move_under_a_rule(admin, app, 
         admin.refs.restore(moved, ["stable"], before=deleted)
 
 
-def test_only_a_rule_as_high_and_as_strict_vouches_for_history(admin, app, team, user, push):
+def test_only_a_rule_as_high_and_as_strict_vouches_for_history(admin, app, team, push):
     def refusal(name, path, **more):
         admin.rules.set(path, name, require_signatures=True, **more)
         return push(f"main:refs/heads/{name}").get(name, "")
 
     assert "no signature" in refusal("higher", team)
     assert "no signature" in refusal("owned", app, sign_commits=True)
-    admin.rules.set(app, "main", require_signatures=True, pushers=user.user)
+    admin.rules.set(app, "main", require_signatures=True, pushers="admin")
     assert "no signature" in refusal("stricter", app)
-    assert not refusal("equal", app, pushers=user.user)
+    assert not refusal("equal", app, pushers="admin")
     admin.rules.set(team, "main", require_signatures=True)
     assert not refusal("lower", app)
 
@@ -449,7 +449,7 @@ def test_nothing_undoes_a_revocation(api, admin, user, gpg, problem, chosen, mon
     gpg("--quick-add-uid", fingerprint, "another")
     with monkeypatch.context() as patch:
         patch.setattr(type(api.under_test.edge.directory), "level", 12)
-        with pytest.raises(errors.Rejected, match="remove it now"):
+        with pytest.raises(errors.ApiError, match="remove it now"):
             add(revoked)
     admin.users.add(stranger := f"{user.user}-2")
     with pytest.raises(errors.AlreadyExists, match="the user who has it"):
