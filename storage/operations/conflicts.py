@@ -14,6 +14,7 @@ from quorepo.storage.history.revisions import shown
 
 TEXT_BYTES_MAX = 2 * 1024 * 1024  # of all texts of one answer, and so of each
 _NAMED_MAX = 5
+_WARNINGS_MAX = 20
 
 
 class Kind(enum.StrEnum):
@@ -72,20 +73,31 @@ class Resolved(Struct):
     resolutions: list[Resolution]
     allow_markers: bool = False
 
-    def check_paths(self, conflicts: Collection[bytes]) -> None:
-        """Raises InvalidArgument unless the paths are exactly those of the conflicts."""
+    def check_paths(self, conflicts: Collection[bytes], new_paths: Collection[bytes] = ()) -> None:
+        """Raises InvalidArgument unless the paths are exactly those of the conflicts.
+        `new_paths`, where conflicting files may have moved, can get content too."""
         given = Counter(resolution.path for resolution in self.resolutions)
+        extra = [one for one in self.resolutions if one.path not in conflicts]
+        unknown = [one.path for one in extra if one.path not in new_paths]
+        sided = [one.path for one in extra if one.choice != "content"]
         for problem, paths in (
             ("there is more than one resolution for", [p for p, n in given.items() if n > 1]),
-            ("there is a resolution but no conflict for", [p for p in given if p not in conflicts]),
+            ("there is a resolution but no conflict for", unknown),
+            ("only content can resolve a moved file at its new path", sided),
             ("a resolution is missing for", [p for p in conflicts if p not in given]),
         ):
             if paths:
                 raise InvalidArgument(
-                    f"{problem} {_named(paths)}; nothing was changed",
+                    f"{problem} {named(paths)}; nothing was changed",
                     next_step="give one resolution for each conflict; if there are more than "
                     "MergeCheck lists, merge in a clone and push",
                 )
+
+
+def first_warnings(warnings: Sequence[str]) -> list[str]:
+    """Returns as many warnings as an answer holds, and one that counts the rest."""
+    more = len(warnings) - _WARNINGS_MAX
+    return [*warnings[:_WARNINGS_MAX], *[f"and {more} more"] * (more > 0)]
 
 
 def check_no_markers(resolution: Resolution, sides: Sequence[bytes], marker_size: int) -> None:
@@ -108,6 +120,7 @@ def _markers(content: bytes, size: int) -> Counter[bytes]:
     return Counter(line.rstrip() for line in lines if not line[size : size + 1].strip())
 
 
-def _named(paths: Sequence[bytes]) -> str:
+def named(paths: Sequence[bytes]) -> str:
+    """Returns the first paths for a message, and counts the rest."""
     more = len(paths) - _NAMED_MAX
     return ", ".join(map(shown, sorted(paths)[:_NAMED_MAX])) + f" and {more} more" * (more > 0)

@@ -25,10 +25,11 @@ from quorepo.storage.history.merge_base import merge_bases
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.history.rule_jobs import NewPack, with_new
 from quorepo.storage.history.signed_commits import Signer, signature_problem
-from quorepo.storage.operations.conflicts import Conflict
+from quorepo.storage.operations.conflicts import Conflict, first_warnings
 from quorepo.storage.operations.content_merges import Contents
 from quorepo.storage.operations.merging import Conflicts, Merge, combine
 from quorepo.storage.operations.new_objects import NewObjects
+from quorepo.storage.operations.replays import Growth, Replay
 from quorepo.storage.operations.threeway import ThreeWay
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT, TREE
@@ -72,6 +73,7 @@ class Landed(Struct, tag=True):
     needs_pushed_pack: bool = False
     holder: bytes = b""  # the commit with the push's last change, where that is not `tip`
     originals: dict[bytes, bytes] = {}  # the pushed id of each rebased commit
+    warnings: list[str] = []
 
 
 class NotLanded(Struct, tag=True):
@@ -186,6 +188,7 @@ class _Chain:
         self._branch = _Branch(self._base, job.tip)
         self._tip = job.tip
         self._landed = dict(job.landed)
+        self._growths: dict[bytes, Growth] = {}
 
     def add(self, push: Pushed, listed: dict[bytes, bytes]) -> Landed:
         """Lands one push on the current tip. Raises Rejected, and then changes nothing."""
@@ -229,8 +232,9 @@ class _Chain:
     ) -> Landed:
         try:
             if push.merges:
-                return Landed(self._tip, self._merge(objects, push.tip, done), "merged", len(done))
-            made = self._replay(objects, todo)
+                made = self._merge(objects, push.tip, done)
+            else:
+                made = self._replay(objects, todo)
         except Rejected as error:
             if done and error.next_step:  # a plain rebase would replay the landed commits
                 error.next_step = error.next_step.replace(_REBASE, _rebase_after(done[-1]))
@@ -284,10 +288,17 @@ class _Chain:
         for oid in reversed(todo):
             _check_replayable(objects, oid)
         tip, commits, originals = self._tip, [], {}
-        for oid in todo:
-            before, after = objects.tree_of(objects.parents_of(oid)[0]), objects.tree_of(oid)
-            tree = self._applied(objects, before, tip, oid)
-            if tree != objects.tree_of(tip) or before == after:  # else the branch has the change
+        below = objects.parents_of(todo[0])[0]
+        known = below if below in self._branch else self._landed.get(below, below)
+        replay = Replay(objects, self._contents, todo, tip, known, self._growths)
+        warnings: list[str] = []
+        for index, oid in enumerate(todo):
+            trees = ThreeWay(objects, self._contents)
+            tree = replay.apply(trees, index, objects.tree_of(tip))
+            if isinstance(tree, list):
+                raise _Conflicted(oid, tree, len(tree))
+            warnings += trees.warnings
+            if tree is not None:  # else the branch has the change
                 header, gap, message = objects.get(oid)[1].partition(b"\n\n")
                 rest = _COMMITTER.sub(self._dated, header.split(b"\n", 2)[2], count=1)
                 start = b"tree %b\nparent %b\n" % (tree.hex().encode(), tip.hex().encode())
@@ -299,11 +310,12 @@ class _Chain:
                 commits.append((_mark(objects, oid), tip))
             commits.append((oid, tip))
         outcome = "nothing_new" if tip == self._tip else "rebased"
-        return Landed(self._tip, tip, outcome, 0, commits, originals=originals)
+        warnings = first_warnings(replay.warnings + warnings)
+        return Landed(self._tip, tip, outcome, 0, commits, originals=originals, warnings=warnings)
 
-    def _merge(self, objects: NewObjects, theirs: bytes, done: Sequence[bytes]) -> bytes:
-        """Merges `theirs` into the tip, and returns the merge commit. Landed commits count as
-        common history, so the merge does not undo their reverts."""
+    def _merge(self, objects: NewObjects, theirs: bytes, done: Sequence[bytes]) -> Landed:
+        """Merges `theirs` into the tip. Landed commits count as common history, so the merge does
+        not undo their reverts."""
         header = objects.get(theirs)[1].partition(b"\n\n")[0]
         committer, encoding = _COMMITTER.search(header), _ENCODING.search(header)
         bases = merge_bases(History(objects.packs), theirs, [self._tip, *done])
@@ -322,24 +334,21 @@ class _Chain:
             merged = combine(objects, spec, self._job.folder / "crossed")
             if isinstance(merged, Conflicts):
                 raise _Conflicted(theirs, merged.first, merged.count)
-            tree = objects.tree_of(merged[0])
+            tree, warnings = objects.tree_of(merged[0]), merged[1].get("warnings", [])
         else:
-            tree = self._applied(objects, objects.tree_of(bases[0]), self._tip, theirs)
+            trees, tree_of = ThreeWay(objects, self._contents), objects.tree_of
+            made = trees.merge(tree_of(bases[0]), tree_of(self._tip), tree_of(theirs))
+            if not isinstance(made, bytes):
+                raise _Conflicted(theirs, made, len(made))
+            tree, warnings = made, first_warnings(trees.warnings)
         parents = [self._tip, theirs]
-        return objects.add_commit(
+        tip = objects.add_commit(
             tree, parents, who, who, message, encoding[1] if encoding else b"", is_derived=True
         )
+        return Landed(self._tip, tip, "merged", warnings=warnings)
 
     def _dated(self, committer: re.Match[bytes]) -> bytes:
         return b"committer %b %d%b" % (committer[1], self._job.now_s, committer[2] or b" +0000")
-
-    def _applied(self, objects: NewObjects, before: bytes, ours: bytes, theirs: bytes) -> bytes:
-        """The tree of commit `ours`, with what changed from tree `before` to commit `theirs`."""
-        trees = objects.tree_of(ours), objects.tree_of(theirs)
-        made = ThreeWay(objects, self._contents).merge(before, *trees)
-        if not isinstance(made, bytes):
-            raise _Conflicted(theirs, made, len(made))
-        return made
 
     @functools.cached_property
     def _contents(self) -> Contents:

@@ -23,9 +23,10 @@ from quorepo.storage.history.log_walk import LogQuery, commits_of
 from quorepo.storage.history.merge_base import merge_bases
 from quorepo.storage.history.signed_commits import is_by_server
 from quorepo.storage.operations.clones import check_checkout, dirty_files
-from quorepo.storage.operations.conflicts import Conflict, Resolved, Texts
+from quorepo.storage.operations.conflicts import Conflict, Resolved, Texts, first_warnings
 from quorepo.storage.operations.content_merges import Contents
 from quorepo.storage.operations.new_objects import NewObjects
+from quorepo.storage.operations.replays import Replay
 from quorepo.storage.operations.threeway import ThreeWay
 from quorepo.storage.packs.packfile import TREE
 
@@ -101,6 +102,7 @@ class Conflicts(Struct, tag=True):
     first: list[Conflict]
     count: int
     bases: list[bytes] = []  # only a check of a merge names them
+    warnings: list[str] = []
 
 
 class CleanMerge(Struct, tag=True):
@@ -113,9 +115,9 @@ class CleanMerge(Struct, tag=True):
 
 
 class _Conflicted(Exception):
-    def __init__(self, conflicts: Conflicts) -> None:
+    def __init__(self, commit: bytes, found: list[Conflict]) -> None:
         super().__init__("conflict")
-        self.conflicts = conflicts
+        self.conflicts = Conflicts(commit, found[:_CONFLICTS_MAX], len(found))
 
 
 class _Merger:
@@ -123,7 +125,8 @@ class _Merger:
         self.objects = objects
         self._texts = texts
         self._history = History(objects.packs, Caches())
-        self._trees = ThreeWay(objects, Contents(folder))
+        self.contents = Contents(folder)
+        self.trees = ThreeWay(objects, self.contents)
         self._bases: dict[tuple[bytes, ...], list[bytes]] = {}
         self._base_merges_left = _BASE_MERGES_MAX
 
@@ -153,7 +156,7 @@ class _Merger:
         tree, merged = self.objects.tree_of(first), [first]
         for commit in reversed(rest):
             below = self._base_tree(self.bases(commit, *merged), work_tree)
-            tree = self._trees.merge_bases(below, tree, self.objects.tree_of(commit), work_tree)
+            tree = self.trees.merge_bases(below, tree, self.objects.tree_of(commit), work_tree)
             merged.append(commit)
         return tree
 
@@ -162,18 +165,18 @@ class _Merger:
         resolved: Resolved | None = None,
     ) -> bytes:  # fmt: skip
         """The tree `ours` with what changed from tree `ancestor` to tree `theirs`."""
-        made = self._trees.merge(ancestor, ours, theirs, resolved, self._texts)
+        made = self.trees.merge(ancestor, ours, theirs, resolved, self._texts)
         if isinstance(made, bytes):
             return made
-        raise _Conflicted(Conflicts(commit, made[:_CONFLICTS_MAX], len(made)))
+        raise _Conflicted(commit, made)
 
     def parent_tree(self, commit: bytes, mainline: int) -> bytes:
         """The tree to compare a commit with. Raises InvalidArgument."""
         parents = self.objects.parents_of(commit)
         if len(parents) > 1 and not mainline:
             raise InvalidArgument(f"commit {commit.hex()} is a merge: mainline is needed")
-        if mainline > len(parents) or (mainline and len(parents) == 1):
-            raise InvalidArgument(f"commit {commit.hex()} has {len(parents)} parents")
+        if mainline > max(1, len(parents)):
+            raise InvalidArgument(f"commit {commit.hex()} has no parent number {mainline}")
         if not parents:
             return self.empty_tree()
         return self.objects.tree_of(parents[max(0, mainline - 1)])
@@ -240,8 +243,9 @@ def _pick(merger: _Merger, spec: Pick) -> _Made:
         author = spec.author
     message = spec.message or message
     copied = [] if spec.revert else [commit]
-    if copied and spec.mainline and merger.objects.signer:  # a merge brings its side's changes
-        copied = merger.commits_behind(commit, merger.objects.parents_of(commit)[spec.mainline - 1])
+    parents = merger.objects.parents_of(commit)
+    if copied and parents[1:] and merger.objects.signer:  # a merge brings its side's changes
+        copied = merger.commits_behind(commit, parents[spec.mainline - 1])
     new = merger.objects.add_commit(
         made, [ours], author, spec.committer, message, encoding,
         copied=copied + merger.underlying(copied, ours),
@@ -265,20 +269,22 @@ def _rebase(merger: _Merger, spec: Rebase) -> _Made:
         return ours, {"commit": ours.hex(), "replayed": 0, "dropped": 0}
     tip, tree, replayed, dropped = onto, merger.objects.tree_of(onto), 0, 0
     underlying = merger.underlying(commits, onto)
-    for commit in commits:
-        if parents[commit] > 1:
-            continue
-        before, after = merger.parent_tree(commit, 0), merger.objects.tree_of(commit)
-        made = merger.applied(before, tree, after, commit)
-        if made == tree and before != after:
+    commits = [commit for commit in commits if parents[commit] <= 1]
+    replay = Replay(merger.objects, merger.contents, commits, onto, ours, {})
+    for index, commit in enumerate(commits):
+        made = replay.apply(merger.trees, index, tree)
+        if made is None:
             dropped += 1
             continue
+        if not isinstance(made, bytes):
+            raise _Conflicted(commit, made)
         author, message, encoding = _author_and_message(merger.objects.get(commit)[1])
         copied = [commit] if replayed else [commit, *underlying]  # the others descend from it
         tip = merger.objects.add_commit(
             made, [tip], author, spec.committer, message, encoding, copied=copied, is_derived=True
         )
         tree, replayed = made, replayed + 1
+    merger.trees.warnings[:0] = replay.warnings
     return tip, {"commit": tip.hex(), "replayed": replayed, "dropped": dropped}
 
 
@@ -312,7 +318,9 @@ def _combine(merger: _Merger, spec: Merge | Pick | Rebase) -> _Made | Conflicts:
             case Rebase():
                 tip, answer = _rebase(merger, spec)
     except _Conflicted as error:
+        error.conflicts.warnings = first_warnings(merger.trees.warnings)
         return error.conflicts
+    warnings = first_warnings(merger.trees.warnings)
     objects, history = merger.objects, merger.objects.history
     if tip != spec.ours:
         start = spec.onto if isinstance(spec, Rebase) else spec.ours
@@ -322,8 +330,9 @@ def _combine(merger: _Merger, spec: Merge | Pick | Rebase) -> _Made | Conflicts:
             for change in changed_paths(history, objects.tree_of(start), tree)
         }
         check_checkout(objects, changed)
-        if warnings := dirty_files(history, tree, changed):
-            answer["warnings"] = warnings
+        warnings += dirty_files(history, tree, changed)
+    if warnings:
+        answer["warnings"] = warnings
     objects.keep_only(tip)
     return tip, answer
 

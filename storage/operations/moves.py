@@ -9,7 +9,7 @@ because a wrong guess would go unnoticed.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from quorepo.storage.history.changed_paths import Change, Side
@@ -74,6 +74,25 @@ def find_moves(
     return {path: move for path, move in search.moves.items() if path in others}
 
 
+def left_behind(
+    history: History, tree: bytes, changes: Sequence[Change], others: Sequence[Change]
+) -> dict[bytes, list[bytes]]:
+    """Returns, by folder, the files that `others` add to folders that `changes` move on the way to
+    `tree`. A folder has moved if it is gone, and a new file has the name or the content of one of
+    its files."""
+    added = [c.new for c in changes if c.old is None and c.new]
+    names, oids = {_name(new.path) for new in added}, {new.oid for new in added}
+    removed = (c.old for c in changes if c.new is None and c.old)
+    moved = (old.path for old in removed if old.oid in oids or _name(old.path) in names)
+    folders = {folder for path in moved for folder in _folders_above(path) if folder}
+    found: dict[bytes, list[bytes]] = defaultdict(list)
+    for path in (change.path for change in others if folders and change.old is None):
+        folder = next((one for one in _folders_above(path) if one in folders), None)
+        if folder and history.entry(tree, folder.split(b"/")) is None:
+            found[folder].append(path)
+    return found
+
+
 class _Search:
     def __init__(
         self, history: History, tree: bytes, others: Mapping[bytes, Change], effort: Effort
@@ -86,6 +105,8 @@ class _Search:
         self._similarity = Similarity(history, _BLOB_BYTES_MAX)
         self._contested: set[bytes] = set()  # targets that an equal file may have gone to
         self._claimed: set[tuple[bytes, bytes]] = set()  # pairs that git may find by name
+        # Old and new folders that git may pair because of equal files; None is any folder.
+        self._hints: set[tuple[bytes, bytes | None]] = set()
 
     def run(self, sources: list[Side], targets: list[Side]) -> None:
         """Fills `moves`."""
@@ -100,6 +121,12 @@ class _Search:
         sources, targets = self._open(sources, targets)
         if not targets or not any(self._wanted(sources)):
             return
+        for path, move in self.moves.items():
+            above = _folders_above(path)
+            if move.is_certain:
+                self._hints.update(zip(above, _folders_above(move.targets[0].path), strict=False))
+            else:
+                self._hints.update((folder, None) for folder in above)
         try:
             self._pair_by_name(sources, targets)
             sources, targets = self._open(sources, targets)
@@ -267,9 +294,11 @@ class _Search:
         score, old, new = pair
         if (old.path, new.path) in self._claimed:
             return True
-        # Names go first, and not all that git concludes from moved folders is known here.
+        # Names go first. Among several files of one name, that takes a hint from a moved folder.
         if _has_same_name(pair) and score >= _ALIKE_BY_NAME - _INACCURACY:
-            return True
+            hints = {(_folder(old.path), folder) for folder in (_folder(new.path), None)}
+            if hints & self._hints or not _has_same_name(best):
+                return True
         if (old.oid, new.oid) == (best[1].oid, best[2].oid):
             return _has_same_name(pair) or not _has_same_name(best)
         return score >= best[0] - _INACCURACY
@@ -292,3 +321,9 @@ def _name(path: bytes) -> bytes:
 
 def _folder(path: bytes) -> bytes:
     return path.rpartition(b"/")[0]
+
+
+def _folders_above(path: bytes) -> Iterator[bytes]:
+    """Yields the folders of a path, from the nearest to the root."""
+    while path:
+        yield (path := _folder(path))

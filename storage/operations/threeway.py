@@ -24,10 +24,11 @@ from quorepo.storage.operations.conflicts import (
     Resolved,
     Texts,
     check_no_markers,
+    named,
 )
 from quorepo.storage.operations.content_merges import Contents
 from quorepo.storage.operations.line_merges import merge_lines
-from quorepo.storage.operations.moves import Effort, Move, find_moves
+from quorepo.storage.operations.moves import Effort, Move, find_moves, left_behind
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.rewriting import Entry, rewritten
 from quorepo.storage.packs.packfile import BLOB
@@ -46,6 +47,7 @@ class ThreeWay:
     """Merges trees three-way, path by path. One instance does all merges of an operation."""
 
     def __init__(self, objects: NewObjects, contents: Contents) -> None:
+        self.warnings: list[str] = []  # of all calls of `merge`
         self._objects = objects
         self._contents = contents
         self._effort = Effort()
@@ -65,8 +67,14 @@ class ThreeWay:
         """
         merge = _Merge(self._objects, self._contents, ours, ours, is_base=False)
         tree = merge.run(ancestor, theirs, self._effort)
+        self.warnings += merge.warnings
         if resolved is not None:
             return merge.completed(resolved)
+        self.warnings += [
+            f"{named(olds)} may have moved to {named(news)}; a resolution can give content for "
+            "the new path"
+            for olds, news in merge.doubtful_moves()
+        ]
         conflicts = [merge.conflicts[path] for path in sorted(merge.conflicts)]
         return (conflicts if texts is None else merge.with_texts(conflicts, texts)) or tree
 
@@ -83,6 +91,8 @@ class _Merge:
         is_base: bool,
     ) -> None:  # fmt: skip
         self.conflicts: dict[bytes, Conflict] = {}
+        self.warnings: list[str] = []
+        self._moves: list[tuple[bytes, Move]] = []
         self._history = objects.history
         self._work_tree = work_tree
         self._objects = objects
@@ -110,17 +120,38 @@ class _Merge:
             find_moves(self._history, tree, found, other, effort)
             for tree, found, other in zip(trees, lists, reversed(changes), strict=True)
         )
+        self._moves = [*mine.items(), *others.items()]
         for path in sorted(mine.keys() | others.keys()):
             self._follow(path, mine.get(path), others.get(path))
         self._resolve()
+        self.warnings = [
+            f"one side moved the folder {shown(folder)}, but what the other side added stays "
+            f"there: {named(paths)}"
+            for tree, found, other in zip(trees, lists, reversed(lists), strict=True)
+            for folder, paths in left_behind(self._history, tree, found, other).items()
+        ]
         tree, in_the_way = self._written()
         for path in in_the_way:
+            if self._is_base:  # as in git, so that the outer merge sees what each side did with it
+                self._results[path + b"~" + _BASE_LABELS[0]] = self._results.get(path)
             self._refuse(path, Kind.FILE_FOLDER, None)
-        return tree
+        return self._written()[0] if in_the_way and self._is_base else tree
+
+    def doubtful_moves(self) -> list[tuple[list[bytes], list[bytes]]]:
+        """The old paths that conflict, in groups with their possible new paths, after `run`."""
+        found: dict[int, tuple[list[bytes], list[bytes]]] = {}
+        for path, move in self._moves:
+            if path in self.conflicts:
+                if id(move) not in found:  # thousands of files may share their moves
+                    news = [new.path for new in move.targets if new.path not in self.conflicts]
+                    found[id(move)] = [], news
+                found[id(move)][0].append(path)
+        return [group for group in found.values() if group[1]]
 
     def completed(self, resolved: Resolved) -> bytes:
         """The tree with the resolutions in place of the conflicts, after `run`."""
-        resolved.check_paths(self.conflicts)
+        new_paths = {path for _, news in self.doubtful_moves() for path in news}
+        resolved.check_paths(self.conflicts, new_paths)
         for resolution in resolved.resolutions:
             self._results[resolution.path] = self._chosen(resolution, resolved.allow_markers)
         tree, in_the_way = self._written()

@@ -142,6 +142,7 @@ class MergeCalls:
             detail = conflict_message(found, spec.ours)
             response.conflicts.extend(detail.conflicts[: fitting(detail.conflicts)])
             response.conflict_count = detail.conflict_count
+            response.warnings.extend(found.warnings)
             return response
         response.clean = True
         response.up_to_date = found.answer.get("outcome") == "up_to_date"

@@ -101,6 +101,7 @@ class Receipt:
     outcome: str
     skipped: int
     revision: log_pb2.Revision
+    warnings: Sequence[str] = ()  # not in the log, where older nodes accept no further key
 
 
 @dataclasses.dataclass(eq=False, slots=True)
@@ -116,6 +117,7 @@ class _Waiting:
     context: contextvars.Context
     attempt: int = 0
     goes_alone: bool = False  # a job with other pushes failed, and this one may be the cause
+    warnings: Sequence[str] = ()  # of the latest attempt
 
     def run(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
         """Does work as this pusher."""
@@ -133,7 +135,7 @@ class _Waiting:
         """Settles the push with apply's result, unless the branch had moved; counts the attempt."""
         try:
             if receipt := _receipt(result):
-                self.settle(receipt)
+                self.settle(dataclasses.replace(receipt, warnings=self.warnings))
         except QuorepoError as error:
             self.settle(error)
         self.attempt += 1
@@ -372,6 +374,7 @@ class Landings:
             if made.tip == made.onto and not made.commits:
                 pending.append(Receipt(**_answer(made), revision=view.revision))
                 continue
+            one.warnings = made.warnings
             packs = [pack_addition(made.pack)] if made.pack else []
             verified = Verified(target, one.verified.packs if made.needs_pushed_pack else packs)
             if beside_the_log(verified.packs) and any(isinstance(p, asyncio.Task) for p in pending):

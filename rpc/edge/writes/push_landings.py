@@ -123,4 +123,5 @@ def _landed_message(branch: bytes, receipt: Receipt) -> str:
     if receipt.skipped:
         how += f"; skipped {receipt.skipped} that landed before"
     stays = f"{name} stays at {receipt.new}\n" if receipt.new == receipt.old else ""
-    return f"landed on {name} as {receipt.holder} ({how})\n{stays}"
+    warnings = "".join(f"warning: {warning}\n" for warning in receipt.warnings)
+    return f"landed on {name} as {receipt.holder} ({how})\n{stays}{warnings}"

@@ -278,6 +278,24 @@ def test_a_change_that_the_branch_had_already_is_skipped_later_too(project, clie
     assert project.landed()[1] == "rebased; skipped 1 that landed before"
 
 
+def test_a_series_that_the_branch_has_is_skipped_aloud(project):
+    project.moved({"shared": "3"})
+    project.fork("two", {"shared": "2"})
+    project.work.commit("three", {"shared": "3"})
+    project.work.commit("new", {"new": "1"})
+    assert "warning: skipped the commits from" in project.land().stderr
+    assert project.log() == ["new", "other", "first"]
+
+
+def test_a_new_commit_with_a_reverted_patch_lands_with_a_warning(project):
+    project.moved({"same": "1"})
+    project.work.git("revert", "--no-edit", "HEAD")
+    project.landed()
+    mine = project.fork("mine", {"same": "1"})
+    assert f"warning: commit {mine[:12]} undoes a revert" in project.land().stderr
+    assert project.log()[0] == "mine"
+
+
 def test_a_commit_that_a_force_push_removed_neither_counts_as_landed_nor_returns(project):
     project.moved()
     secret = project.fork("mine")

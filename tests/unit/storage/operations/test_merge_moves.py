@@ -16,9 +16,10 @@ from support.jobs import merge_operation
 from support.repositories.moved_files import commit_of, moved_files
 from support.repositories.packing import PackStore, git_bytes
 
-from quorepo.storage.errors import Rejected
+from quorepo.storage.errors import InvalidArgument, Rejected
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.operations import merging, moves
+from quorepo.storage.operations.conflicts import Resolution, Resolved
 from quorepo.storage.operations.new_objects import NewObjects
 
 PERSON = b"A <a@example.com> 1700000000 +0000"
@@ -50,6 +51,8 @@ class Merging:
         operation = merge_operation(kind, PERSON, b"", **spec)
         place = self._folder / "tmp" / "merge"
         made = merging.combine(objects, operation, place)
+        is_clean = isinstance(made, tuple)
+        self.warnings = "\n".join(made[1].get("warnings", ()) if is_clean else made.warnings)
         return CONFLICT if isinstance(made, merging.Conflicts) else made[0].hex(), objects
 
     def merge(self, ours: str = "ours", theirs: str = "theirs") -> str:
@@ -186,6 +189,97 @@ def test_search_for_moved_files_ends(tmp_path: Path, monkeypatch: pytest.MonkeyP
     made = Merging(tmp_path, three(base, ours, {name: b"new\n" + base[name] for name in base}))
     monkeypatch.setattr(moves, "COMPARED_BYTES_MAX", 10_000)
     assert made.merge() == CONFLICT
+
+
+def test_a_doubtful_move_is_resolved_at_the_new_path(tmp_path):
+    base, moved = ({f"{top}/{part}/f": TEXT for part in "ab"} for top in ("old", "new"))
+    right = b"\n".join(commit_of("right", 4, 0, moved | {"new/a/f": EDITED}))
+    made = Merging(tmp_path, three(base, moved, base | {"old/a/f": EDITED}) + right)
+    assert made.merge() == CONFLICT
+    assert "'old/a/f' may have moved to 'new/a/f', 'new/b/f'" in made.warnings
+
+    def resolve(*choice):
+        resolved = Resolved([Resolution(b"old/a/f", "delete"), Resolution(*choice)])
+        sides = {side: made.oid(side) for side in ("ours", "theirs")}
+        tip, objects = made.run("merge", **sides, mode="commit", resolved=resolved)
+        return objects.tree_of(bytes.fromhex(tip)).hex()
+
+    assert resolve(b"new/a/f", "content", EDITED) == made.oid("right^{tree}")
+    with pytest.raises(InvalidArgument, match="only content"):
+        resolve(b"new/a/f", "theirs")
+    with pytest.raises(InvalidArgument, match="no conflict"):
+        resolve(b"elsewhere", "content", EDITED)
+
+
+def test_a_clear_best_match_among_namesakes_is_no_conflict(tmp_path):
+    base = {"old/a/f": MAKE, "old/b/f": like(85)}
+    moved = {path.replace("old", "new"): b"new\n" + text for path, text in base.items()}
+    made = Merging(tmp_path, three(base, moved, base | {"old/a/f": MAKE + b"end\n"}))
+    assert made.merge() == made.merge_of_git() != CONFLICT
+
+
+@pytest.mark.parametrize("stays", [{}, {"db/2": MAKE}])
+def test_a_new_file_in_a_moved_folder_gets_a_warning(tmp_path, stays):
+    base = {"db/1": TEXT} | stays
+    made = Merging(tmp_path, three(base, {"app/1": TEXT} | stays, base | {"db/new/3": b"3"}))
+    for sides in (("ours", "theirs"), ("theirs", "ours")):
+        assert made.merge(*sides) == made.merge_of_git() != CONFLICT
+        assert ("db/new/3" in made.warnings) == (not stays)
+
+
+@pytest.mark.parametrize("kept", [{"c/site": MAKE, "c.old": TEXT}, {"c/site": MAKE}, {"c": TEXT}])
+def test_a_crossed_merge_drops_no_folder(tmp_path, kept):
+    lines = [three({}, {"c": TEXT}, {"c/site": MAKE})]
+    for name, mark, files in (("ours", 2, {"c": TEXT}), ("theirs", 3, kept)):
+        merge = commit_of(name, mark + 2, mark, files)
+        merge.insert(merge.index(b"deleteall"), b"merge :%d" % (5 - mark))
+        lines += merge
+    made = Merging(tmp_path, b"\n".join(lines))
+    assert made.merge() == made.merge_of_git()
+    assert (made.merge() == CONFLICT) == ("c" not in kept)
+
+
+def test_mainline_one_is_the_parent_of_an_ordinary_commit(tmp_path):
+    made = Merging(tmp_path, three({}, {"a": TEXT}, {"b": MAKE}))
+    pick = {"ours": made.oid("ours"), "commit": made.oid("theirs"), "allow_empty": 0, "revert": 0}
+    assert made.run("pick", **pick, mainline=1)[0] == made.run("pick", **pick, mainline=0)[0]
+    with pytest.raises(InvalidArgument, match="no parent number 2"):
+        made.run("pick", **pick, mainline=2)
+
+
+@pytest.mark.parametrize(
+    ("target", "topic", "replayed", "warning"),
+    [
+        ("2 3", "2 3 3a", "3a", "skipped"),
+        ("3", "2 3 4", "4", "skipped"),
+        ("3", "1a 2a 3a", "3a", "skipped"),
+        ("2", "2a 2 2b", "2b", "skipped"),
+        ("2 3 1", "2 3", "2 3", "undoes a revert"),
+        ("3 1", "2 3", "2 3", "undoes a revert"),
+        ("2", "2 1 2", "1 2", ""),
+        ("1", "1a 1", "1a 1", ""),
+        ("3a", "2a 3", CONFLICT, ""),  # a skip would lose the removal of `a`
+    ],
+)
+def test_a_rebase_skips_only_what_the_target_still_has(tmp_path, target, topic, replayed, warning):
+    """A word is a commit: the content of the file `v`, and the names of further files."""
+    lines = commit_of("base", 1, 0, {"v": b"1"})
+    for name, words, more in (("target", "1 " + target, "z"), ("topic", topic, "")):
+        for mark, word in enumerate(words.split(), 2):
+            files = {"v": word[0].encode()} | {one: one.encode() for one in word[1:] + more}
+            lines += commit_of(name, mark, mark - 1, files)
+    made = Merging(tmp_path, b"\n".join(lines) + b"\n")
+    onto = made.oid("target")
+    tip, objects = made.run(
+        "rebase", ours=made.oid("topic"), onto=onto, upstream=onto, commits_max=9
+    )
+    found = []
+    while tip not in (onto, CONFLICT):
+        files = objects.entries(objects.tree_of(bytes.fromhex(tip)))
+        found.insert(0, (objects.get(files[b"v"][1])[1] + b"".join(files)[:-2]).decode())
+        tip = objects.parents_of(bytes.fromhex(tip))[0].hex()
+    assert (" ".join(found) or tip) == replayed
+    assert warning in made.warnings if warning else not made.warnings
 
 
 def compare(folder: Path, seed: int, count: int) -> None:

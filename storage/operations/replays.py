@@ -1,0 +1,160 @@
+"""Finds which commits of a rebase or a landing the target has already, or once had.
+
+git skips a commit if the target ever had its patch, and so drops a change that is made again on
+purpose. Here only the target's present tree decides what is skipped; its history gives a warning.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+
+from quorepo.storage.history.changed_paths import Side, changed_paths
+from quorepo.storage.history.history_source import History
+from quorepo.storage.history.log_walk import LogQuery, commits_of
+from quorepo.storage.operations.conflicts import Conflict
+from quorepo.storage.operations.content_merges import Contents
+from quorepo.storage.operations.new_objects import NewObjects
+from quorepo.storage.operations.threeway import ThreeWay
+from quorepo.storage.packs.packfile import TREE
+from quorepo.storage.packs.read_budget import TooMuchWork
+
+# The search for a reverted change gives only a warning, so it must not hold up a landing.
+_SEARCH_STEPS_MAX = 10_000
+_SEARCH_MERGES_MAX = 20
+
+# The bytes that a change adds, by changed path. Equal patches have equal growth.
+Growth = dict[bytes, int]
+
+
+class Replay:
+    """Applies commits, oldest first, to the target `onto`, and collects warnings about them."""
+
+    def __init__(
+        self, objects: NewObjects, contents: Contents, commits: Sequence[bytes], onto: bytes,
+        known: bytes, growths: dict[bytes, Growth],
+    ) -> None:  # fmt: skip
+        """The search for reverts leaves out what commit `known` reaches. `growths` is a cache by
+        commit, which replays onto one branch share."""
+        self.warnings: list[str] = []
+        self._objects = objects
+        self._trials = ThreeWay(objects, contents)
+        self._commits = commits
+        self._onto = onto
+        self._known = known
+        self._growths = growths
+        self._skipped_until = 0
+        self._has_applied = False
+        self._total: Counter[bytes] = Counter()
+        self._merges_left = _SEARCH_MERGES_MAX
+
+    def apply(self, trees: ThreeWay, index: int, tree: bytes) -> bytes | list[Conflict] | None:
+        """Returns `tree` with the change of commit `index`; None if it has that change already."""
+        commit = self._commits[index]
+        before, after = self._before(commit), self._objects.tree_of(commit)
+        if before == after:
+            return tree
+        self._total.update(self._growth(commit))
+        if index < self._skipped_until:
+            return None
+        warned = len(trees.warnings)
+        made = trees.merge(before, tree, after)
+        if made == tree:
+            return None
+        # A search from every commit would be quadratic. This way at most two searches fail.
+        may_begin = not (self._has_applied and isinstance(made, bytes))
+        if may_begin and (count := self._series(self._commits[index:], tree, made)):
+            del trees.warnings[warned:]
+            self._skipped_until = index + count
+            last = self._commits[index + count - 1]
+            self.warnings.append(
+                f"skipped the commits from {commit.hex()[:12]} to {last.hex()[:12]}: "
+                "the target has their result already"
+            )
+            return None
+        self._has_applied = True
+        if isinstance(made, bytes):
+            self._warn_of_revert(commit)
+        return made
+
+    def _series(self, commits: Sequence[bytes], tree: bytes, made: bytes | list[Conflict]) -> int:
+        """Returns the length of the shortest series at the start of `commits` whose result `tree`
+        has, or 0. `made` is the outcome of the first commit alone."""
+        start, touched = self._before(commits[0]), set(self._growth(commits[0]))
+        differing = self._differing(tree, made) & touched
+        for count, (parent, commit) in enumerate(itertools.pairwise(commits), 2):
+            end = self._objects.tree_of(commit)
+            if end == start or self._objects.parents_of(commit) != [parent]:
+                break
+            touched.update(self._growth(commit))
+            differing.difference_update(self._growth(commit))
+            if differing:
+                continue
+            made = self._trials.merge(start, tree, end)
+            if made == tree:
+                # The sum hides a commit that takes back an earlier one, which `tree` may have.
+                steps = map(self._before, commits[1:count])
+                return count if all(self._has(tree, step, end) for step in steps) else 0
+            differing = self._differing(tree, made) & touched
+        return 0
+
+    def _warn_of_revert(self, commit: bytes) -> None:
+        """Warns if the target had the change, alone or squashed with those before, and lost it."""
+        tree_of = self._objects.tree_of
+        after = tree_of(commit)
+        for first, growth in {self._commits[0]: self._total, commit: self._growth(commit)}.items():
+            before = self._before(first)
+            for old in self._changers.get(next(iter(growth), b""), ()):
+                if not (self._merges_left and growth.items() <= self._growth(old).items()):
+                    continue
+                self._merges_left -= 1
+                had = self._has(tree_of(old), before, after)
+                if had and not self._has(tree_of(self._onto), before, after):
+                    self.warnings.append(
+                        f"commit {commit.hex()[:12]} undoes a revert: the target had its change "
+                        f"in {old.hex()[:12]}, and took it back later"
+                    )
+                    return
+
+    @functools.cached_property
+    def _changers(self) -> dict[bytes, list[bytes]]:
+        """The target's latest own commits, newest first, by the paths that they change."""
+        query = LogQuery((self._onto,), (self._known,), first_parent=True)
+        commits = commits_of(History(self._objects.packs), query)
+        found = defaultdict(list)
+        limited = History(self._objects.packs, budget=_SEARCH_STEPS_MAX)
+        with contextlib.suppress(TooMuchWork):
+            for commit in commits:
+                limited.spend()
+                for path in self._growth(commit, limited):
+                    found[path].append(commit)
+        return found
+
+    def _has(self, tree: bytes, before: bytes, after: bytes) -> bool:
+        return self._trials.merge(before, tree, after) == tree
+
+    def _differing(self, tree: bytes, made: bytes | list[Conflict]) -> set[bytes]:
+        if isinstance(made, bytes):
+            return {change.path for change in changed_paths(self._objects.history, tree, made)}
+        return {conflict.path for conflict in made}
+
+    def _before(self, commit: bytes) -> bytes:
+        parents = self._objects.parents_of(commit)
+        return self._objects.tree_of(parents[0]) if parents else self._objects.add(TREE, b"")
+
+    def _growth(self, commit: bytes, history: History | None = None) -> Growth:
+        if commit not in self._growths:
+            history, objects = history or self._objects.history, self._objects
+            before = self._before(commit) if objects.parents_of(commit) else None
+            changes = changed_paths(history, before, objects.tree_of(commit))
+            history.spend(len(changes))
+            self._growths[commit] = {
+                change.path: self._size(change.new) - self._size(change.old) for change in changes
+            }
+        return self._growths[commit]
+
+    def _size(self, side: Side | None) -> int:
+        return self._objects.size(side.oid) if side and side.is_regular else 0
