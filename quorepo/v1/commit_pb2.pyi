@@ -566,6 +566,7 @@ class ListCommitsRequest(_message.Message):
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     MESSAGE_CONTAINS_FIELD_NUMBER: _builtins.int
     PARENTS_MAX_FIELD_NUMBER: _builtins.int
+    FOLLOW_FIELD_NUMBER: _builtins.int
     FOREIGN_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     author: _builtins.bytes
@@ -582,6 +583,8 @@ class ListCommitsRequest(_message.Message):
     """only commits whose message has this text"""
     parents_max: _builtins.int
     """1: no merges; 0: any number"""
+    follow: _builtins.bool
+    """follows the file through its renames; needs exactly one path"""
     @_builtins.property
     def revisions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """where the walk begins; empty: HEAD"""
@@ -624,11 +627,12 @@ class ListCommitsRequest(_message.Message):
         consistency: _common_pb2.Consistency | None = ...,
         message_contains: _builtins.bytes = ...,
         parents_max: _builtins.int = ...,
+        follow: _builtins.bool = ...,
         foreign: _common_pb2.ForeignRevision | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "foreign", b"foreign", "since", b"since", "until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "consistency", b"consistency", "exclusions", b"exclusions", "first_parent", b"first_parent", "foreign", b"foreign", "ignore_case", b"ignore_case", "message_contains", b"message_contains", "order", b"order", "page_size", b"page_size", "page_token", b"page_token", "parents_max", b"parents_max", "paths", b"paths", "repository", b"repository", "revisions", b"revisions", "since", b"since", "until", b"until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "consistency", b"consistency", "exclusions", b"exclusions", "first_parent", b"first_parent", "follow", b"follow", "foreign", b"foreign", "ignore_case", b"ignore_case", "message_contains", b"message_contains", "order", b"order", "page_size", b"page_size", "page_token", b"page_token", "parents_max", b"parents_max", "paths", b"paths", "repository", b"repository", "revisions", b"revisions", "since", b"since", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

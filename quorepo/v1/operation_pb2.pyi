@@ -885,7 +885,7 @@ class MergeResponse(_message.Message):
     def revision(self) -> _common_pb2.Revision: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """as in CommitFilesResponse"""
+        """as in CommitFilesResponse, and about new files in moved folders"""
 
     def __init__(
         self,
@@ -1040,7 +1040,7 @@ class MergeCheckResponse(_message.Message):
     def revision(self) -> _common_pb2.Revision: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """that Merge would give"""
+        """that Merge would give, and where conflicting files may have moved"""
 
     def __init__(
         self,
@@ -1145,7 +1145,7 @@ class CherryPickResponse(_message.Message):
     def revision(self) -> _common_pb2.Revision: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """as in CommitFilesResponse"""
+        """as in MergeResponse"""
 
     def __init__(
         self,
@@ -1242,7 +1242,7 @@ class RevertResponse(_message.Message):
     def revision(self) -> _common_pb2.Revision: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """as in CommitFilesResponse"""
+        """as in MergeResponse"""
 
     def __init__(
         self,
@@ -1335,7 +1335,7 @@ class RebaseResponse(_message.Message):
     def revision(self) -> _common_pb2.Revision: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """as in CommitFilesResponse"""
+        """as in MergeResponse, and about skipped commits and undone reverts"""
 
     def __init__(
         self,

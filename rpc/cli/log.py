@@ -20,6 +20,7 @@ _PAGE_SIZE_MAX = 100
 @click.argument("revision", default="HEAD")
 @click.option("--exclude", multiple=True, help="Leave out what this revision reaches.")
 @click.option("--path", "paths", multiple=True, help="Only commits that changed this path.")
+@click.option("--follow", is_flag=True, help="Follow the file of --path through its renames.")
 @click.option(
     "-n",
     "--count",
@@ -34,6 +35,7 @@ def command(
     revision: str,
     exclude: tuple[str, ...],
     paths: tuple[str, ...],
+    follow: bool,
     count: int,
     settings: Settings,
 ) -> None:
@@ -50,6 +52,7 @@ def command(
             revision,
             exclusions=exclude,
             paths=paths,
+            follow=follow,
             page_size=min(count, _PAGE_SIZE_MAX),
         )
         found = [_document(commit) for commit in itertools.islice(commits, count)]

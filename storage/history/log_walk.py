@@ -12,12 +12,14 @@ import heapq
 import itertools
 import re
 from collections.abc import Container, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from quorepo.storage.git.pack_changes import PackChanges, pack_changes, path_hash
 from quorepo.storage.git.walk import commits_between
-from quorepo.storage.history.history_source import History
+from quorepo.storage.history.changed_paths import changed_paths
+from quorepo.storage.history.history_source import History, is_folder
 from quorepo.storage.history.letter_case import find_in_any_case
+from quorepo.storage.history.renames import RenameOptions, find_source
 
 # Only character sets: Python also has codecs that are none, such as the slow `punycode`.
 _ENCODING = re.compile(
@@ -30,8 +32,8 @@ _ENCODING = re.compile(
 class LogQuery:
     """The range, filters and order of a `git log` query. Ids are raw; tags are already peeled.
 
-    `components` holds each of `paths`, split at its slashes. `since` and `until` limit the
-    committer date, in Unix seconds.
+    `since` and `until` limit the committer date, in Unix seconds. With `follow`, a file among
+    `paths` is followed through its renames, on each line of history by itself.
     """
 
     tips: tuple[bytes, ...]
@@ -45,11 +47,7 @@ class LogQuery:
     first_parent: bool = False
     topological: bool = False
     parents_max: int = 0
-    components: tuple[tuple[bytes, ...], ...] = field(init=False, default=())
-
-    def __post_init__(self) -> None:
-        split = tuple(tuple(path.split(b"/")) for path in self.paths)
-        object.__setattr__(self, "components", split)
+    follow: bool = False
 
 
 def commits_of(history: History, query: LogQuery) -> Iterator[bytes]:
@@ -117,7 +115,9 @@ class _Walk:
         # the walk goes on to)
         self._seen: dict[bytes, tuple[bool, Sequence[bytes]]] = {}
         self._filters = bool(query.author or query.message)
-        self._hashes = frozenset(map(path_hash, query.paths))
+        self._paths = frozenset(query.paths)
+        self._followed = dict.fromkeys(query.tips, self._paths)  # the paths, as a commit names them
+        self._hashes: dict[frozenset[bytes], frozenset[int]] = {}
         self._tables: list[PackChanges] = []
         if query.paths:
             tables = (pack_changes(history.objects, pack) for pack in history.objects.packs)
@@ -203,30 +203,52 @@ class _Walk:
                 parents = parents[:1]
             known = (True, parents)
             if self._query.paths:
-                if parents and self._is_relevant(parents[0]) and not self._may_change(oid):
+                paths = self._followed.get(oid, self._paths)
+                if parents and self._is_relevant(parents[0]) and not self._may_change(oid, paths):
                     known = (False, parents[:1])
                 else:
-                    known = self._compared(commit.tree, parents)
+                    known = self._compared(commit.tree, parents, paths)
+                for parent in known[1] if self._query.follow else ():
+                    old = paths
+                    if known[0]:
+                        old = frozenset(self._old_path(path, commit.tree, parent) for path in paths)
+                    other = self._followed.get(parent)
+                    self._followed[parent] = old | other if other else old
                 self._seen[oid] = known
         return known
 
-    def _may_change(self, oid: bytes) -> bool:
+    def _old_path(self, path: bytes, tree: bytes, parent: bytes) -> bytes:
+        """Returns the path in `parent` of the file that `tree` has at `path`."""
+        history, before = self._history, self._history.commit(parent).tree
+        was, now = (history.entry(one, path.split(b"/")) for one in (before, tree))
+        if now is None or is_folder(now[0]) or (was and not is_folder(was[0])):
+            return path
+        changes = changed_paths(history, before, tree)
+        history.spend(len(changes))
+        source = find_source(history, changes, path, RenameOptions())
+        return source.path if source else path
+
+    def _may_change(self, oid: bytes, paths: frozenset[bytes]) -> bool:
         """Whether the commit may differ from its first parent at the paths; True if unknown."""
+        if paths not in self._hashes:
+            self._hashes[paths] = frozenset(map(path_hash, paths))
         for table in self._tables:
             if (rank := table.rank(oid)) is not None:
-                return table.may_change(rank, self._hashes)
+                return table.may_change(rank, self._hashes[paths])
         return True
 
-    def _compared(self, tree: bytes, parents: Sequence[bytes]) -> tuple[bool, Sequence[bytes]]:
+    def _compared(
+        self, tree: bytes, parents: Sequence[bytes], paths: frozenset[bytes]
+    ) -> tuple[bool, Sequence[bytes]]:
         """Returns whether the paths changed, and the parents to follow. Like git's
         try_to_simplify_commit(), it follows only the first relevant parent that is equal there."""
-        own = self._at_paths(tree)
+        own = self._at_paths(tree, paths)
         if not parents:
             return any(entry is not None for entry in own), ()
         relevant = relevant_change = irrelevant_change = False
         for parent in parents:
             is_relevant = self._is_relevant(parent)
-            same = own == self._at_paths(self._history.commit(parent).tree)
+            same = own == self._at_paths(self._history.commit(parent).tree, paths)
             if same and is_relevant:
                 return False, (parent,)
             relevant |= is_relevant
@@ -238,5 +260,5 @@ class _Walk:
     def _is_relevant(self, parent: bytes) -> bool:
         return self._wanted is None or parent in self._wanted or parent in self._bottoms
 
-    def _at_paths(self, tree: bytes) -> list[tuple[bytes, bytes] | None]:
-        return [self._history.entry(tree, list(path)) for path in self._query.components]
+    def _at_paths(self, tree: bytes, paths: frozenset[bytes]) -> list[tuple[bytes, bytes] | None]:
+        return [self._history.entry(tree, path.split(b"/")) for path in paths]

@@ -78,6 +78,7 @@ class Commits:
         *revisions: str | bytes,
         exclusions: Sequence[str | bytes] = (),
         paths: Sequence[str | bytes] = (),
+        follow: bool = False,
         author: str | bytes = b"",
         message: str | bytes = b"",
         ignore_case: bool = False,
@@ -96,6 +97,7 @@ class Commits:
             revisions: where the walk begins; none: HEAD.
             exclusions: what these reach is left out.
             paths: only commits that changed one of these.
+            follow: follows the one file in `paths` through its renames.
             author: only commits whose author, "Name <email>", has this text; `message` likewise.
             since: and `until`: of the committer, both included.
             order: "date", or "topological": no parent before its children.
@@ -111,6 +113,7 @@ class Commits:
                 **_tips(source_repository, revisions),
                 exclusions=[codecs.to_bytes(exclusion) for exclusion in exclusions],
                 paths=[codecs.to_bytes(path) for path in paths],
+                follow=follow,
                 author=codecs.to_bytes(author),
                 message_contains=codecs.to_bytes(message),
                 ignore_case=ignore_case,

@@ -222,6 +222,8 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         paths = self._log_paths(request)
         if request.order not in commit_pb2.CommitOrder.values():
             raise InvalidArgument(f"order {request.order} is unknown")
+        if request.follow and len(paths) != 1:
+            raise InvalidArgument("follow needs the path of exactly one file")
         question = commit_pb2.ListCommitsRequest()
         question.CopyFrom(request)
         for field in ("page_token", "page_size", "consistency"):
@@ -258,6 +260,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 first_parent=request.first_parent,
                 topological=request.order == commit_pb2.COMMIT_ORDER_TOPOLOGICAL,
                 parents_max=request.parents_max,
+                follow=request.follow,
             )
             return questions.Log(query=query, offset=start["offset"], limit=size)
 

@@ -65,7 +65,8 @@ class HistoryPages:
             return await page.render("commits.html", at=None)
         at = await self._commits.locate(page.view, page.rest, may_write=page.may_write)
         path = normal_path(at.path)
-        log = await self._log(page, LogQuery((at.commit,), paths=(path,) if path else ()))
+        query = LogQuery((at.commit,), paths=(path,) if path else (), follow=True)
+        log = await self._log(page, query)
         days = itertools.groupby(log["commits"], lambda one: one.committer.time // _DAY_S * _DAY_S)
         return await page.render(
             "commits.html",

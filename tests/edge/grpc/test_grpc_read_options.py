@@ -9,6 +9,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from support.git import WorkTree
 from support.grpc_api import Api
 
+from quorepo import errors
 from quorepo.v1 import commit_pb2, diff_pb2, ref_pb2
 
 LOG, DIFF = "team/log", "team/diff"
@@ -157,3 +158,25 @@ def test_names_and_statuses_are_gits(
     assert told == lines(changed, *asked, *options)
     assert not fields or told != lines(changed, *asked, "-M")
     assert trailer.trailer.additions == 0
+
+
+def test_a_log_follows_a_renamed_file_on_each_line_of_history(api, client, path, work):
+    text = "".join(f"line {number}\n" for number in range(20))
+    work.commit("add", {"old": text})
+    work.git("switch", "--quiet", "--create", "side")
+    work.commit("edit", {"old": text + "more\n"})
+    work.git("switch", "--quiet", "main")
+    work.git("mv", "old", "new")
+    work.commit("move", {"new": "top\n" + text})
+    work.git("merge", "--quiet", "--message=merge", "side")
+    work.commit("another file", {"old": "other"})
+    work.git("push", "--quiet", api.under_test.url(path), "main")
+
+    def subjects(**options):
+        found = client.commits.list(path, "main", page_size=1, **options)
+        return sorted(commit.message.strip() for commit in found)
+
+    assert subjects(paths=["new"]) == [b"merge", b"move"]
+    assert subjects(paths=["new"], follow=True) == [b"add", b"edit", b"merge", b"move"]
+    with pytest.raises(errors.InvalidArgument, match="exactly one file"):
+        subjects(follow=True)

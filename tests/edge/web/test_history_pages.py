@@ -115,6 +115,8 @@ def test_the_history_has_pages_and_follows_a_path(site):
     assert listed(first) + listed(second) == site.git("rev-list", "main")
     assert not any("page=3" in url for url in second.links())
     assert listed(site.get("commits/main/edited")) == site.git("rev-list", "main", "--", "edited")
+    followed = site.git("log", "--format=%H", "--follow", "main", "--", "dir/renamed")
+    assert listed(site.get("commits/main/dir/renamed")) == followed
     assert "No commit has changed this path" in words(site.get("commits/main/nothing"))
     assert "must be a number" in words(site.get("commits/main?page=x", 400))
 
