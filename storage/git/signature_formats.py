@@ -83,8 +83,8 @@ def _why_unusable(armored: bytes) -> str:
         if any(packet.hash_algorithm == pgp.HashAlgorithm.SHA1 for packet in own):
             renew = f"gpg --cert-digest-algo SHA512 --quick-set-expire {key.fingerprint.upper()} 2y"
             return (
-                f"its self-signatures use SHA-1; renew them with `{renew}`, repeat that with '*' "
-                "at the end for its subkeys, and export it again"
+                f"its self-signatures use SHA-1; renew them with `{renew}`, replace a signing "
+                "subkey with `gpg --quick-add-key KEY ed25519 sign`, and export the key again"
             )
     except (ValueError, RuntimeError):  # it is damaged, which the caller reports
         return ""
