@@ -15,6 +15,7 @@ from quorepo.storage.history.history_source import History
 SCORE_MAX = 60_000
 _CHUNKS = re.compile(rb"[^\n]{0,63}\n|[^\n]{1,64}")
 _BINARY_LOOKED_AT = 8000
+_BYTES_PER_STEP = 4096  # of a budget
 _COST_OF_READING = 16  # comparisons; what is kept takes several times the memory of the file
 
 
@@ -40,6 +41,7 @@ class Similarity:
             return 0
         if not new_size or larger > self._blob_bytes_max:
             return 0
+        self._history.spend(smaller // _BYTES_PER_STEP)
         self.compared_bytes += smaller
         ours, theirs = self._chunks_of(old), self._chunks_of(new)
         copied = sum(min(ours[chunk], theirs[chunk]) for chunk in ours.keys() & theirs.keys())

@@ -18,6 +18,7 @@ from quorepo.storage.history.changed_paths import Change, PathFilter, Side, chan
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.patches import file_patch, quoted
 from quorepo.storage.history.renames import RenameOptions, find_renames
+from quorepo.storage.packs.read_budget import TooMuchWork
 
 FEW = settings(max_examples=6, deadline=None, suppress_health_check=list(HealthCheck))
 FILE_BYTES_MAX = 1 << 20
@@ -206,3 +207,11 @@ def test_a_file_above_the_limit_has_a_patch_if_it_only_moves(stored: StoredHisto
     old = next(side for side in files if side.is_regular and history.size(side.oid) > 1)
     change = Change(old, Side(b"moved", old.mode, old.oid), 100)
     assert file_patch(history, change, 3, 1, with_text=True).text.endswith(b"\nrename to moved\n")
+
+
+def test_comparing_two_long_files_exceeds_a_small_budget(stored, monkeypatch) -> None:
+    history = History(stored.history.objects, budget=100)
+    monkeypatch.setattr(history, "size", lambda _oid: 1_000_000)
+    old, new = (Side(name, 0o100644, name * 20) for name in (b"a", b"b"))
+    with pytest.raises(TooMuchWork):
+        find_renames(history, [Change(old, None), Change(None, new)], RenameOptions())
