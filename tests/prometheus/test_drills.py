@@ -59,4 +59,5 @@ def test_a_drill_has_what_the_rules_ask_for(drill):
     written = {series.partition("{")[0] for series in Recorded.read(drill).series}
     asked = {name for name in metrics_in(RULES.read_text()) if not name.endswith(GROWING)}
     asked.remove("quorepo_end_overdue_seconds")  # no drill gives a repository an end
+    asked -= {"quorepo_level_known", "quorepo_level_cluster"}  # no drill lasts for two weeks
     assert asked - written <= {"quorepo_health_problems", *NOT_IN_A_DEMO}
