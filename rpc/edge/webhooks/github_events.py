@@ -20,7 +20,7 @@ from quorepo.storage.history.revisions import peel
 from quorepo.storage.packs.packfile import COMMIT
 from quorepo.v1.event_pb2 import Event
 
-_BUDGET = 5000  # commits and trees that the lists of files may look at
+_BUDGET = 8000  # for the lists of files: about 5,000 commits and trees, and their changed paths
 _ID_DIGITS = 13  # receivers parse `id` as an integer, and JavaScript's have 53 bits
 _ACTIONS = {
     Event.KIND_REPOSITORY_CREATED: "created",
