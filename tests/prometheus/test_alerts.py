@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from prometheus.series import RULES
 from prometheus.tools import check_alerts
 
 MINUTE = 60
@@ -236,3 +237,11 @@ def test_an_overdue_end_is_told_and_one_wrong_clock_is_not(tmp_path):
     late = node("n1", quorepo_end_overdue_seconds=700)
     check_alerts(tmp_path, late, {"QuorepoEndOverdue": (5 * MINUTE, None)})
     check_alerts(tmp_path, late | node("n2", quorepo_end_overdue_seconds=0), {})
+
+
+@pytest.mark.parametrize(("level", "fires"), [(12, {"QuorepoLevelHeld": (MINUTE, None)}), (13, {})])
+def test_a_held_level_is_told(tmp_path, monkeypatch, level, fires):
+    sooner = tmp_path / "rules.yml"
+    sooner.write_text(RULES.read_text().replace("for: 14d", "for: 1m"))
+    monkeypatch.setattr("prometheus.tools.RULES", sooner)
+    check_alerts(tmp_path, node("n1", quorepo_level_known=13, quorepo_level_cluster=level), fires)
