@@ -225,6 +225,7 @@ class CommitFilesRequest(_message.Message):
         COMMITTER_FIELD_NUMBER: _builtins.int
         ALLOW_EMPTY_FIELD_NUMBER: _builtins.int
         ACTIONS_FIELD_NUMBER: _builtins.int
+        UNAMBIGUOUS_FIELD_NUMBER: _builtins.int
         DESTINATION_FIELD_NUMBER: _builtins.int
         request_id: _builtins.str
         """a UUID, the same when the request is repeated; empty: made by the server"""
@@ -238,6 +239,10 @@ class CommitFilesRequest(_message.Message):
         message: _builtins.bytes
         allow_empty: _builtins.bool
         """allows a commit that changes nothing; else FAILED_PRECONDITION"""
+        unambiguous: _builtins.bool
+        """Of a patch: refuses a hunk that could mean two places. A hunk that removes lines and fits
+        only once then needs no context.
+        """
         @_builtins.property
         def expected(self) -> Global___BranchExpectation: ...
         @_builtins.property
@@ -269,11 +274,12 @@ class CommitFilesRequest(_message.Message):
             committer: _commit_pb2.Signature | None = ...,
             allow_empty: _builtins.bool = ...,
             actions: _abc.Iterable[Global___CommitFilesRequest.Action] | None = ...,
+            unambiguous: _builtins.bool = ...,
             destination: Global___Destination | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "committer", b"committer", "destination", b"destination", "expected", b"expected"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "allow_empty", b"allow_empty", "author", b"author", "branch", b"branch", "committer", b"committer", "destination", b"destination", "expected", b"expected", "message", b"message", "repository", b"repository", "request_id", b"request_id", "start", b"start"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "allow_empty", b"allow_empty", "author", b"author", "branch", b"branch", "committer", b"committer", "destination", b"destination", "expected", b"expected", "message", b"message", "repository", b"repository", "request_id", b"request_id", "start", b"start", "unambiguous", b"unambiguous"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -438,7 +444,7 @@ class CommitFilesResponse(_message.Message):
     def revision(self) -> _common_pb2.Revision: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """about files that fresh clones will show as modified"""
+        """about hunks that moved, and files that fresh clones will show as modified"""
 
     def __init__(
         self,

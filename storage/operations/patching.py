@@ -6,10 +6,11 @@ id that a binary patch names; here that would show objects which the caller may 
 
 from __future__ import annotations
 
+import bisect
 import itertools
 import re
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from dulwich.errors import ApplyDeltaError
@@ -32,6 +33,7 @@ _FOLDER, _GITLINK, _TYPE = 0o040000, 0o160000, 0o170000
 _SUBMODULE = re.compile(rb"Subproject commit (.*?)(?:-dirty)?\n")
 _LINE = re.compile(rb".*\n|.+")
 _COMPARED_LINES_MAX = 100_000_000  # in the search for hunks that have moved: some seconds
+_WARNINGS_MAX = 10
 _REMAKE = "make the patch again, on the commit that it is applied to"
 
 
@@ -51,6 +53,7 @@ class ApplyPatch(Struct, tag=True):
     commits_max: int
     files_max: int
     bytes_max: int
+    unambiguous: bool = False  # refuses a hunk that could mean two places
 
     def make(self, objects: NewObjects) -> tuple[bytes, Answer]:
         """Commits the patch, and returns the new tip and the answer. Raises InvalidArgument (a
@@ -67,7 +70,10 @@ class ApplyPatch(Struct, tag=True):
             self._commit_mails(patcher, text)
         (tip,) = patcher.parents
         answer: Answer = {"commit": tip.hex(), "tree": patcher.tree.hex()}
-        if warnings := dirty_files(objects.history, patcher.tree, patcher.changed):
+        moved = patcher.warnings
+        if (more := len(moved) - _WARNINGS_MAX) > 0:
+            moved[_WARNINGS_MAX:] = [f"{more} more of the hunks moved or fit twice"]
+        if warnings := moved + dirty_files(objects.history, patcher.tree, patcher.changed):
             answer["warnings"] = warnings
         objects.keep_only(tip)
         return tip, answer
@@ -101,6 +107,7 @@ class _Patcher:
         self.parents = spec.parents
         self.tree = objects.tree_of(spec.parents[0]) if spec.parents else objects.add(TREE, b"")
         self.changed: dict[bytes, Entry | None] = {}
+        self.warnings: list[str] = []
 
     def commit(
         self, diff: Iterator[FilePatch], author: bytes, message: bytes, *, needs_diff: bool = False
@@ -240,35 +247,85 @@ class _Patcher:
             raise InvalidArgument(f"the binary patch of {shown(file.path)} is damaged") from None
 
     def _with_hunks(self, file: FilePatch, before: bytes) -> bytes:
-        lines: list[bytes] = _LINE.findall(before)
+        original: list[bytes] = _LINE.findall(before)
+        lines, warnings = list(original), []
         # No hunk may match what an earlier hunk wrote, so None stands for those lines here.
         untouched: list[bytes | None] = list(lines)
+        old_numbers = list(range(1, len(lines) + 2))
         for number, hunk in enumerate(file.hunks, 1):
-            at = self._find(hunk, untouched)
-            if at is None:
-                why = "the file does not have its lines"
-                if not hunk.has_context:
-                    why = "it has no lines of context, and is not the whole file"
-                raise Rejected(
-                    f"hunk {number} of {shown(file.path)}, at line {hunk.old_start}, does not "
-                    f"apply: {why}",
-                    next_step=_REMAKE,
-                )
-            lines[at : at + len(hunk.old)] = hunk.new
-            untouched[at : at + len(hunk.old)] = [None] * len(hunk.new)
+            name = _hunk_name(file, number)
+            at = self._find(name, hunk, untouched)
+            if hunk.old and (found := old_numbers[at]) != hunk.old_start:
+                named = bisect.bisect_left(old_numbers, hunk.old_start)
+                if untouched[named : named + len(hunk.old)] == hunk.old and _ends_line(hunk):
+                    at = named
+                    warnings.append(f"{name} was applied there, but also fits at line {found}")
+                else:
+                    warnings.append(f"{name} was applied at line {found}")
+            span = slice(at, at + len(hunk.old))
+            lines[span] = hunk.new
+            untouched[span] = [None] * len(hunk.new)
+            old_numbers[span] = [old_numbers[at]] * len(hunk.new)
+        if warnings and self._spec.unambiguous:
+            self._check_unique(file, original)
+        self.warnings += warnings
         return b"".join(lines)
 
-    def _find(self, hunk: Hunk, lines: list[bytes | None]) -> int | None:
+    def _find(self, name: str, hunk: Hunk, lines: list[bytes | None]) -> int:
+        """Returns the index at which a hunk fits. Raises Rejected."""
+        at = next(self._fits(hunk, lines, _places(hunk, last=len(lines) - len(hunk.old))), None)
+        if at is not None:
+            return at
+        places = self._first_two(hunk, lines)
+        # A hunk that only adds lines would fit again after it was applied.
+        removes_lines = not set(hunk.old) <= set(hunk.new)
+        if self._spec.unambiguous and len(places) == 1 and removes_lines and _ends_line(hunk):
+            return places[0]
+        if not hunk.has_context:
+            why = "it has no lines of context, and is not the whole file"
+        elif not places:
+            why = "the file does not have its lines"
+        elif hunk.old_start <= 1 and places[0]:
+            why = "it names the start of the file, but its lines are further down"
+        else:
+            why = "it has no context below its change, and its lines do not end the file"
+        raise Rejected(f"{name} does not apply: {why}", next_step=_REMAKE)
+
+    def _check_unique(self, file: FilePatch, lines: list[bytes]) -> None:
+        """Refuses each hunk that fits twice, in a file whose line numbers are in doubt."""
+        for number, hunk in enumerate(file.hunks, 1):
+            if len(places := self._first_two(hunk, lines)) > 1:
+                raise Rejected(
+                    f"{_hunk_name(file, number)} is ambiguous: it fits at line {places[0] + 1} "
+                    f"and at line {places[1] + 1}",
+                    next_step="give it more lines of context, above and below its change",
+                )
+
+    def _first_two(self, hunk: Hunk, lines: Sequence[bytes | None]) -> list[int]:
+        everywhere = range(len(lines) - len(hunk.old) + 1)
+        return list(itertools.islice(self._fits(hunk, lines, everywhere), 2))
+
+    def _fits(
+        self, hunk: Hunk, lines: Sequence[bytes | None], places: Iterable[int]
+    ) -> Iterator[int]:
         old = hunk.old
-        for at in _places(hunk, last=len(lines) - len(old)):
+        for at in places:
             self._compared_lines += 10  # a step here costs as much as ten lines of a slice
             if not old or lines[at] == old[0]:
                 self._compared_lines += len(old)
                 if lines[at : at + len(old)] == old:
-                    return at
+                    yield at
             if self._compared_lines > _COMPARED_LINES_MAX:
                 raise Rejected("the hunks are too far from their lines", next_step=_REMAKE)
-        return None
+
+
+def _hunk_name(file: FilePatch, number: int) -> str:
+    return f"hunk {number} of {shown(file.path)}, at line {file.hunks[number - 1].old_start},"
+
+
+def _ends_line(hunk: Hunk) -> bool:
+    """Tells whether more lines can follow what a hunk writes."""
+    return not hunk.new or hunk.new[-1].endswith(b"\n")
 
 
 def _places(hunk: Hunk, last: int) -> Iterator[int]:

@@ -128,6 +128,7 @@ class Operations:
         timeout_s: float | None = None,
         to_ref: str | bytes | None = None,
         parents: Sequence[str | bytes] | None = None,
+        unambiguous: bool = False,
         request_id: str | None = None,
     ) -> CommitResult:
         """Commits all of a patch, or nothing. The other arguments are those of `commit_files`.
@@ -136,6 +137,7 @@ class Operations:
             patch: with `message` and `author`, the output of `git diff`. With `committer` alone,
                 the output of `git format-patch`: each mail gives a commit, and the result is the
                 last.
+            unambiguous: refuse a hunk that could mean two places. Needs level 13.
 
         Raises:
             InvalidArgument: the patch is corrupt.
@@ -152,6 +154,7 @@ class Operations:
             author=codecs.signature_message(author),
             committer=codecs.signature_message(committer),
             allow_empty=allow_empty,
+            unambiguous=unambiguous,
             **_destination_field(branch, to_ref),
         )
         opening, text = _opening(header, parents), codecs.to_bytes(patch)

@@ -47,6 +47,7 @@ class CommitStream:
         self._size = 0
         self._in_header: Sequence[Any] = ()
         self._allow_empty = False
+        self._unambiguous = False
         self.actions: list[FileAction] = []
         self.apply_attributes = False
         self.parents: Sequence[bytes] | None = None  # revisions; None: the stream gives none
@@ -59,6 +60,7 @@ class CommitStream:
             raise InvalidArgument("the first message of CommitFiles must be a header")
         header: operation_pb2.CommitFilesRequest.Header = first.header
         self._in_header, self._allow_empty = header.actions, header.allow_empty
+        self._unambiguous = header.unambiguous
         return header
 
     async def content(self, object_format: ObjectFormat) -> AsyncIterator[bytes]:
@@ -121,7 +123,7 @@ class CommitStream:
         shared = file, spool.held, author, committer, message, self._allow_empty
         if self._is_patch:
             sizes = limits.rebase_commits_max, limits.commit_files_max, limits.commit_bytes_max
-            return ApplyPatch(parents, *shared, *sizes)
+            return ApplyPatch(parents, *shared, *sizes, self._unambiguous)
         if not author:
             raise InvalidArgument("author needs a name and an email")
         base = parents[0] if parents else None

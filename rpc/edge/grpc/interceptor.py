@@ -70,7 +70,7 @@ _OPEN_SERVICES = frozenset(
 )
 _WAITING_METHODS = frozenset({"WaitOperation", "Watch"})  # long on purpose
 _WRITE_TIMEOUT_S = 60.0  # a client that reads nothing for so long loses its stream
-_HEADER_TIMEOUT_S = 10.0
+_HEADER_TIMEOUT_S = 10
 
 
 def caller() -> Identity:
@@ -349,7 +349,8 @@ class Methods(grpc.GenericRpcHandler):
         first = request
         if not isinstance(request, Message):
             request = Requests(request)
-            first = await request.first()
+            # The first message may hold a whole commit, which takes long on a slow link.
+            first = await request.first(timeout_s=None)
         level, option = (0, "") if first is None else newest_option(first)
         if level:
             await self._directory.require_level(level, f"the option {option} needs level {level}")
@@ -511,16 +512,16 @@ class Requests:
         held, self._held = self._held, None
         return await anext(self._requests) if held is None else held
 
-    async def first(self) -> Any:
+    async def first(self, timeout_s: float | None = _HEADER_TIMEOUT_S) -> Any:
         """Peeks at the first message; None for an empty stream.
 
         Raises Unavailable if nothing comes.
         """
         try:
-            async with asyncio.timeout(_HEADER_TIMEOUT_S):
+            async with asyncio.timeout(timeout_s):
                 self._held = await anext(self, None)
         except TimeoutError:
-            raise Unavailable(f"no request came within {_HEADER_TIMEOUT_S:g} s") from None
+            raise Unavailable(f"no request came within {timeout_s} s") from None
         return self._held
 
 

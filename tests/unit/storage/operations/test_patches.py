@@ -168,6 +168,39 @@ def test_a_hunk_at_an_offset_lands_where_git_puts_it(repository, line):
     assert repository.ours(repository.tip, diff)["tree"] == repository.apply(repository.tip, diff)
 
 
+TWICE = b"--- a/twice\n+++ b/twice\n"
+
+
+@pytest.mark.parametrize(
+    "hunk", [b"@@ -5,2 +5,2 @@\n b\n-c\n+C\n", b"@@ -5,3 +11,3 @@\n b\n-c\n+C\n a\n"]
+)
+def test_a_hunk_that_fits_at_its_line_is_not_moved(repository, hunk):
+    first = TWICE + b"@@ -1,2 +1,3 @@\n a\n+new\n b\n"
+    exact = first + b"@@ -5,3 +6,3 @@\n b\n-c\n+C\n a\n"
+    ours = repository.ours(repository.tip, first + hunk)
+    assert ours["tree"] == repository.apply(repository.tip, exact)
+    assert "also fits at line" in ours["warnings"][0]
+    assert "warnings" not in repository.ours(repository.tip, exact, unambiguous=True)
+    with pytest.raises(Rejected, match="is ambiguous"):
+        repository.ours(repository.tip, first + hunk, unambiguous=True)
+
+
+@pytest.mark.parametrize("line", [1, 9])
+def test_a_hunk_that_fits_once_may_move_and_says_so(repository, line):
+    diff = DIFF + b"@@ -%d,2 +9,2 @@\n line 4\n-line 5\n+five\n" % line
+    ours = repository.ours(repository.base, diff, unambiguous=True)
+    assert ours["tree"] == repository.apply(repository.base, DIFF + HUNK)
+    assert ours["warnings"] == [f"hunk 1 of 'text', at line {line}, was applied at line 5"]
+    with pytest.raises(Rejected, match="further down" if line == 1 else "no context below"):
+        repository.ours(repository.base, diff)
+
+
+def test_lines_are_not_appended_twice(repository):
+    diff = DIFF + b"@@ -30 +30,2 @@\n line 29\n+end\n"
+    with pytest.raises(Rejected, match="do not end the file"):
+        repository.ours(repository.tip, diff, unambiguous=True)
+
+
 OTHER_TOOLS = [
     b"--- text.orig\t2030-01-31 14:00:00.1 +0100\n+++ text\t2030-01-31 14:00:00.1 +0100\n" + HUNK,
     b"--- text   2030-01-31 14:00:00 +0100\n+++ text.new   2030-01-31 14:00:00 +0100\n" + HUNK,
