@@ -175,3 +175,15 @@ def test_a_node_of_0_7_0_refuses_an_erasure(pytestconfig, tmp_path, work):
             assert urllib3.request("POST", url, json=body, headers=headers).status == status
         assert state(client) == before
         assert client.repositories.prune("app").objects_dropped, "a dropped option would have shown"
+
+
+def test_an_agent_is_told_that_0_7_0_cannot_refuse_an_ambiguous_patch(pytestconfig, tmp_path):
+    pytest.importorskip("mcp", reason="the extra mcp is not installed")
+    from quorepo.rpc.cli.mcp.tools import Writes
+
+    program = provide(RELEASE["0.7.0"], pytestconfig.cache.mkdir("released"))
+    with MixedDemo(tmp_path / "demo", program, nodes=1) as demo, demo.client("n1") as client:
+        client.repositories.create("app")
+        answer = Writes(client, ADA).apply_patch("app", "main", "Add", DIFF)
+        assert "too old" in answer["warnings"][0]
+        assert (answer["branch_created"], answer["files"][0]["new_bytes"]) == (True, 5)

@@ -7,11 +7,13 @@ from typing import Any
 
 from mcp.server.mcpserver import MCPServer
 from mcp.server.mcpserver.exceptions import ToolError
-from mcp.types import ToolAnnotations
+from mcp.types import Tool, ToolAnnotations
 
 from quorepo import Client, __version__
 from quorepo.errors import ApiError, MergeConflict
-from quorepo.rpc.cli.mcp.tools import Answer, Reads, Writes
+from quorepo.rpc.cli.mcp.arguments import normalized, plain_schema
+from quorepo.rpc.cli.mcp.reports import Answer
+from quorepo.rpc.cli.mcp.tools import Reads, Writes
 from quorepo.types import Signature
 
 _INSTRUCTIONS = """Git repositories without a clone. A repository is a path such as team/app.
@@ -22,18 +24,24 @@ Pass request_id only when an error asks for it."""
 
 
 class _StrictServer(MCPServer):
-    """An MCP server that refuses unknown tool arguments.
+    """An MCP server that lists plain schemas, and refuses unknown tool arguments.
 
-    The SDK ignores them by default, so a write with a misspelled `expected_oid` would run without
-    that check.
+    The SDK ignores those by default, so a write with a misspelled `expected_oid` would run
+    without that check.
     """
+
+    async def list_tools(self) -> list[Tool]:
+        tools = await super().list_tools()
+        for tool in tools:
+            tool.input_schema = plain_schema(tool.input_schema, tool.input_schema.get("$defs", {}))
+        return tools
 
     async def call_tool(self, name: str, arguments: dict[str, Any], context: Any = None) -> Any:
         for tool in await self.list_tools():
             known = tool.input_schema["properties"]
             if tool.name == name and (unknown := sorted(arguments.keys() - known)):
                 raise ToolError(f"{name} has no argument {unknown[0]}; it takes {', '.join(known)}")
-        return await super().call_tool(name, arguments, context)
+        return await super().call_tool(name, normalized(arguments), context)
 
 
 def make_server(client: Client, author: Signature | None) -> MCPServer:
@@ -72,7 +80,7 @@ def _as_text(tool: Callable[..., Answer]) -> Callable[..., str]:
                 )
             if error.conclusion == "unknown" and error.request_id:
                 message += f"; the outcome is unknown: repeat with request_id {error.request_id}"
-            raise ToolError(message) from error
+            raise ToolError("\n".join([message, *getattr(error, "__notes__", ())])) from error
 
     return call
 

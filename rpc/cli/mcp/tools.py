@@ -1,6 +1,9 @@
 """The MCP tools. Agents read each method's docstring as the tool's description."""
 
 import codecs
+import contextlib
+import functools
+import io
 import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -10,12 +13,14 @@ from mcp.server.mcpserver.exceptions import ToolError
 from pydantic import Field, NonNegativeInt
 
 from quorepo import Client
+from quorepo.errors import ApiError, MergeConflict, NotFound
+from quorepo.rpc.cli.mcp.edits import Changes, new_contents
+from quorepo.rpc.cli.mcp.reports import Answer, changed_files, committed, conflict_lines, merged
 from quorepo.rpc.client.codecs import blob_oid
 from quorepo.rpc.client.literals import MergeMode
 from quorepo.rpc.client.synchronous.listing import Listing
 from quorepo.types import Commit, FileAction, RefUpdate, Resolution, Resolved, Signature
 
-Answer = dict[str, object]
 _Row = TypeVar("_Row")
 
 _PAGE_ROWS = 100
@@ -34,12 +39,18 @@ class Reads:
     def list_repositories(self, prefix: str = "", page: str = "") -> Answer:
         """Lists the repositories that you may read."""
         rows = self.client.repositories.list(prefix, page_size=_PAGE_ROWS)
-        return _page(rows, page, lambda row: {"path": row.path, "head": row.head})
+        answer = _page(rows, page, lambda row: {"path": row.path, "head": row.head})
+        if prefix and not answer["items"]:
+            answer["warning"] = f"no path begins with {prefix!r}; a prefix is plain text, as team/"
+        return answer
 
     def list_refs(self, repository: str, prefix: str = "refs/", page: str = "") -> Answer:
         """Lists branches (refs/heads/), tags (refs/tags/) and other refs."""
         rows = self.client.refs.list(repository, prefix, page_size=_PAGE_ROWS)
-        return _page(rows, page, lambda row: {"name": row.name, "oid": row.oid})
+        answer = _page(rows, page, lambda row: {"name": row.name, "oid": row.oid})
+        if not answer["items"] and ("*" in prefix or not "refs/".startswith(prefix[:5])):
+            raise ToolError("prefix is the start of a full name, such as refs/heads/, and no glob")
+        return answer
 
     def list_files(
         self,
@@ -58,11 +69,25 @@ class Reads:
         )
 
     def read_file(
-        self, repository: str, path: str, revision: str = "HEAD", offset: NonNegativeInt = 0
+        self,
+        repository: str,
+        path: str,
+        revision: str = "HEAD",
+        offset: NonNegativeInt = 0,
+        start_line: NonNegativeInt = 0,
+        end_line: NonNegativeInt = 0,
     ) -> Answer:
-        """Reads a text file from a byte offset. Name a commit to get all pages of one version."""
+        """Reads a text file, or its lines from start_line to end_line (by default 100 lines).
+
+        Lines count from 1. offset counts bytes. Name a commit to get all pages of one version.
+        """
         entry = self.client.commits.entry(repository, path, revision)
-        answer = _text_page(self.client.blobs.read(repository, blob_oid(entry)), offset)
+        chunks = self.client.blobs.read(repository, blob_oid(entry))
+        if start_line or end_line:
+            first = start_line or 1
+            answer = _line_page(chunks, first, end_line or first + _PAGE_ROWS - 1, offset)
+        else:
+            answer = _text_page(chunks, offset)
         if "\0" in str(answer["text"]):
             raise ToolError("the content is binary")
         return answer | {"type": _TYPES.get(entry.mode, entry.type)}
@@ -99,14 +124,24 @@ class Reads:
         end = offset + len(items)
         if items and (end < len(found.matches) or found.truncated_by == "matches_max"):
             return {"items": items, "next_offset": end, "truncated_by": ""}
-        return {"items": items, "next_offset": None, "truncated_by": found.truncated_by}
+        answer: Answer = {"items": items, "next_offset": None, "truncated_by": found.truncated_by}
+        if not found.matches:
+            if not regex and re.search(r"[\\|*^$\[+]", pattern):
+                answer["warning"] = "the pattern was taken as plain text; see the argument regex"
+            answer |= self._missing(paths, repository, revision)
+        elif not items:
+            answer["warning"] = f"offset counts matches, and there are {len(found.matches)}"
+        return answer
 
     def log(
         self, repository: str, revision: str = "HEAD", paths: tuple[str, ...] = (), page: str = ""
     ) -> Answer:
         """Lists commits, the newest first; with paths, only those that changed them."""
         rows = self.client.commits.list(repository, revision, paths=paths, page_size=_PAGE_COMMITS)
-        return _page(rows, page, _commit)
+        answer = _page(rows, page, _commit)
+        if answer["items"] or answer["next_page"] or page:
+            return answer
+        return answer | self._missing(paths, repository, revision)
 
     def diff(
         self,
@@ -133,7 +168,23 @@ class Reads:
                 if file.patch_left_out:
                     yield b"[patch left out: %s]\n" % (file.change.new_path or file.change.old_path)
 
-        return _text_page(chunks(), offset)
+        answer = _text_page(chunks(), offset)
+        if answer["text"] or offset:
+            return answer
+        return answer | self._missing(paths, source_repository or repository, head)
+
+    def _missing(self, paths: tuple[str, ...], repository: str, revision: str) -> Answer:
+        """Explains an empty result by a path that does not exist. Raises ToolError for a glob."""
+        for path in filter(None, paths):
+            try:
+                self.client.commits.entry(repository, path.rstrip("/"), revision)
+            except NotFound:
+                if "*" in path or "?" in path:
+                    raise ToolError(
+                        f"paths takes files and folders, not the glob {path!r}"
+                    ) from None
+                return {"warning": f"{revision} has no path {path!r}; paths begin at the root"}
+        return {}
 
 
 @dataclass(frozen=True)
@@ -153,31 +204,54 @@ class Writes:
         repository: str,
         branch: str,
         message: str,
-        files: dict[str, str | None],
+        files: Changes,
         start: str = "",
         expected_oid: str | None = None,
         request_id: str | None = None,
     ) -> Answer:
-        """Commits files: map each path to its whole text, or to null to delete a file or folder.
+        """Edits, writes or deletes files in one commit. To edit, give old_text and new_text.
 
         A new branch begins at the revision start, or else at HEAD.
         A file keeps its mode. To set a mode (executable, symlink), use apply_patch.
         """
-        actions = [
-            FileAction("delete", path) if text is None else FileAction("write", path, text.encode())
-            for path, text in files.items()
-        ]
-        made = self.client.operations.commit_files(
+        client, read_oids = self.client, dict[str, str]()
+
+        def read(path: str) -> bytes:
+            name = "refs/heads/" + branch.removeprefix("refs/heads/")
+            base = name if client.refs.exists(repository, name) else start or "HEAD"
+            read_oids[path] = blob_oid(client.commits.entry(repository, path, base))
+            return client.blobs.get(repository, read_oids[path]).data
+
+        send = functools.partial(
+            client.operations.commit_files,
             repository,
             branch,
-            actions,
             message=message,
             author=self.author,
             start=start,
             expected_oid=expected_oid,
             request_id=request_id,
         )
-        return {"commit": made.commit_oid, "warnings": made.warnings}
+        try:
+            contents = new_contents(files, read)
+        except (ToolError, NotFound):
+            if request_id:
+                # The first attempt may have replaced the text. No path can be deleted twice, so
+                # this request gets that attempt's answer or fails.
+                with contextlib.suppress(NotFound):
+                    made = send([FileAction("delete", files[0].path)] * 2)
+                    return committed(client, repository, made)
+            raise
+        actions = [
+            FileAction(
+                "delete" if data is None else "write",
+                path,
+                data,
+                expected_oid=read_oids.get(path, ""),
+            )
+            for path, data in contents.items()
+        ]
+        return committed(client, repository, send(actions))
 
     def apply_patch(
         self,
@@ -189,18 +263,32 @@ class Writes:
         expected_oid: str | None = None,
         request_id: str | None = None,
     ) -> Answer:
-        """Commits a patch in the format of git diff. A new branch begins at the revision start."""
-        made = self.client.operations.apply_patch(
+        """Commits a patch in the format of git diff. A new branch begins at the revision start.
+
+        Hunks need exact counts of lines. For an edit by hand, commit is simpler.
+        """
+        send = functools.partial(
+            self.client.operations.apply_patch,
             repository,
             branch,
-            patch,
+            patch.removesuffix("\n") + "\n",
             message=message,
             author=self.author,
             start=start,
             expected_oid=expected_oid,
             request_id=request_id,
         )
-        return {"commit": made.commit_oid, "warnings": made.warnings}
+        try:
+            return committed(self.client, repository, send(unambiguous=True))
+        except ApiError as error:
+            # Both an older node and a cluster that is not yet upgraded refuse with these words.
+            if (
+                not str(error).startswith("the option unambiguous needs")
+                or error.conclusion == "unknown"
+            ):
+                raise
+        warning = "the cluster is too old to refuse an ambiguous hunk; check the result with diff"
+        return committed(self.client, repository, send(), warning)
 
     def merge(
         self,
@@ -210,14 +298,25 @@ class Writes:
         source_repository: str = "",
         mode: MergeMode = "",
         message: str = "",
-        resolutions: dict[str, str | None] | None = None,
+        resolutions: Changes | None = None,
         expected_oid: str | None = None,
         request_id: str | None = None,
     ) -> Answer:
         """Merges the revision source, also of a fork, into a branch. A conflict changes nothing.
 
-        resolutions maps each conflicting path to its whole merged text, or to null to delete it.
+        resolutions must cover each conflicting path. Their old_text is a conflict with its markers,
+        as the error shows it.
         """
+        check = functools.partial(
+            self.client.operations.merge_check, repository, source_repository=source_repository
+        )
+
+        def read(path: str) -> bytes:
+            for conflict in check(expected_oid or branch, source, with_text=[path]).conflicts:
+                if conflict.path == path.encode() and conflict.text:
+                    return conflict.text
+            raise ToolError(f"{path!r} has no conflict with markers; give its text, or delete it")
+
         resolved = None
         if resolutions:
             # Text that was merged from older commits would silently drop the newer changes.
@@ -225,22 +324,30 @@ class Writes:
                 raise ToolError("resolutions need full commit ids as expected_oid and source")
             choices = [
                 Resolution(path, "delete") if text is None else Resolution(path, "content", text)
-                for path, text in resolutions.items()
+                for path, text in new_contents(resolutions, read).items()
             ]
             resolved = Resolved(expected_oid, source, choices)
-        made = self.client.operations.merge(
-            repository,
-            branch,
-            source,
-            source_repository=source_repository,
-            mode=mode,
-            resolved=resolved,
-            message=message,
-            author=self.author,
-            expected_oid=expected_oid,
-            request_id=request_id,
-        )
-        return {"commit": made.commit_oid, "outcome": made.outcome, "warnings": made.warnings}
+        try:
+            made = self.client.operations.merge(
+                repository,
+                branch,
+                source,
+                source_repository=source_repository,
+                mode=mode,
+                resolved=resolved,
+                message=message,
+                author=self.author,
+                expected_oid=expected_oid,
+                request_id=request_id,
+            )
+        except MergeConflict as error:
+            try:
+                found = check(error.our_commit_oid, error.commit_oid, with_text=True)
+                error.add_note(conflict_lines(found.conflicts))
+            except ApiError as failure:
+                error.add_note(f"the conflicting lines could not be read: {failure}")
+            raise
+        return merged(self.client, repository, branch, made)
 
     def undo(
         self, repository: str, branch: str, expected_oid: str, request_id: str | None = None
@@ -255,13 +362,33 @@ class Writes:
             if change.new_oid == expected_oid:
                 update = RefUpdate(name, change.old_oid, expected_oid)
                 self.client.refs.update(repository, [update], request_id=request_id)
-                return {"commit": change.old_oid}
+                answer: Answer = {"commit": change.old_oid, "branch_deleted": not change.old_oid}
+                if change.old_oid and expected_oid:
+                    answer |= changed_files(self.client, repository, expected_oid, change.old_oid)
+                return answer
         raise ToolError(f"no recent change moved {name} to {expected_oid}; list_refs shows its id")
 
 
 def _page(rows: Listing[_Row], token: str, show: Callable[[_Row], Answer]) -> Answer:
     page = next(rows.pages(token))
     return {"items": [show(row) for row in page.items], "next_page": page.next_token or None}
+
+
+def _line_page(chunks: Iterable[bytes], first: int, last: int, offset: int) -> Answer:
+    """Returns one page of a range of lines. The offset counts from the start of the range."""
+    if last < first:
+        raise ToolError(f"end_line {last} is before start_line {first}")
+    kept, line, total = bytearray(), 1, 0
+    for chunk in chunks:
+        for piece in io.BytesIO(chunk):
+            if first <= line <= last and len(kept) <= offset + _PAGE_BYTES:
+                kept += piece
+            total = line
+            line += piece.endswith(b"\n")
+    if first > max(total, 1):
+        raise ToolError(f"start_line is {first}, but the file has {total} lines")
+    span: Answer = {"start_line": first, "end_line": min(last, total), "total_lines": total}
+    return _text_page([bytes(kept)], offset) | span
 
 
 def _text_page(chunks: Iterable[bytes], offset: int) -> Answer:
@@ -275,6 +402,8 @@ def _text_page(chunks: Iterable[bytes], offset: int) -> Answer:
     is_last = len(data) <= _PAGE_BYTES
     text, used = codecs.utf_8_decode(data[:_PAGE_BYTES], "replace", is_last)
     answer: Answer = {"text": text, "next_offset": None if is_last else offset + used}
+    if skip:
+        answer["warning"] = f"offset counts bytes, and there are only {offset - skip}"
     if text.encode() != data[:used]:
         answer["warning"] = "bytes that are not UTF-8 were replaced; do not commit this text"
     return answer

@@ -6,9 +6,14 @@ import uuid
 
 import pytest
 from support.edge import TOKEN
+from support.grpc_api import serving_api
+from support.levels import raise_level
+
+from quorepo.types import FileAction, Signature
 
 mcp = pytest.importorskip("mcp", reason="the extra mcp is not installed")
 WRITES = {"fork", "commit", "apply_patch", "merge", "undo"}
+ADA = Signature("Ada", "ada@example.org")
 
 
 def connect(endpoint, home, *flags, token=TOKEN):
@@ -117,3 +122,125 @@ async def test_read_only_has_no_writes_and_a_wrong_token_reads_nothing(endpoint,
         result = await agent.call_tool("list_repositories", {})
         assert result.is_error
         assert "UNAUTHENTICATED" in result.content[0].text
+
+
+BIG = "".join(f"setting_{n} = compute('value', {n})\n" for n in range(1, 8001))
+
+
+@pytest.fixture
+def app(client, team):
+    client.repositories.create(f"{team}/app", default_branch="main")
+    write(client, f"{team}/app", big=BIG.encode(), dos=b"\xe4\r\na\r\nb\r\na\r\nb\r\n")
+    return f"{team}/app"
+
+
+def write(client, app, **files):
+    actions = [FileAction("write", path, data) for path, data in files.items()]
+    client.operations.commit_files(app, "main", actions, message="Write", author=ADA)
+
+
+def in_process(client):
+    from quorepo.rpc.cli.mcp.server import make_server
+
+    return mcp.Client(make_server(client, ADA))
+
+
+def edit(old, new, path="big", branch="main"):
+    files = [{"path": path, "old_text": old, "new_text": new}]
+    return {"branch": branch, "message": "Edit", "files": files}
+
+
+async def test_one_line_and_its_conflict_cost_a_few_kilobytes(client, app):
+    async with in_process(client) as agent:
+        call = caller(agent, app)
+        found = await call("search", pattern="setting_6900 ")
+        read = await call("read_file", path="big", start_line=found["items"][0]["line"])
+        assert read["text"].splitlines() == BIG.splitlines()[6899:6999]
+        assert read["total_lines"] == 8000
+        change = edit("6900)", "1)", branch="side") | {"request_id": str(uuid.uuid4())}
+        side = await call("commit", **change)
+        assert await call("commit", **change) == side
+        (file,) = side["files"]
+        assert (side["branch_created"], file["lines_added"], file["lines_removed"]) == (True, 1, 1)
+        ours = await call("commit", **edit("6900)", "2)"))
+        conflict = await call("merge", branch="main", source="side", fails=True)
+        assert len(json.dumps([found, read, side, conflict])) < 6000
+        merge = {"branch": "main", "source": side["commit"], "expected_oid": ours["commit"]}
+        half = edit("setting_1 ", "x ")["files"]
+        assert "marker" in await call("merge", resolutions=half, fails=True, **merge)
+        marked = conflict.partition("big, line 6900:\n")[2]
+        await call("merge", resolutions=edit(marked, "both\n")["files"], **merge)
+        lines = BIG.splitlines(keepends=True)
+        assert client.blobs.file(app, "big").data.decode() == BIG.replace(lines[6899], "both\n")
+
+        cut = await call("commit", branch="main", message="Cut", files={"big": BIG[:2000]})
+        assert "to 2000 bytes" in cut["warnings"][0]
+        write(client, app, other=b"")
+        assert (await call("merge", branch="side", source="main"))["file_count"] == 2
+
+
+async def test_an_edit_matches_once_and_keeps_a_newer_change(client, app, monkeypatch):
+    async with in_process(client) as agent:
+        call = caller(agent, app)
+        for old, new, cause in [
+            ("a", "", "and at line 4"),
+            ("x", "", "not have"),
+            ("a", None, "one of"),
+        ]:
+            change = edit(old, new, "dos") | {"request_id": str(uuid.uuid4())}
+            assert cause in await call("commit", fails=True, **change)
+        await call("commit", **edit("b\na", "c\nd", "dos"))
+        assert client.blobs.file(app, "dos").data == b"\xe4\r\na\r\nc\r\nd\r\nb\r\n"
+        get = client.blobs.get
+
+        def overtaken(*arguments):
+            write(client, app, dos=b"newer")
+            return get(*arguments)
+
+        with monkeypatch.context() as patched:
+            patched.setattr(client.blobs, "get", overtaken)
+            assert "expected" in await call("commit", fails=True, **edit("c", "e", "dos"))
+        assert client.blobs.file(app, "dos").data == b"newer"
+
+
+async def test_arguments_are_understood_or_explained(client, app):
+    async with in_process(client) as agent:
+        call = caller(agent, app)
+        schemas = json.dumps([tool.input_schema for tool in (await agent.list_tools()).tools])
+        for refused in ('""', "anyOf", "$ref", "additionalProperties", "null"):
+            assert refused not in schemas
+        assert '"old_text"' in schemas
+        for paths in ("big", '["big"]', ["./big"], ["/big"], ".", None):
+            assert (await call("search", pattern="_77 ", paths=paths, revision=""))["items"]
+        for tool, more in {
+            "search": {"pattern": "a"},
+            "log": {},
+            "diff": {"base": "", "head": "main"},
+        }.items():
+            assert "glob" in await call(tool, paths="*.py", fails=True, **more)
+            assert "no path" in (await call(tool, paths="bug", **more))["warning"]
+        assert "regex" in (await call("search", pattern="a|b"))["warning"]
+        assert "refs/" in await call("list_refs", prefix="main", fails=True)
+        assert "8000 lines" in await call("read_file", path="big", start_line=8001, fails=True)
+        commit, one = {"branch": "main", "message": "M"}, {"path": "new", "content": "{}"}
+        assert "send a list" in await call("commit", files=one, fails=True, **commit)
+        for files in ([one], {"new": None}):
+            assert (await call("commit", files=json.dumps(files), **commit))["file_count"] == 1
+
+
+class TestDuringAnUpgrade:
+    @pytest.fixture
+    def api(self, tmp_path):
+        """A node of its own, because the level concerns all tests."""
+        with serving_api(tmp_path / "data") as api:
+            yield api
+
+    async def test_an_ambiguous_patch_is_refused_from_level_13(self, api, client, app):
+        patch = {"message": "M", "patch": "--- a/dos\n+++ b/dos\n@@ -2,2 +2 @@\n a\r\n-b\r"}
+        async with in_process(client) as agent:
+            call = caller(agent, app)
+            place, level = (await call("apply_patch", branch="side", **patch))["warnings"]
+            assert "also fits at line 4" in place
+            assert "too old" in level
+            raise_level(api.under_test)
+            assert "is ambiguous" in await call("apply_patch", branch="main", fails=True, **patch)

@@ -1,0 +1,87 @@
+"""Turns an agent's changes to files into their new contents. Must not know the API."""
+
+from collections.abc import Callable
+from typing import Annotated
+
+from mcp.server.mcpserver.exceptions import ToolError
+from pydantic import AliasChoices, BaseModel, BeforeValidator, ConfigDict, Field
+
+
+class Change(BaseModel):
+    """A change to a path: old_text with new_text, or text, or delete. A path may be repeated."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    path: str
+    old_text: str | None = Field(
+        default=None,
+        description="Must occur exactly once in the file.",
+        validation_alias=AliasChoices("old_text", "old_string", "old_str", "oldText"),
+    )
+    new_text: str | None = Field(
+        default=None,
+        description="Replaces old_text.",
+        validation_alias=AliasChoices("new_text", "new_string", "new_str", "newText"),
+    )
+    text: str | None = Field(
+        default=None,
+        description="Replaces the whole file, or creates it.",
+        validation_alias=AliasChoices("text", "content"),
+    )
+    delete: bool | None = Field(default=None, description="Deletes the file or folder.")
+
+
+def _listed(value: object) -> object:
+    """Accepts also a map from each path to its text, or to None for a deletion."""
+    if not isinstance(value, dict):
+        return value
+    if "path" in value and len(value) > 1:
+        try:
+            Change.model_validate(value)
+        except ValueError:
+            pass  # a map in which one file is named "path"
+        else:
+            raise ValueError("this may be one change or a map of files; send a list of changes")
+    return [{"path": path, "text": text, "delete": text is None} for path, text in value.items()]
+
+
+Changes = Annotated[list[Change], BeforeValidator(_listed)]
+
+
+def new_contents(changes: list[Change], read: Callable[[str], bytes]) -> dict[str, bytes | None]:
+    """Returns each path's content after all changes; None for a deletion. Raises ToolError."""
+    contents: dict[str, bytes | None] = {}
+    for change in changes:
+        path, old, new = change.path.removeprefix("./"), change.old_text, change.new_text
+        # Some models fill each field that they do not use with an empty value.
+        is_one_kind = sum(map(bool, (old or new, change.text, change.delete))) <= 1
+        if path in contents and (not old or contents[path] is None):
+            raise ToolError(f"two changes of {path!r} contradict each other")
+        if is_one_kind and old and new is not None:
+            before = contents.get(path)
+            contents[path] = _replaced(path, read(path) if before is None else before, old, new)
+        elif is_one_kind and change.delete:
+            contents[path] = None
+        elif not (old or new or change.delete) and change.text is not None:
+            contents[path] = change.text.encode()
+        else:
+            raise ToolError(f"{path!r} needs one of: old_text with new_text, text, or delete")
+    return contents
+
+
+def _replaced(path: str, content: bytes, old_text: str, new_text: str) -> bytes:
+    old, new = old_text.encode(), new_text.encode()
+    if b"\r" not in old + new and content.count(b"\r\n") == content.count(b"\n") > 0:
+        old, new = old.replace(b"\n", b"\r\n"), new.replace(b"\n", b"\r\n")
+    at = content.find(old)
+    if at < 0:
+        raise ToolError(
+            f"{path!r} does not have the old_text that begins with {old_text[:80]!r}; "
+            "read the lines again, and copy them with their whitespace"
+        )
+    if (again := content.find(old, at + 1)) >= 0:
+        first, second = (content.count(b"\n", 0, place) + 1 for place in (at, again))
+        raise ToolError(
+            f"{path!r} has old_text at line {first} and at line {second}; add the lines around it"
+        )
+    return content[:at] + new + content[at + len(old) :]

@@ -1,0 +1,90 @@
+"""Tells an agent what a write did, or where a merge conflicts. Changes nothing."""
+
+import io
+import re
+from collections.abc import Iterator, Sequence
+
+from quorepo import Client
+from quorepo.errors import ApiError, Conflict
+from quorepo.types import CommitResult, MergeResult
+
+Answer = dict[str, object]
+
+_FILES_MAX = 50
+_LOST_BYTES_MIN = 1000
+_CONFLICT_CHARACTERS_MAX = 32 * 1024
+_UNCOUNTED = "the write succeeded, but its changes could not be counted"
+
+
+def committed(client: Client, repository: str, made: CommitResult, *warnings: str) -> Answer:
+    """Returns the answer for a new commit."""
+    files = changed_files(client, repository, "", made.commit_oid, *made.warnings, *warnings)
+    return {"commit": made.commit_oid, "branch_created": made.branch_created, **files}
+
+
+def merged(client: Client, repository: str, branch: str, made: MergeResult) -> Answer:
+    """Returns the answer for a merge."""
+    answer: Answer = {"commit": made.commit_oid, "outcome": made.outcome}
+    base = made.commit_oid if made.outcome == "up_to_date" else ""
+    if made.outcome == "fast_forward":
+        log = client.refs.log(repository, "refs/heads/" + branch.removeprefix("refs/heads/"))
+        try:
+            base = next((one.old_oid for one in log if one.new_oid == made.commit_oid), "")
+        except ApiError as error:
+            return answer | {"warnings": [*made.warnings, f"{_UNCOUNTED}: {error}"]}
+        if not base:
+            return answer | {"warnings": [*made.warnings, _UNCOUNTED]}
+    return answer | changed_files(client, repository, base, made.commit_oid, *made.warnings)
+
+
+def changed_files(client: Client, repository: str, base: str, head: str, *known: str) -> Answer:
+    """Returns the files that a write changed, and its warnings after the `known` ones.
+
+    An empty base is the first parent. An ApiError becomes a warning, because the write is done.
+    """
+    try:
+        changes = list(client.diffs.counted_changes(repository, base, head))
+        changes.sort(key=lambda one: (not (one.binary or one.left_out), -one.deletions))
+        shown = changes[:_FILES_MAX]
+        oids = [oid for one in shown for oid in (one.old_oid, one.new_oid) if oid]
+        blobs = client.blobs.batch(repository, oids, head, blob_bytes_max=0) if oids else ()
+        sizes = {blob.oid: blob.size for blob in blobs}
+    except ApiError as error:
+        return {"warnings": [*known, f"{_UNCOUNTED}: {error}"]}
+    files, warnings = [], list(known)
+    for one in shown:
+        path = (one.new_path or one.old_path).decode(errors="backslashreplace")
+        old, new = sizes.get(one.old_oid, 0), sizes.get(one.new_oid, 0)
+        row: Answer = {"path": path, "status": one.status, "old_bytes": old, "new_bytes": new}
+        if not (one.binary or one.left_out):
+            row |= {"lines_added": one.additions, "lines_removed": one.deletions}
+        if one.status == "renamed":
+            row["old_path"] = one.old_path
+        files.append(row)
+        if one.status == "modified" and old - new > max(new, _LOST_BYTES_MIN):
+            warnings.append(f"{path!r} shrank from {old} to {new} bytes")
+        if one.status == "modified" and one.binary:
+            warnings.append(f"{path!r} is or was binary, and its content was replaced")
+    return {"file_count": len(changes), "files": files, "warnings": warnings}
+
+
+def conflict_lines(conflicts: Sequence[Conflict]) -> str:
+    """Returns the marked lines of the conflicts, as many as fit into an answer."""
+    text = "".join(part for conflict in conflicts for part in _marked(conflict))
+    if len(text) > _CONFLICT_CHARACTERS_MAX:
+        return text[:_CONFLICT_CHARACTERS_MAX] + "[cut; diff shows the changes of each side]"
+    return text
+
+
+def _marked(conflict: Conflict) -> Iterator[str]:
+    path, closing = conflict.path.decode(errors="backslashreplace"), b""
+    if not conflict.text:
+        yield f"{path} ({conflict.kind}) has no lines to show: {conflict.no_text}\n"
+    for number, line in enumerate(io.BytesIO(conflict.text), 1):
+        if not closing and (opening := re.match(rb"<{7,} ", line)):
+            closing = opening[0].replace(b"<", b">")
+            yield f"{path}, line {number}:\n"
+        if closing:
+            yield line.decode(errors="replace")
+            if line.startswith(closing):
+                closing = b""
