@@ -81,7 +81,8 @@ def _replaced(path: str, content: bytes, old_text: str, new_text: str) -> bytes:
         )
     if (again := content.find(old, at + 1)) >= 0:
         first, second = (content.count(b"\n", 0, place) + 1 for place in (at, again))
-        raise ToolError(
-            f"{path!r} has old_text at line {first} and at line {second}; add the lines around it"
-        )
+        where = "twice" if first == second else f"and at line {second}"
+        raise ToolError(f"{path!r} has old_text at line {first} {where}; add the text around it")
+    if b"\r" not in old + new and content[at : content.find(b"\n", at) + 1].endswith(b"\r\n"):
+        new = new.replace(b"\n", b"\r\n")  # in a file with mixed line ends
     return content[:at] + new + content[at + len(old) :]

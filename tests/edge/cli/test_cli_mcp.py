@@ -201,6 +201,10 @@ async def test_an_edit_matches_once_and_keeps_a_newer_change(client, app, monkey
             patched.setattr(client.blobs, "get", overtaken)
             assert "expected" in await call("commit", fails=True, **edit("c", "e", "dos"))
         assert client.blobs.file(app, "dos").data == b"newer"
+        write(client, app, dos=b"a\r\nbbb\n")
+        assert "line 2 twice" in await call("commit", fails=True, **edit("bb", "", "dos"))
+        await call("commit", **edit("a", "x\ny", "dos"))
+        assert client.blobs.file(app, "dos").data == b"x\r\ny\r\nbbb\n"
 
 
 async def test_arguments_are_understood_or_explained(client, app):
