@@ -100,6 +100,16 @@ def merged(stored: bytes, uploaded: bytes) -> bytes:
     return bytes(parse(stored).merge(parse(uploaded)))
 
 
+def revoked_keys(certificate: bytes) -> list[str]:
+    """Returns the ids of the key and subkeys of an OpenPGP key that a revocation has ended."""
+    pgp = _sequoia()
+    packets = pgp.packet.PacketPile.from_bytes(certificate)
+    primary, *subkeys = (packet.key_id.upper() for packet in packets if packet.key_id)
+    if pgp.Cert.from_bytes(certificate).is_revoked:
+        return [primary, *subkeys]
+    return [one for one in (primary, *subkeys) if one in _revocations(certificate)]
+
+
 def with_revocations(certificate: bytes, later: bytes) -> bytes:
     """Returns an OpenPGP key with the revocations that another export has for it or its subkeys."""
     pgp, revocations, packets = _sequoia(), _revocations(later), []

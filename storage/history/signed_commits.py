@@ -20,6 +20,7 @@ from quorepo.storage.errors import Unavailable
 from quorepo.storage.git.commit_signatures import split_commit, with_signature
 from quorepo.storage.git.signature_formats import (
     is_openpgp,
+    revoked_keys,
     sign,
     signer_of,
     unsupported_form,
@@ -151,7 +152,9 @@ def signature_problem(objects: PackSet, oid: bytes, keyring: Keyring) -> str:
         if not is_openpgp(signature):  # as `ssh-keygen -l` shows it
             key = "SHA256:" + base64.b64encode(bytes.fromhex(key)).decode().rstrip("=")
         return f"its key {key} is unknown or expired, or its user is disabled"
-    return "its signature is bad, or its key is expired, revoked or too weak"
+    if is_openpgp(signature) and any(key in revoked_keys(one) for one in keyring[key]):
+        return f"its key {key} is revoked"
+    return "its signature is bad, or its key is expired or too weak"
 
 
 def is_by_server(commit: bytes) -> bool:

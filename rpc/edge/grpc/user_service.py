@@ -37,7 +37,7 @@ from quorepo.storage.errors import (
     NotFound,
     Rejected,
 )
-from quorepo.storage.git.signature_formats import merged, read_certificate
+from quorepo.storage.git.signature_formats import merged, read_certificate, revoked_keys
 from quorepo.v1 import access_pb2, user_pb2, user_pb2_grpc
 
 _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
@@ -220,7 +220,10 @@ class UserService(user_pb2_grpc.UserServiceServicer):
             key.replaces = hashlib.sha256(stored).digest()
             key.label, key.expires_ms = request.label, expires_ms
             change = entries.ChangeAccess(add_credential=key)
-            return await self._add(request, context, change, key, "")
+            revoked = await self._states.in_thread(lambda: revoked_keys(key.certificate))
+            made = await self._add(request, context, change, key, "")
+            made.change.warnings.extend(f"key {one} is revoked" for one in revoked)
+            return made
         except AlreadyExists as error:
             if stored != key.certificate:
                 error.next_step = "to update the key, add it again for the user who has it"

@@ -461,7 +461,8 @@ def test_nothing_undoes_a_revocation(api, admin, user, gpg, problem, chosen, mon
         if command.change_access.add_credential.replaces:
             assert command.level == 13
             monkeypatch.setattr(core, "propose", propose)
-            await asyncio.to_thread(add, revoked, request_id=request_id)
+            made = await asyncio.to_thread(add, revoked, request_id=request_id)
+            assert made.change.warnings[0].endswith(" is revoked")
         return await propose(group, command, *more)
 
     monkeypatch.setattr(core, "propose", overtaken)
