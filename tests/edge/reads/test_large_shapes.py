@@ -1,9 +1,10 @@
-"""Reads of large trees, files and lists of refs cost in proportion, and never hold the loop."""
+"""Calls on large trees, files and lists of refs cost in proportion, and never hold the loop."""
 
 import asyncio
 import contextlib
 import gc
 import os
+import re
 import time
 from itertools import islice
 from pathlib import Path
@@ -11,12 +12,14 @@ from pathlib import Path
 import pytest
 from support.edge import TOKEN
 from support.git import WorkTree
+from support.grpc_api import serving_api
+from support.levels import raise_level
 from support.pages import Browser
 from support.repositories.packing import git_bytes
 
-from quorepo.types import DiffOptions, RefUpdate
-
-pytestmark = pytest.mark.slow
+from quorepo.rpc.common.methods import all_services
+from quorepo.rpc.edge import web
+from quorepo.types import DiffOptions, FileAction, RefTransaction, RefUpdate, Signature
 
 SIZES = 1000, 10_000
 HELD_S_MAX = 0.1
@@ -24,8 +27,29 @@ FILE = "new/file"
 PAGES = (
     "tree/main", "tree/main/new", f"blob/main/{FILE}", f"blame/main/{FILE}", f"raw/main/{FILE}",
     "commits/main", f"commits/main/{FILE}", "commit/main", "compare/main~1...main", "tags",
-    "branches", "ref-log", "lfs", "search?q=7",
+    "branches", "ref-log", "lfs", "search?q=7", "", "archive/main.zip", "commit/main.patch",
+    "compare/main~1...main.diff",
 )  # fmt: skip
+ADA = Signature("Ada", "ada@example.org")
+PATCH = b"--- /dev/null\n+++ b/new/patched\n@@ -0,0 +1 @@\n+text\n"
+
+# Services, calls and pages whose cost does not depend on a repository's trees or refs.
+INDEPENDENT = {
+    "AccessService", "AuditService", "CallbackService", "ObservationService", "RuleService",
+    "UserService", "WebhookService", "GetStatus", "CreateJoinToken", "ListJoinTokens",
+    "RevokeJoinToken", "ListNodes", "GetNode", "PromoteNode", "DemoteNode", "RemoveNode",
+    "GetMembershipChange", "ListMembershipChanges", "CancelMembershipChange", "DrainNode",
+    "UndrainNode", "TransferLeader", "FinishUpgrade", "GetBackupStatus", "GetOperation",
+    "ListOperations", "WaitOperation", "CancelOperation", "UploadLfsFile", "ListLfsLocks",
+    "DeleteLfsLock", "RemoveMirror", "ListMirrors", "CreateRepository", "ListRepositories",
+    "UpdateRepository", "ExpireRepository", "ListDeletedRepositories", "CheckRepositoryExists",
+    "GetTierStatus", "EnableTier", "ListTierFiles", "ReleaseTierFiles", "/cluster",
+}  # fmt: skip
+# These do depend on them. Most need a real core, a bucket or a second server.
+UNMEASURED = {
+    "AddNode", "ReplaceNode", "Verify", "CutHistory", "BackupNow", "EvictRepository", "AddMirror",
+    "ResumeMirror", "SyncMirrors", "ImportRepository", "PurgeRepository", "Watch",
+}  # fmt: skip
 
 
 def put(path, text):
@@ -50,37 +74,122 @@ SHAPES = {
 }
 
 
-def push(api, work, path, first, second):
+def build(work, first, second):
     head = "commit refs/heads/main\ncommitter a <a@b> 1 +0000\ndata 0\n"
     stream = head + first + head + put(FILE, "text\n") + second
     git_bytes("fast-import", "--quiet", cwd=work.path, stdin=stream.encode())
-    work.git("push", api.under_test.url(path), "main")
 
 
 def reads(client, browser, path):
+    """Returns the reads by name. A name starts with the page or the call."""
+
     def page(url):
         assert browser.get(f"/{path}.git/{url}").status == 200, url
 
     ends, renames = (path, "main~1", "main"), DiffOptions(renames=True)
     return {f"/{url}": lambda url=url: page(url) for url in PAGES} | {
-        "changes": lambda: next(client.diffs.changes(*ends, options=renames).pages()),
-        "patches": lambda: list(islice(client.diffs.patches(*ends, options=renames), 3000)),
-        "stats": lambda: client.commits.stats(path, "main"),
-        "tree": lambda: list(client.commits.tree(path, "main", "new")),
-        "last commits": lambda: next(
+        "ListChangedPaths": lambda: next(client.diffs.changes(*ends, options=renames).pages()),
+        "Diff": lambda: list(islice(client.diffs.patches(*ends, options=renames), 3000)),
+        "GetCommitStats": lambda: client.commits.stats(path, "main"),
+        "ListTree": lambda: list(client.commits.tree(path, "main", "new")),
+        "ListTree with last commits": lambda: next(
             client.commits.tree(path, "main", "new", with_last_commit=True).pages()
         ),
-        "files": lambda: list(client.commits.files(path, "main")),
-        "blobs": lambda: list(client.blobs.list(path, "main")),
-        "blame": lambda: list(client.commits.blame(path, FILE, "main")),
-        "search": lambda: client.commits.search(path, "absent", "main"),
-        "refs": lambda: list(client.refs.list(path)),
-        "containing": lambda: list(client.refs.containing(path, "main~1")),
-        "ref log": lambda: next(client.refs.log(path).pages()),
-        "checksum": lambda: client.repositories.checksum(path),
-        "archive": lambda: list(client.repositories.archive(path, "main")),
-        "merge check": lambda: client.operations.merge_check(*ends),
+        "ListFiles": lambda: list(client.commits.files(path, "main")),
+        "ListBlobs": lambda: list(client.blobs.list(path, "main")),
+        "Blame": lambda: list(client.commits.blame(path, FILE, "main")),
+        "SearchContent": lambda: client.commits.search(path, "absent", "main"),
+        "ListRefs": lambda: list(client.refs.list(path)),
+        "ListRefsContaining": lambda: list(client.refs.containing(path, "main~1")),
+        "ListRefLog": lambda: next(client.refs.log(path).pages()),
+        "GetRepositoryChecksum": lambda: client.repositories.checksum(path),
+        "GetArchive": lambda: list(client.repositories.archive(path, "main")),
+        "MergeCheck": lambda: client.operations.merge_check(*ends),
+        "GetDiffStats": lambda: client.diffs.stats(*ends, options=renames),
+        "GetBlob": lambda: client.blobs.file(path, FILE),
+        "ReadBlob": lambda: list(client.blobs.read(path, client.commits.entry(path, FILE).oid)),
+        "BatchGetBlobs": lambda: list(client.blobs.batch(path, [FILE.encode()], "main")),
+        "GetCommit": lambda: client.commits.get(path, "main"),
+        "GetSignedBytes": lambda: client.commits.signed_bytes(path, "main"),
+        "GetTreeEntry": lambda: client.commits.entry(path, FILE),
+        "ListCommits": lambda: list(client.commits.list(path, "main", paths=[FILE], follow=True)),
+        "CountCommits": lambda: client.commits.count(path, "main", paths=[FILE]),
+        "CountDivergingCommits": lambda: client.commits.count_diverging(*ends),
+        "IsAncestor": lambda: client.commits.is_ancestor(*ends),
+        "GetLastCommitForPath": lambda: client.commits.last_for_path(path, FILE),
+        "CheckObjectsExist": lambda: client.commits.check_objects(path, ["main"]),
+        "ListRefs by date": lambda: list(client.refs.list(path, order="date")),
+        "GetRef": lambda: client.refs.get(path, "refs/heads/main"),
+        "CheckRefExists": lambda: client.refs.exists(path, "refs/heads/main"),
+        "GetDefaultBranch": lambda: client.refs.default_branch(path),
+        "FindMergeBase": lambda: client.refs.merge_bases(path, ["main", "main~1"]),
+        "ListLfsFiles": lambda: list(client.lfs.files(path)),
+        "GetRepository": lambda: client.repositories.get(path),
+        "GetRepositorySize": lambda: client.repositories.size(path),
+        "UploadPack": lambda: list(client.transfers.upload_pack_refs(path)),
+        "ReceivePack": lambda: list(client.transfers.receive_pack_refs(path)),
     }
+
+
+def steps(client, work, url, path, done):
+    """Returns the calls that run once and in order. `done` has the results of the earlier ones."""
+    do, refs, repositories = client.operations, client.refs, client.repositories
+    fork, by = f"{path}-fork", {"message": "m", "author": ADA}
+
+    def side(name):
+        """Creates a branch that has diverged from main, and returns the path and its name."""
+        do.commit_files(path, name, [FileAction("create", name, b"a")], start="main~1", **by)
+        return path, name
+
+    def creation(name):
+        return [RefUpdate(f"refs/heads/{name}", done["CreateBranch"].oid, "")]
+
+    return {
+        "git clone": lambda: work.git("clone", "--bare", url, "clone.git"),
+        "git push of a branch": lambda: work.git("push", url, "main:pushed"),
+        "CreateBranch": lambda: do.create_branch(path, "topic", "main"),
+        "CommitFiles": lambda: do.commit_files(
+            path, "topic", [FileAction("write", FILE, b"a")], **by
+        ),
+        "CommitFiles with a patch": lambda: do.apply_patch(path, "topic", PATCH, **by),
+        "Merge": lambda: do.merge(*side("merged"), "main", **by),
+        "CherryPick": lambda: do.cherry_pick(*side("picked"), "main", committer=ADA),
+        "Revert": lambda: do.revert(path, "merged", "main", author=ADA),
+        "Rebase": lambda: do.rebase(path, "pushed", side("base")[1], committer=ADA),
+        "git push that lands": lambda: work.git("push", url, "main:refs/land/base"),
+        "CreateTag": lambda: do.create_tag(path, "tag", "main", message="m", tagger=ADA),
+        "GetTag": lambda: client.tags.get(path, "tag"),
+        "DeleteTag": lambda: do.delete_tag(path, "tag"),
+        "UpdateRefs": lambda: refs.update(path, creation("one")),
+        "BatchUpdateRefs": lambda: refs.update_many([RefTransaction(path, creation("two"))]),
+        "SetDefaultBranch": lambda: refs.set_default_branch(path, "two"),
+        "SetHead": lambda: refs.set_head(path, branch="main"),
+        "DeleteRefs": lambda: refs.delete(path, ["refs/heads/one"]),
+        "DeleteBranch": lambda: do.delete_branch(path, "two"),
+        "RestoreRefs": lambda: refs.restore(path, before=done["DeleteBranch"].revision),
+        "ForkRepository": lambda: repositories.fork(path, fork),
+        "FetchRef": lambda: do.fetch_ref(fork, "late", side("late")[1], source_repository=path),
+        "CreateBundle": lambda: b"".join(repositories.bundle(path)),
+        "CreateRepositoryFromBundle": lambda: client.imports.from_bundle(
+            f"{path}-copy", done["CreateBundle"]
+        ),
+        "FsckRepository": lambda: repositories.fsck(path),
+        "OptimizeRepository": lambda: repositories.optimize(path),
+        "PruneRepository": lambda: repositories.prune(path),
+        "RenameRepository": lambda: repositories.rename(fork, f"{fork}-renamed"),
+        "DeleteRepository": lambda: repositories.delete(path),
+        "UndeleteRepository": lambda: repositories.undelete(done["GetRepository"].repository_id),
+    }
+
+
+def test_every_call_and_page_is_measured_or_listed(client):
+    names = reads(client, None, "") | steps(client, None, "", "", {})
+    known = {re.match(r"/?[\w-]*", name)[0] for name in names} | INDEPENDENT | UNMEASURED
+    services = all_services()
+    calls = {call.name for s in services if s.name not in known for call in s.methods}
+    source = "".join(file.read_text() for file in Path(web.__file__).parent.glob("*.py"))
+    pages = {f"/{name}" for name in re.findall(r'Route\(\s*"(.*?)"', source)}
+    assert calls | pages == known - {"git", *(service.name for service in services)}
 
 
 def cpu_s(pid="self"):
@@ -91,6 +200,14 @@ def cpu_s(pid="self"):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the thread has ended
             children += file.read_text().split()
     return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK") + sum(map(cpu_s, children))
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    push = {"create_on_push": True, "land_prefix": "refs/land"}
+    with serving_api(tmp_path_factory.mktemp("node") / "data", push=push) as api:
+        raise_level(api.under_test)
+        yield api
 
 
 @pytest.fixture
@@ -109,25 +226,35 @@ def turns(monkeypatch):
     gc.enable()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
-def test_reads_grow_linearly_and_leave_the_loop_free(api, client, tmp_path, turns, shape):
+def test_calls_grow_linearly_and_leave_the_loop_free(api, client, tmp_path, turns, shape):
     browser = Browser(api.under_test.address).sign_in(TOKEN)
-    costs, held = {}, {}
+    costs, held, done = {}, {}, {}
+
+    def measure(name, call, *arguments, again=False):
+        turns.clear()
+        start_s = cpu_s()
+        done[name] = call(*arguments)
+        costs.setdefault(name, []).append(round(cpu_s() - start_s, 2))
+        if again:  # full caches let more work start on the loop
+            call(*arguments)
+        held[name] = max(turns)  # the small size also compiles templates
+
     for size in SIZES:
         path = f"{shape}-{size}"
-        push(api, WorkTree(tmp_path / path), path, *SHAPES[shape](size))
+        work, url = WorkTree(tmp_path / path), api.under_test.url(path)
+        build(work, *SHAPES[shape](size))
+        measure("git push", work.git, "push", url, "main")
         if shape == "tags":
             tip = client.commits.get(path, "main").oid
             for major in range(size // 1000):
                 names = (f"refs/tags/v{major}.{n}" for n in range(1000))
                 client.refs.update(path, [RefUpdate(name, tip, "") for name in names])
         for name, read in reads(client, browser, path).items():
-            turns.clear()
-            start_s = cpu_s()
-            read()
-            costs.setdefault(name, []).append(round(cpu_s() - start_s, 2))
-            read()  # full caches let more work start on the loop
-            held[name] = max(turns)  # the small size also compiles templates
+            measure(name, read, again=True)
+        for name, step in steps(client, work, url, path, done).items():
+            measure(name, step)
     assert {name: held_s for name, held_s in held.items() if held_s > HELD_S_MAX} == {}
     # The constant leaves room for the start of a worker.
     assert {name: cost for name, cost in costs.items() if cost[1] > 20 * cost[0] + 1.5} == {}
