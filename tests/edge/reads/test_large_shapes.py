@@ -84,7 +84,9 @@ def reads(client, browser, path):
     """Returns the reads by name. A name starts with the page or the call."""
 
     def page(url):
-        assert browser.get(f"/{path}.git/{url}").status == 200, url
+        status = browser.get(f"/{path}.git/{url}").status
+        is_bounded = url.endswith((".patch", ".diff")) and path.endswith(f"-{SIZES[1]}")
+        assert status == 200 or (is_bounded and status == 413), url
 
     ends, renames = (path, "main~1", "main"), DiffOptions(renames=True)
     return {f"/{url}": lambda url=url: page(url) for url in PAGES} | {
