@@ -47,6 +47,7 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.objectformat import ObjectFormat
 
+_CHECKED_AT_ONCE_MAX = 1000  # names, before other requests get the event loop
 _ATTEMPTS_MAX = 4  # of prunes or deletions that come between verifying and applying
 # Failed copies of a pack are retried as long as the wait for a leader, plus a second per MiB.
 _REPLICATE_TIMEOUT_S = 10.0
@@ -213,9 +214,13 @@ class Transactions:
         self._entry_limit.check_count(len(changes), "ref changes in one transaction")
         if (record := current_change()) is not None and not record.knows_refs:
             record.asked(changes)
-        self._check_stored(changes)
-        if not any_names:
-            _check_names(changes, verified.target.view)
+        for start in range(0, len(changes), _CHECKED_AT_ONCE_MAX):
+            part = changes[start : start + _CHECKED_AT_ONCE_MAX]
+            self._check_stored(part)
+            if not any_names:
+                _check_names(part, verified.target.view)
+            if len(changes) > _CHECKED_AT_ONCE_MAX:
+                await asyncio.sleep(0)
         reservation = None if series is None else series.reservation
         begun = series.reservation.repository_id if series is not None and series.is_begun else ""
         final_path = "" if series is None else series.final_path
