@@ -6,6 +6,7 @@ import gc
 import os
 import re
 import time
+from datetime import UTC, datetime
 from itertools import islice
 from pathlib import Path
 
@@ -45,11 +46,8 @@ INDEPENDENT = {
     "UpdateRepository", "ExpireRepository", "ListDeletedRepositories", "CheckRepositoryExists",
     "GetTierStatus", "EnableTier", "ListTierFiles", "ReleaseTierFiles", "/cluster",
 }  # fmt: skip
-# These do depend on them. Most need a real core, a bucket or a second server.
-UNMEASURED = {
-    "AddNode", "ReplaceNode", "Verify", "CutHistory", "BackupNow", "EvictRepository", "AddMirror",
-    "ResumeMirror", "SyncMirrors", "ImportRepository", "PurgeRepository", "Watch",
-}  # fmt: skip
+# These do depend on them, but the core or the archiver does the work.
+UNMEASURED = {"AddNode", "ReplaceNode", "Verify", "BackupNow", "EvictRepository"}
 
 
 def put(path, text):
@@ -143,6 +141,22 @@ def steps(client, work, url, path, done):
         do.commit_files(path, name, [FileAction("create", name, b"a")], start="main~1", **by)
         return path, name
 
+    source, mirror = re.sub("//.*@", "//", url), f"{path}-mirror"
+    login = {"authorization": f"Bearer {TOKEN}"}
+
+    def imported():
+        client.imports.wait(client.imports.start(f"{path}-import", source, **login).name)
+        refs.get(f"{path}-import", "refs/heads/main")
+
+    def synced(path):
+        assert not client.mirrors.sync(path)[0].status.is_failing
+
+    def mirrored(path, url, direction, target):
+        repositories.create(target)
+        client.mirrors.add(path, url, direction, **login)
+        synced(path)
+        refs.get(target, "refs/heads/main")
+
     def creation(name):
         return [RefUpdate(f"refs/heads/{name}", done["CreateBranch"].oid, "")]
 
@@ -175,12 +189,24 @@ def steps(client, work, url, path, done):
         "CreateRepositoryFromBundle": lambda: client.imports.from_bundle(
             f"{path}-copy", done["CreateBundle"]
         ),
+        "ImportRepository": imported,
+        "AddMirror": lambda: mirrored(mirror, source, "pull", mirror),
+        "ResumeMirror": lambda: client.mirrors.resume(mirror),
+        "SyncMirrors": lambda: synced(mirror),
+        "AddMirror push": lambda: mirrored(
+            f"{path}-copy", f"{source}-sent", "push", f"{path}-sent"
+        ),
+        "Watch": lambda: next(client.events.watch(f"{path}-import", from_beginning=True)),
+        "PurgeRepository": lambda: repositories.purge(
+            repositories.delete(f"{path}-import").repository_id
+        ),
         "FsckRepository": lambda: repositories.fsck(path),
         "OptimizeRepository": lambda: repositories.optimize(path),
         "PruneRepository": lambda: repositories.prune(path),
         "RenameRepository": lambda: repositories.rename(fork, f"{fork}-renamed"),
         "DeleteRepository": lambda: repositories.delete(path),
         "UndeleteRepository": lambda: repositories.undelete(done["GetRepository"].repository_id),
+        "CutHistory": lambda: client.cluster.cut_history(datetime.now(UTC)),
     }
 
 
@@ -207,9 +233,11 @@ def cpu_s(pid="self"):
 @pytest.fixture(scope="module")
 def api(tmp_path_factory):
     push = {"create_on_push": True, "land_prefix": "refs/land"}
-    with serving_api(tmp_path_factory.mktemp("node") / "data", push=push) as api:
+    imports = {"allow_http": True, "allow_private": True}
+    with serving_api(tmp_path_factory.mktemp("node") / "data", push=push, imports=imports) as api:
         raise_level(api.under_test)
-        yield api
+        with api.under_test.running(api.under_test.edge.mirror_runner.job()):
+            yield api
 
 
 @pytest.fixture
