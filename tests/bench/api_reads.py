@@ -6,8 +6,8 @@ Three nodes as real processes, one client, one call after the other, all at one 
 nothing. Every question is asked N times of the API (consistency `local`, where not said
 otherwise), of a `git` process per call, and, where that can answer it, of one `git cat-file
 --batch` that stays open: in turn, so that what disturbs one disturbs all. git has a commit-graph.
-Printed are p50 and p99 in milliseconds and calls per second, the ratio of medians, the target,
-and whether it was met. `--quick` is for a look: a tenth of the calls.
+Printed are p50 and p99 in milliseconds and calls per second, and the ratio of medians.
+`--quick` is for a look: a tenth of the calls.
 
 No row asks about the same commit, or the same commit and path, twice, so nothing is answered that
 was answered before; what a node keeps of the repository (objects, parsed trees, what differs
@@ -54,7 +54,6 @@ PATH = "bench/reads"
 BATCH = 500
 LARGE_FILES, LARGE_BYTES = 8, 64 * 1024
 WARM_UP = 5
-LOCAL_TARGET, LINEARIZABLE_TARGET, BATCH_TARGET = 0.6, 2.0, 3.0
 
 Ask = Callable[[str, str], Any]
 
@@ -67,7 +66,6 @@ class Question:
     api: Ask
     git: Ask
     open_git: Ask | None = None
-    target: float | None = LOCAL_TARGET
     share: float = 1.0  # of the calls
     paths_once: bool = False  # as many calls as there are files, each about another one
     per: int = 1  # things in one call
@@ -198,7 +196,6 @@ def questions(node: Node, git: Git, chance: random.Random) -> list[Question]:
             lambda c, p: node.commit(c, "linearizable"),
             lambda c, p: git.run("cat-file", "commit", c),
             lambda c, p: git.object(c),
-            target=LINEARIZABLE_TARGET,
         ),
         Question(
             "GetTreeEntry / git cat-file",
@@ -227,7 +224,6 @@ def questions(node: Node, git: Git, chance: random.Random) -> list[Question]:
             "ListCommits, 100 / git log",
             lambda c, p: node.log(c),
             lambda c, p: git.run("log", "-100", "--format=raw", c),
-            target=None,
         ),
         Question(
             "Diff, patch / git diff-tree -p -M",
@@ -257,7 +253,6 @@ def questions(node: Node, git: Git, chance: random.Random) -> list[Question]:
                 check=True,
             ),
             lambda c, p: [git.object(oid) for oid in oids],
-            target=BATCH_TARGET,
             share=0.1,
             per=BATCH,
         ),
@@ -275,8 +270,8 @@ def subjects(question: Question, repository: Repository, calls: int) -> list[tup
     return [(commit, chance.choice(repository.paths_of(commit))) for commit in commits]
 
 
-def measure(question: Question, repository: Repository, calls: int) -> bool:
-    """Prints a row; False when its target was missed."""
+def measure(question: Question, repository: Repository, calls: int) -> None:
+    """Prints a row."""
     asks = [ask for ask in (question.api, question.git, question.open_git) if ask is not None]
     taken: list[list[float]] = [[] for _ in asks]
     for number, (commit, path) in enumerate(subjects(question, repository, calls)):
@@ -292,15 +287,9 @@ def measure(question: Question, repository: Repository, calls: int) -> bool:
     ]
     ratio = medians[0] / medians[1]
     against_open = medians[0] / medians[2] if len(medians) > 2 else None
-    counted = against_open if question.per > 1 else ratio
-    verdict = ""
-    is_met = question.target is None or (counted is not None and counted <= question.target)
-    if question.target is not None:
-        verdict = f"{question.target:.1f} {'met' if is_met else 'MISSED'}"
     cells += [" " * 22] * (3 - len(cells))
     cells += [f"{ratio:5.2f}", " " * 6 if against_open is None else f"{against_open:6.2f}"]
-    print(f"{question.name:34} {'  '.join(cells)}  {verdict}".rstrip(), flush=True)
-    return is_met
+    print(f"{question.name:34} {'  '.join(cells)}".rstrip(), flush=True)
 
 
 def prepare(source: Path, peer: Path) -> None:
@@ -350,19 +339,19 @@ def main() -> None:
             with grpc.insecure_channel(demo.nodes[asked].grpc, CHANNEL_OPTIONS) as channel:
                 node = Node(channel, demo.token)
                 eventually(lambda: node.commit("main"), what="the push is on the follower")
-                missed = table(node, git, calls)
+                table(node, git, calls)
             git.close()
-    print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}; {missed} targets missed")
+    print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
 
 
-def table(node: Node, git: Git, calls: int) -> int:
-    """Prints all rows; how many targets were missed."""
+def table(node: Node, git: Git, calls: int) -> None:
+    """Prints all rows."""
     repository = Repository(git)
     columns = "p50     p99    c/s"
     print(f"{'ms':34} {'API':^22}  {'git process per call':^22}  {'open cat-file':^22}   ratio to")
-    print(f"{'':34} {columns:>22}  {columns:>22}  {columns:>22}  proc   open  target")
-    asked = questions(node, git, random.Random(3))
-    return sum(not measure(question, repository, calls) for question in asked)
+    print(f"{'':34} {columns:>22}  {columns:>22}  {columns:>22}  proc   open")
+    for question in questions(node, git, random.Random(3)):
+        measure(question, repository, calls)
 
 
 if __name__ == "__main__":

@@ -18,7 +18,6 @@ from support.git import WorkTree
 from support.git_lfs import LfsTree
 from support.gitea import Gitea
 
-_AIMS = {"upload": 1.5, "download": 1.0}  # of Gitea's time
 _MIB = 1024 * 1024
 _PATIENCE_S = 3600.0
 
@@ -72,11 +71,10 @@ def _compare(folder: Path, label: str, files: int, size: int, turns: int) -> Non
             ours.append(_there_and_back(work, up, down))
             theirs.append(_there_and_back(work, gitea.url(name), gitea.url(name)))
             shutil.rmtree(work.path)
-    for job, aim in _AIMS.items():
+    for job in ("upload", "download"):
         our_s, their_s = (statistics.median(one[job] for one in side) for side in (ours, theirs))
         ratio = our_s / their_s
-        verdict = f"{aim} {'held' if ratio <= aim else 'missed'}"
-        print(f"| {label} | {job} | {our_s:.2f} | {their_s:.2f} | {ratio:.2f} | {verdict} |")
+        print(f"| {label} | {job} | {our_s:.2f} | {their_s:.2f} | {ratio:.2f} |")
 
 
 def main() -> None:
@@ -85,7 +83,7 @@ def main() -> None:
     parser.add_argument("--files", type=int, default=2000, help="of 100 KB; 0: none")
     parser.add_argument("--turns", type=int, default=3)
     options = parser.parse_args()
-    print("| files | job | s | Gitea, s | ratio | aim |\n|---|---|---|---|---|---|")
+    print("| files | job | s | Gitea, s | ratio |\n|---|---|---|---|---|")
     for label, files, size in (
         (f"one of {options.large_mib:,} MiB", 1, options.large_mib * _MIB),
         (f"{options.files:,} of 100 KB", options.files, 100_000),

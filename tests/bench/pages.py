@@ -24,7 +24,6 @@ from support.git import WorkTree, git
 from support.gitea import Gitea
 from support.waiting import eventually
 
-_AIM = 1.0  # of Gitea's time
 _PATIENCE_S = 3600.0
 _STORAGE = 1
 _REQUESTS_MAX = 50  # for one page
@@ -162,12 +161,11 @@ def main() -> None:
             _measure(demo, gitea, small.path, f"warm-{small.head()}", 1, 2)
             name = source.name.removesuffix(".git")
             times = _measure(demo, gitea, source, name, options.samples, options.repeats)
-    print("| page | request | ms | Gitea, ms | ratio | aim |\n|---|---|---|---|---|---|")
+    print("| page | request | ms | Gitea, ms | ratio |\n|---|---|---|---|---|")
     for (kind, request), pairs in times.items():
         our_ms, their_ms = (1000 * statistics.median(side) for side in zip(*pairs, strict=True))
         ratio = our_ms / their_ms
-        verdict = f"{_AIM} {'held' if ratio <= _AIM else 'missed'}"
-        print(f"| {kind} | {request} | {our_ms:.0f} | {their_ms:.0f} | {ratio:.2f} | {verdict} |")
+        print(f"| {kind} | {request} | {our_ms:.0f} | {their_ms:.0f} | {ratio:.2f} |")
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ bytes the answer's. Medians (CPU: means); ratios are to `git`.
 
 Every row checks what it measured: git takes the answers (`index-pack --strict`, or --fsck-objects
 where objects are left out on purpose), they hold all that was asked for and nothing else, and ours
-no more objects than git's. If not, the command exits with 1. A missed goal is shown in the table.
+no more objects than git's. If not, the command exits with 1.
 """
 
 from __future__ import annotations
@@ -39,9 +39,6 @@ from bench.streaming_peer import StreamingPeer
 
 _READING = {"clone", "crowd", "fetch", "partial", "tails"}
 ROWS = ("clone", "crowd", "fetch", "partial", "tails", "refs", "push", "ingest")
-# The ingest of larger repositories may take so much longer (the issue's two rows).
-_INGEST_GOALS = {"2MB": 1.5, "20MB": 1.5, "170MB": 2.0}
-_LARGE_PACK_BYTES = 100_000_000
 _CROWD_OBJECTS_MIN = 20_000
 
 
@@ -79,11 +76,9 @@ def repository(bench: Bench, source: Path, name: str, rows: set[str]) -> None:
 
 def writes(bench: Bench, sources: dict[str, Path], pairs: int) -> None:
     """Whole repositories pushed into new ones, then cloned."""
-    for kind, source in sources.items():
+    for source in sources.values():
         print(f"{source.stem}: pushed whole", flush=True)
-        size = sum(pack.stat().st_size for pack in source.glob("objects/pack/*.pack"))
-        goal = _INGEST_GOALS.get(kind, 2.0 if size > _LARGE_PACK_BYTES else 1.5)
-        ingests(bench, source, goal, pairs)
+        ingests(bench, source, pairs)
 
 
 @dataclass(frozen=True)

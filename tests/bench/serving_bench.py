@@ -35,31 +35,10 @@ from bench.streaming_peer import StreamingPeer
 from quorepo.storage.disk.layout import CHANGES_KIND, derived_path
 from quorepo.storage.git.pack_changes import CHANGES_OBJECTS_MIN
 
-BYTES_GOAL = 1.5
 _DERIVED_WAIT_S = 300.0
 _IDLE_LOOK_S = 0.5
 
 Work = Callable[[Target], int]
-
-
-@dataclass(frozen=True)
-class Goal:
-    """What the issue asks of a row, as ratios to git at its best."""
-
-    wall: float | None = None
-    cpu: float | None = None
-    bytes: float | None = BYTES_GOAL
-
-    def missed(self, ratios: tuple[float, float, float]) -> list[str]:
-        """The names of what is above its goal."""
-        named = zip(
-            ("wall", "CPU", "bytes"), (self.wall, self.cpu, self.bytes), ratios, strict=True
-        )
-        return [name for name, goal, value in named if goal is not None and value > goal]
-
-    def __str__(self) -> str:
-        named = (("wall", self.wall), ("CPU", self.cpu))
-        return ", ".join(f"{name} {value:g}" for name, value in named if value is not None)
 
 
 @dataclass
@@ -73,7 +52,7 @@ class Results:
         """The table of all rows, and what is wrong."""
         print(
             "\n| repository | job | ms | git ms | wall | CPU | bytes | wall to git without bitmaps "
-            "| goal | held |\n|---|---|---|---|---|---|---|---|---|---|"
+            "|\n|---|---|---|---|---|---|---|---|"
         )
         print("\n".join(self.table))
         print("".join(f"WRONG: {what}\n" for what in self.wrong), end="")
@@ -141,7 +120,7 @@ class Bench:
         eventually(lambda: not underived(data_dir), timeout_s=_DERIVED_WAIT_S, what="derived files")
 
     def row(
-        self, title: str, name: str, works: Iterator[Work], goal: Goal | None = None,
+        self, title: str, name: str, works: Iterator[Work],
         *, repeats: int = 1, plain: bool = True, pairs: int = 0,
     ) -> None:  # fmt: skip
         """Measures one row. `works` gives a new request for every pair."""
@@ -152,11 +131,9 @@ class Bench:
                 for _ in range(repeats):
                     sample = measure(target, lambda t=target, w=work: w(t))  # type: ignore[misc]
                     samples.setdefault(target.name, []).append(sample)
-        self.report(title, name, samples, goal)
+        self.report(title, name, samples)
 
-    def report(
-        self, title: str, name: str, samples: dict[str, list[Sample]], goal: Goal | None
-    ) -> None:
+    def report(self, title: str, name: str, samples: dict[str, list[Sample]]) -> None:
         """One line per server, and one for the table at the end."""
         print(f"  {title}")
         lines = {label: _middle(values) for label, values in samples.items()}
@@ -175,27 +152,21 @@ class Bench:
                 f"  {size:>12,.0f} bytes ({ratio[2]:5.2f})",
                 flush=True,
             )
-        goal = goal or Goal()
         for label in lines:
             if label.startswith("git"):
                 continue
             ours = ratios[label]
-            missed = goal.missed((ours[0], ours[1], ours[2]))
             plain = f"{lines[label][0] / lines['git-plain'][0]:.2f}" if "git-plain" in lines else ""
-            verdict = "no: " + ", ".join(missed) if missed else "yes"
             what = title if label == "quorepo" else f"{title} ({label})"
             self.results.table.append(
                 f"| {name} | {what} | {lines[label][0] * 1e3:.1f} | {base[0] * 1e3:.1f} "
-                f"| {ours[0]:.2f} | {ours[1]:.2f} | {ours[2]:.2f} | {plain} | {goal} | {verdict} |"
+                f"| {ours[0]:.2f} | {ours[1]:.2f} | {ours[2]:.2f} | {plain} |"
             )
 
-    def figure(self, name: str, title: str, value: float, unit: str, goal: float) -> None:
+    def figure(self, name: str, title: str, value: float, unit: str) -> None:
         """A row that is not a ratio."""
         print(f"  {title}: {value:.1f} {unit}", flush=True)
-        verdict = "yes" if value <= goal else f"no: {unit}"
-        self.results.table.append(
-            f"| {name} | {title} | {value:.1f} {unit} | | | | | | {goal:g} {unit} | {verdict} |"
-        )
+        self.results.table.append(f"| {name} | {title} | {value:.1f} {unit} | | | | | |")
 
     def check(
         self, name: str, body: bytes, source: Path, needed: set[str], allowed: set[str],

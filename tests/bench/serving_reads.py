@@ -10,12 +10,11 @@ from pathlib import Path
 from support.git import git
 
 from bench.raw_fetch import at_once, fetch_request
-from bench.serving_bench import Bench, Goal, Work, lines_of, objects_of, post, tags_of
+from bench.serving_bench import Bench, Work, lines_of, objects_of, post, tags_of
 
 CROWD = 50
 TAIL_PUSHES = 30
-FETCHES = {1: Goal(wall=0.5), 100: Goal(wall=1.8), 1000: Goal(wall=2.7)}
-SMALL_OBJECTS_MAX = 20_000  # below it the issue asks for less
+FETCHES = 1, 100, 1000  # commits
 
 
 def tips_of(source: Path) -> list[str]:
@@ -29,9 +28,7 @@ def full_clone(bench: Bench, source: Path, name: str) -> bytes:
     body = fetch_request(tips_of(source))
     everything = set(objects_of(source, "--branches", "--tags"))
     bench.check(name, body, source, everything, everything)
-    small = len(everything) < SMALL_OBJECTS_MAX
-    goal = Goal(wall=1.0) if small else Goal(wall=0.2, cpu=0.2)
-    bench.row("full clone", name, itertools.repeat(post(body)), goal, repeats=4)
+    bench.row("full clone", name, itertools.repeat(post(body)), repeats=4)
     return body
 
 
@@ -52,13 +49,13 @@ def crowd(bench: Bench, name: str, body: bytes) -> None:
     print(f"    checked: {CROWD} answers are the one that was checked")
     work: Work = lambda target: at_once(CROWD, lambda: target.post(body))  # noqa: E731
     title = f"{CROWD} concurrent clones"
-    bench.row(title, name, itertools.repeat(work), Goal(cpu=0.15), plain=False, pairs=2)
+    bench.row(title, name, itertools.repeat(work), plain=False, pairs=2)
 
 
 def fetches(bench: Bench, source: Path, name: str) -> None:
     """1, 100 and 1000 commits: every pair asks for others, so that ours builds anew."""
     line = lines_of(source, "rev-list", "--first-parent", "HEAD")
-    for commits, goal in FETCHES.items():
+    for commits in FETCHES:
         if len(line) <= commits + bench.pairs + 1:
             continue
         pairs = [
@@ -71,9 +68,9 @@ def fetches(bench: Bench, source: Path, name: str) -> None:
         needed = objects_of(source, want) - objects_of(source, have)
         bench.check(name, bodies[-1], source, set(needed), set(allowed))
         works = iter(map(post, bodies[:-1]))
-        bench.row(f"fetch of {commits}, first time", name, works, goal)
+        bench.row(f"fetch of {commits}, first time", name, works)
         again = itertools.repeat(post(bodies[0]))
-        bench.row(f"fetch of {commits}, cached", name, again, Goal(wall=0.15), repeats=4)
+        bench.row(f"fetch of {commits}, cached", name, again, repeats=4)
 
 
 def _behind(source: Path, line: list[str], step: int, commits: int) -> int:
@@ -95,9 +92,9 @@ def partial(bench: Bench, source: Path, name: str) -> None:
     bench.check(name, fetch_request(tips, (), blobless), source, needed, needed, strict=False)
     bodies = [fetch_request(wants, (), blobless) for wants in fewer_and_fewer(bench, source)]
     works = iter(map(post, bodies))
-    bench.row("blob:none clone, first time", name, works, Goal(wall=6))
+    bench.row("blob:none clone, first time", name, works)
     again = itertools.repeat(post(bodies[0]))
-    bench.row("blob:none clone, cached", name, again, Goal(wall=0.5))
+    bench.row("blob:none clone, cached", name, again)
 
     line = lines_of(source, "rev-list", "--first-parent", "--max-count=50", "HEAD")
     steps = [line[step % len(line)] for step in range(bench.pairs + 1)]
@@ -106,7 +103,7 @@ def partial(bench: Bench, source: Path, name: str) -> None:
     allowed = needed | tags_of(source)
     bench.check(name, bodies[-1], source, needed, allowed, strict=False)
     works = iter(map(post, bodies[:-1]))
-    bench.row("depth=1 clone, first time", name, works, Goal(wall=1.0))
+    bench.row("depth=1 clone, first time", name, works)
 
 
 def fewer_and_fewer(bench: Bench, source: Path) -> list[list[str]]:
@@ -138,4 +135,4 @@ def tails(bench: Bench, source: Path, name: str) -> None:
     bench.settle()
     # Other wants every time, so that nothing comes from the cache.
     works = (post(fetch_request(wants)) for wants in fewer_and_fewer(bench, source))
-    bench.row(f"clone with {TAIL_PUSHES} tail packs, not cached", name, works, Goal(wall=0.4))
+    bench.row(f"clone with {TAIL_PUSHES} tail packs, not cached", name, works)

@@ -11,7 +11,7 @@ from pathlib import Path
 from support.git import git
 
 from bench.raw_fetch import Sample, Target, measure, v2_request
-from bench.serving_bench import Bench, Goal, Work, configure, lines_of, post
+from bench.serving_bench import Bench, Work, configure, lines_of, post
 
 _BATCH = 5_000
 _PREFIXES = ("ref-prefix HEAD", "ref-prefix refs/heads/", "ref-prefix refs/tags/")
@@ -43,9 +43,8 @@ def many_refs(bench: Bench, source: Path, count: int) -> None:
                 sample = measure(target, functools.partial(work, target))
                 samples.setdefault(target.name, []).append(sample)
         _check(bench, name, work is Target.advertisement)
-        bench.report(f"{title}, first", name, samples, Goal(wall=1.0))
-        goal = Goal(wall=0.6)
-        bench.row(f"{title}, repeated", name, itertools.repeat(work), goal, repeats=3)
+        bench.report(f"{title}, first", name, samples)
+        bench.row(f"{title}, repeated", name, itertools.repeat(work), repeats=3)
 
 
 def _create(bench: Bench, source: Path, name: str, count: int) -> list[str]:

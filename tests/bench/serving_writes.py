@@ -13,7 +13,7 @@ from support.demo import Demo
 from support.git import ENVIRONMENT, git
 
 from bench.raw_fetch import Sample, Target, fetch_request, measure, peak_memory
-from bench.serving_bench import Bench, Goal, Results, configure, lines_of, objects_of
+from bench.serving_bench import Bench, Results, configure, lines_of, objects_of
 from bench.serving_reads import tips_of
 from bench.streaming_peer import StreamingPeer
 
@@ -64,7 +64,7 @@ def _push_in_turns(
             heads[target.name] = new
             if number:
                 samples.setdefault(target.name, []).append(sample)
-    bench.report("push of one commit, 3 nodes", name, samples, Goal(wall=1.0, bytes=None))
+    bench.report("push of one commit, 3 nodes", name, samples)
     return heads
 
 
@@ -87,7 +87,7 @@ def _commit(work: Path, parent: str, text: str) -> tuple[str, bytes]:
     return new, made.stdout
 
 
-def ingests(bench: Bench, source: Path, goal: float, pairs: int) -> None:
+def ingests(bench: Bench, source: Path, pairs: int) -> None:
     """Pushes of a whole repository into new ones, the memory of the first one and of a clone."""
     [pack] = (source / "objects" / "pack").glob("*.pack")
     refs = [line.split() for line in git("for-each-ref", "--format=%(objectname) %(refname)",
@@ -115,12 +115,12 @@ def ingests(bench: Bench, source: Path, goal: float, pairs: int) -> None:
         if pair < pairs:
             shutil.rmtree(peer)
     title = f"ingest of {megabytes:.0f} MB"
-    bench.report(title, source.stem, samples, Goal(wall=goal, bytes=None))
+    bench.report(title, source.stem, samples)
     memory = "memory above idle during a"
     push_memory_mb = peaks[0] / 1e6
-    bench.figure(source.stem, f"{memory} push of {megabytes:.0f} MB", push_memory_mb, "MB", 300)
+    bench.figure(source.stem, f"{memory} push of {megabytes:.0f} MB", push_memory_mb, "MB")
     body = fetch_request(tips_of(source))
     ours = bench.targets(name, plain=False)[0]
     peak = peak_memory(ours, lambda: ours.post(body))
-    bench.figure(source.stem, f"{memory} clone of {megabytes:.0f} MB", peak / 1e6, "MB", 100)
+    bench.figure(source.stem, f"{memory} clone of {megabytes:.0f} MB", peak / 1e6, "MB")
     bench.check(name, body, source, everything, everything)

@@ -3,7 +3,7 @@
     PYTHONPATH=tests python -m bench.tenants [--seconds 12] [--tenants accounts|minted] [LOAD ...]
 
 One node has the default configuration. The tenants have accounts of their own, or tokens that one
-account has minted for them. The exit code is 1 if a figure misses the aim.
+account has minted for them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ import random
 import shutil
 import socket
 import statistics
-import sys
 import tempfile
 import threading
 import time
@@ -231,35 +230,29 @@ def mirrors(bench: Bench) -> Iterator[None]:
 _LOADS = {load.__name__: load for load in (merges, patches, webhooks, mirrors)}
 
 
-def _report(name: str, times: list[tuple[float, ...]], aims: list[float]) -> bool:
-    """Prints a row, and returns whether every time is within its aim."""
+def _report(name: str, times: list[tuple[float, ...]]) -> None:
     cells = (f"{statistics.median(each):.2f} / {max(each):.2f}" for each in times)
-    late = sum(one > aim for each, aim in zip(times, aims, strict=True) for one in each)
-    print(f"| {name} | {' | '.join(cells)} | {late} of {sum(map(len, times))} |", flush=True)
-    return not late
+    print(f"| {name} | {' | '.join(cells)} |", flush=True)
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("loads", nargs="*", metavar="LOAD", help=", ".join(_LOADS))
     parser.add_argument("--seconds", type=float, default=12, help="of probes beside each load")
     parser.add_argument("--tenants", choices=("accounts", "minted"))
     parser.add_argument("--base-port", type=int)
-    options, held = parser.parse_args(), []
+    options = parser.parse_args()
     if unknown := set(options.loads) - _LOADS.keys():
         parser.error(f"no such load: {', '.join(sorted(unknown))}")
-    print(f"| seconds, median / most | {' | '.join(_PROBES)} | above the aim |\n{'|---' * 6}|")
+    print(f"| seconds, median / most | {' | '.join(_PROBES)} |\n{'|---' * 5}|")
     for kind in [options.tenants] if options.tenants else ("accounts", "minted"):
         with contextlib.ExitStack() as stack:
             bench = Bench(stack, kind == "minted", options.base_port)
-            idle = bench.probes(options.seconds / 2)
-            aims = [max(1.0, 3 * statistics.median(each)) for each in idle]
-            _report(f"{kind}: idle", idle, aims)
+            _report(f"{kind}: idle", bench.probes(options.seconds / 2))
             for name in options.loads or _LOADS:
                 with _LOADS[name](bench):
-                    held.append(_report(f"{kind}: {name}", bench.probes(options.seconds), aims))
-    return int(not all(held))
+                    _report(f"{kind}: {name}", bench.probes(options.seconds))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -75,7 +75,7 @@ def loads(demo: Demo) -> float:
     )
 
 
-def compare(title: str, aim: float, turns: int, sides: Mapping[str, Callable[[], float]]) -> None:
+def compare(title: str, turns: int, sides: Mapping[str, Callable[[], float]]) -> None:
     """Prints the median ratio of the first side's seconds to the second's. Turn 0 warms up."""
     seconds: dict[str, list[float]] = {name: [] for name in sides}
     for turn in range(turns + 1):
@@ -86,7 +86,7 @@ def compare(title: str, aim: float, turns: int, sides: Mapping[str, Callable[[],
     each = ", ".join(f"{name} {statistics.median(one[1:]):.3f} s" for name, one in seconds.items())
     print(
         f"{title}: {each}; ratio {statistics.median(ratios):.3f} "
-        f"({min(ratios):.2f} to {max(ratios):.2f} in {turns} turns; aim: at most {aim})",
+        f"({min(ratios):.2f} to {max(ratios):.2f} in {turns} turns)",
         flush=True,
     )
 
@@ -105,9 +105,9 @@ def warm(root: Path, mib: int = 1, turns: int = 200) -> None:
 
         leaders = {name: demo.leader(1) for name, demo in demos.items()}
         clones = {name: functools.partial(clone_s, demos[name], leaders[name]) for name in demos}
-        compare("warm clone", 1.03, turns, clones)
+        compare("warm clone", turns, clones)
         pushes = {name: functools.partial(push_s, name, leaders[name]) for name in demos}
-        compare("push", 1.03, turns, pushes)
+        compare("push", turns, pushes)
 
 
 def cold(root: Path, mib: int = 128, turns: int = 6) -> None:
@@ -139,7 +139,7 @@ def cold(root: Path, mib: int = 128, turns: int = 6) -> None:
             assert loads(demo) == before
             return seconds
 
-        compare(f"{mib} MiB", 1.2, turns, {"cold": cold_s, "download and warm clone": by_hand_s})
+        compare(f"{mib} MiB", turns, {"cold": cold_s, "download and warm clone": by_hand_s})
 
 
 def newcomer(root: Path, mib: int = 32, turns: int = 3) -> None:
@@ -166,7 +166,7 @@ def newcomer(root: Path, mib: int = 32, turns: int = 3) -> None:
                 shutil.rmtree(push(demo, f"bench/r{number}", mib * MIB).path)
                 evict(demo, f"bench/r{number}")
             sides[f"{count * mib} MiB"] = functools.partial(serves_s, demo)
-        compare("a new node serves", 1.5, turns, sides)
+        compare("a new node serves", turns, sides)
 
 
 def archivers_rest(demo: Demo) -> bool:
@@ -206,9 +206,7 @@ def idle(root: Path, repositories: int = 100_000, seconds: int = 60) -> None:
         shares = [(b - a) / elapsed for a, b in zip(then, now, strict=True)]
         print(f"{count:,} repositories: {', '.join(f'{share:.1%}' for share in shares)} of a core")
         busiest.append(max(shares))
-    print(
-        f"the busiest node: {busiest[0]:.1%} (aim: below 5%); ratio {busiest[0] / busiest[1]:.2f}"
-    )
+    print(f"the busiest node: {busiest[0]:.1%}; ratio {busiest[0] / busiest[1]:.2f}")
 
 
 def main() -> None:

@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 from bench.raw_fetch import WrongAnswer, objects_sent, pack_of
-from bench.serving_bench import Bench, Goal, Results, objects_of
+from bench.serving_bench import Bench, Results, objects_of
 from support.git import ENVIRONMENT, WorkTree
 
 from quorepo.storage.git.fetch_answer import pack_frames
@@ -102,8 +102,3 @@ def test_a_pack_that_git_refuses_is_told(
     bench.check("x", b"", work.path, everything, everything)
     [told] = bench.results.wrong
     assert told.startswith("x: quorepo: git index-pack --strict")
-
-
-def test_a_missed_goal_is_named() -> None:
-    assert Goal(wall=0.5, cpu=0.2).missed((0.6, 0.1, 1.6)) == ["wall", "bytes"]
-    assert Goal(bytes=None).missed((9, 9, 9)) == []
