@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from support.access import add_user, create, mint, outcome, reading
 from support.git import clone
 from support.grpc_api import Refused, serving_api
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Identity
 from quorepo.rpc.edge.request.slots import FairThreads, OwnSlots
@@ -70,8 +70,8 @@ def test_another_user_pushes_while_a_flood_holds_all_slots(api, team, work):
 def test_a_push_and_a_clone_are_served_while_long_jobs_hold_all_workers(
     api, team, work, tmp_path, monkeypatch
 ):
-    for name in ("_TRIAL_CPU_S", "_TRIAL_S_MAX"):
-        monkeypatch.setattr(worker_pool, name, 3600)
+    # The trials keep their real CPU limit. Only the wall clock is eased, for a busy machine.
+    monkeypatch.setattr(worker_pool, "_TRIAL_S_MAX", PATIENCE_S)
     server, pool = api.under_test, api.under_test.edge.workers
     work.commit("first")
     taken = [server.do(pool._acquire("")) for _ in range(server.edge.config.workers.count)]
