@@ -498,7 +498,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
             status.access.has_file_user = request.file_user in self._reported.file_users
         if self.feed is not None:
             if request.HasField("backup_wish"):
-                self.feed.wish(request.backup_wish)
+                self.feed.add_request(request.backup_wish)
             status.backup.CopyFrom(self.feed.describe())
         if self.tier is not None:
             status.tier.CopyFrom(self.tier.describe())

@@ -191,8 +191,8 @@ def _content(part: Message) -> bytes:
     if str(part.get_param("format")).lower() != "flowed":
         return content
     # RFC 3676: a space at the start of a line is padding, and at its end it continues the line.
-    joint = b"" if str(part.get_param("delsp")).lower() == "yes" else b" "
-    return re.sub(rb"(?m)(?<!^--) \n", joint, re.sub(rb"(?m)^ ", b"", content))
+    separator = b"" if str(part.get_param("delsp")).lower() == "yes" else b" "
+    return re.sub(rb"(?m)(?<!^--) \n", separator, re.sub(rb"(?m)^ ", b"", content))
 
 
 def _headers_in_body(body: bytes) -> tuple[dict[bytes, bytes], bytes]:

@@ -16,9 +16,9 @@ from quorepo.rpc.edge.health.judgement import KINDS
 from quorepo.rpc.edge.metrics import EdgeMetrics
 
 ALERTS = [r for group in yaml.safe_load(RULES.read_text())["groups"] for r in group["rules"]]
-# Somebody wished it, and nobody has to act. A learner that ought to vote and does not is a change
+# An operator chose it, and nobody has to act. A learner that ought to vote and does not is a change
 # of the members that stands still, which has an alert.
-WISHED = {"learner", "link_long", "removed_member", "tier_one_copy"}
+INTENDED = {"learner", "link_long", "removed_member", "tier_one_copy"}
 
 
 @pytest.fixture(scope="module")
@@ -67,7 +67,7 @@ def test_every_problem_that_a_node_can_see_has_an_alert():
         "node_not_ready": "quorepo_ready == 0",
     }
     expressions = [" ".join(alert["expr"].split()) for alert in ALERTS]
-    for kind in set(KINDS) - WISHED:
+    for kind in set(KINDS) - INTENDED:
         named = re.compile(
             rf'quorepo_health_problems\{{kind=~?"([a-z_]+\|)*{kind}(\|[a-z_]+)*"\}}\)? > 0'
         )

@@ -220,7 +220,7 @@ class FakeCore:
         *,
         this_node_only: bool = False,
         file_user: str = "",
-        backup_wish: object = None,
+        backup_request: object = None,
     ) -> core_pb2.CoreStatus:
         role = "leader" if self.has_leader else "follower"
         groups = [core_pb2.CoreGroupStatus(group=group, role=role) for group in self._stores]

@@ -27,7 +27,7 @@ _READ_BYTES = 128 * 1024  # per errand on the Raft thread
 _ROOM_BYTES_MIN = 128 * 1024**2  # above the reserve: more than the journal grows between two cuts
 _CACHE_PATIENCE_MS = 60_000  # for an archiver that is behind, on a disk that evictions keep full
 _LOOK_INTERVAL_S = 1.0
-_WISH_LIFE_S = 5.0  # after its caller last repeated it
+_REQUEST_TTL_S = 5.0  # after its caller last repeated it
 
 
 def now_ms() -> int:
@@ -70,7 +70,7 @@ class ArchiveFeed:
         self._settings, self._host, self._space = settings, host, space
         self._known = archiver_pb2.CoreBackup(url=settings.url, cluster_id=cluster_id)
         self._backlogs = {group: _Backlog(now_ms()) for group in groups}
-        self._wishes: dict[bytes, tuple[archiver_pb2.BackupWish, float]] = {}
+        self._requests: dict[bytes, tuple[archiver_pb2.BackupWish, float]] = {}
         self._news = asyncio.Event()
         self._called_at = time.monotonic()
 
@@ -99,10 +99,10 @@ class ArchiveFeed:
     def describe(self) -> archiver_pb2.CoreBackup:
         """What this node knows now."""
         now = time.monotonic()
-        self._wishes = {key: kept for key, kept in self._wishes.items() if kept[1] > now}
+        self._requests = {key: kept for key, kept in self._requests.items() if kept[1] > now}
         view = archiver_pb2.CoreBackup(
             silent_ms=int((now - self._called_at) * 1000),
-            wishes=[wish for wish, _ in self._wishes.values()],
+            wishes=[request for request, _ in self._requests.values()],
         )
         view.MergeFrom(self._known)
         for number, backlog in self._backlogs.items():
@@ -138,11 +138,11 @@ class ArchiveFeed:
         gap_index = self._host.status(group).first_index - 1  # no segment can get these entries
         return 0 if progress.writes_base else max(progress.index, gap_index)
 
-    def wish(self, wish: archiver_pb2.BackupWish) -> None:
+    def add_request(self, request: archiver_pb2.BackupWish) -> None:
         """Passes a caller's backup request on to the archiver."""
-        if wish.id not in self._wishes:
+        if request.id not in self._requests:
             self._news.set()
-        self._wishes[wish.id] = wish, time.monotonic() + _WISH_LIFE_S
+        self._requests[request.id] = request, time.monotonic() + _REQUEST_TTL_S
 
     def hear(self, peers: Iterable[core_pb2.CoreStatus]) -> None:
         """Learns the progress from each group's leader, or from any peer if none is known."""

@@ -1,4 +1,4 @@
-"""The archiver's threads: two for each group, and one that surveys the archive."""
+"""The archiver's threads: two for each group, and one that scans the archive."""
 
 from __future__ import annotations
 
@@ -178,13 +178,15 @@ class Archiver:
         return {
             *((number, one.leading_term) for number, one in groups),
             *(one.progress.base_name for _, one in groups if not one.leading_term),
-            *(wish.id for wish in self.view.wishes if wish.archive),
+            *(request.id for request in self.view.wishes if request.archive),
         }
 
     def _problem(self, error: Exception, triggers: Set[object]) -> archiver_pb2.ArchiverProblem:
         problem = _problem_of(error, self.view.url)
         if isinstance(error, ArchiveRefused | ArchiveUnusable | PacksLost):
-            problem.refused.extend(wish.id for wish in self.view.wishes if wish.id in triggers)
+            problem.refused.extend(
+                request.id for request in self.view.wishes if request.id in triggers
+            )
         return problem
 
     def _report(self) -> None:
@@ -243,15 +245,17 @@ class ArchiveScanner:
         self._looked_at = self._listed_at = -math.inf
         self._pause_s = 0.0
 
-    def look(self, wishes: Sequence[archiver_pb2.BackupWish]) -> archiver_pb2.ArchiveSurvey:
+    def look(self, requests: Sequence[archiver_pb2.BackupWish]) -> archiver_pb2.ArchiveSurvey:
         """Returns the archive's size, oldest moment and last verification. Asks the store only for
         a new request, or when the last answer is old."""
         now, last = time.monotonic(), self._survey
-        is_asked = not {wish.id for wish in wishes}.issubset(last.granted)
+        is_asked = not {request.id for request in requests}.issubset(last.granted)
         if not is_asked and now - self._looked_at < _INTERVAL_S:
             return last
         survey = archiver_pb2.ArchiveSurvey(
-            size_bytes=last.size_bytes, oldest_ms=last.oldest_ms, granted=[w.id for w in wishes]
+            size_bytes=last.size_bytes,
+            oldest_ms=last.oldest_ms,
+            granted=[one.id for one in requests],
         )
         survey.verified_ms, survey.verification_passed = last_verification(self._archive)
         if is_asked or not last.oldest_ms or now - self._listed_at >= _LISTING_INTERVAL_S:

@@ -1,5 +1,5 @@
 """The backup of one group during one term of leadership: when to check the archive, when to write a
-base, and when a wish (a `backup now` request) is granted.
+base, and when a `backup now` request is complete.
 
 One thread calls `upload`, and another calls `keep_restorable`, so a base delays no segment.
 """
@@ -79,13 +79,13 @@ class LedGroup:
         self._writes_base = False
         self._lost: dict[tuple[str, bytes], set[int]] = {}  # with the files that were of no use
         self._lost_stored: set[bytes] = set()  # those of them that the tier should have
-        self._granted: list[bytes] = []
+        self._completed: list[bytes] = []
         self._checked_at = -math.inf
         self._answered_failure_ms = 0
 
     def progress(self) -> archiver_pb2.ArchiveProgress:
         return archiver_pb2.ArchiveProgress(
-            granted=self._granted,  # first, so that the rest is not older
+            granted=self._completed,  # first, so that the rest is not older
             timeline=self._record.number,
             begun_ms=self._record.begun_ms,
             index=self._upload.index,
@@ -102,11 +102,13 @@ class LedGroup:
         interval_s = 0 if self.view.segment_full else self._config.segment_interval_s
         self._upload.step(self.view.applied_index, interval_s)
 
-    def keep_restorable(self, wishes: Sequence[archiver_pb2.BackupWish]) -> None:
+    def keep_restorable(self, requests: Sequence[archiver_pb2.BackupWish]) -> None:
         """Checks the archive and writes a base, if due. Then marks the backup requests as done."""
         if self._lost_stored:
             self._node.read(self._log.group, self._forget_unneeded)
-        waiting = [wish for wish in wishes if wish.archive and wish.id not in self._granted]
+        waiting = [
+            request for request in requests if request.archive and request.id not in self._completed
+        ]
         pause_s = min(_ROUNDS_PER_CHECK * self._config.segment_interval_s, _CHECK_INTERVAL_S_MAX)
         if waiting or time.monotonic() - self._checked_at >= pause_s or self._is_base_due():
             self._checked_at, breaks = -math.inf, self._breaks
@@ -130,7 +132,7 @@ class LedGroup:
                 "disk nor in the archive",
                 next_step="quorepo cluster verify repairs them from other nodes",
             )
-        self._granted = [wish.id for wish in wishes if wish.archive]
+        self._completed = [request.id for request in requests if request.archive]
         if self._lost_stored:
             raise StoredFilesLost(
                 f"the archive and the tier lack {len(self._lost_stored)} of the stored files, so "
@@ -202,18 +204,18 @@ class LedGroup:
         self._base = self._log.base_name(stamp), stamp.made_ms
         return self._needed
 
-    def _reason_for_base(self, wishes: Sequence[archiver_pb2.BackupWish]) -> str:
+    def _reason_for_base(self, requests: Sequence[archiver_pb2.BackupWish]) -> str:
         assert self._needed is not None
-        if any(wish.base for wish in wishes):
+        if any(request.base for request in requests):
             return "it was asked for"
         verified_ms, passed = last_verification(self._log.archive)
         if not passed and verified_ms > max(self._base[1], self._answered_failure_ms):
             return "a verification failed"
         if any(self._files(*key) - useless for key, useless in self._lost.items()):
             return "lost packs may be back"
-        if wishes and self._lost_stored:
+        if requests and self._lost_stored:
             return "lost files may be back in the tier"
-        if wishes and self._lost and self._upload.index > self._needed.stamp.log_index:
+        if requests and self._lost and self._upload.index > self._needed.stamp.log_index:
             return "lost packs may no longer be needed"
         return "it is due" if self._is_base_due() else ""
 

@@ -119,7 +119,7 @@ class Core(Protocol):
         *,
         this_node_only: bool = False,
         file_user: str = "",
-        backup_wish: archiver_pb2.BackupWish | None = None,
+        backup_request: archiver_pb2.BackupWish | None = None,
     ) -> core_pb2.CoreStatus:
         """What the core says of itself and of every group, see `CoreClient.status`."""
 
@@ -366,13 +366,13 @@ class CoreClient:
         *,
         this_node_only: bool = False,
         file_user: str = "",
-        backup_wish: archiver_pb2.BackupWish | None = None,
+        backup_request: archiver_pb2.BackupWish | None = None,
     ) -> core_pb2.CoreStatus:
         """Returns the status of the core and of every group.
 
         The core also asks the other nodes for their views, unless `this_node_only` is set.
         Each view says whether that node's file of users has the name `file_user`.
-        Each node passes `backup_wish` on to its archiver.
+        Each node passes `backup_request` on to its archiver.
 
         Raises:
             Unavailable: no core within `timeout_s`.
@@ -381,7 +381,7 @@ class CoreClient:
         async def call(deadline: _Deadline) -> core_pb2.CoreStatus:
             answer: core_pb2.CoreStatus = await self._calls.call(
                 core_pb2.CoreStatusRequest(
-                    this_node_only=this_node_only, file_user=file_user, backup_wish=backup_wish
+                    this_node_only=this_node_only, file_user=file_user, backup_wish=backup_request
                 ),
                 deadline.left_s(),
             )

@@ -24,7 +24,7 @@ from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.storage.errors import Rejected, Unavailable
 from quorepo.v1 import backup_pb2, backup_pb2_grpc
 
-_SURVEY_WAIT_S = 2.0
+_SCAN_WAIT_S = 2.0
 _POLL_S_MIN, _POLL_S_MAX = 0.02, 0.5
 _SAME_URL = "set the same backup.url on every node, and restart them one at a time"
 
@@ -44,7 +44,7 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
         guard = self._guard
         await guard.authorize("read")
         if guard.may(caller(), "admin"):
-            return backup_pb2.GetBackupStatusResponse(status=await self._surveyed(context))
+            return backup_pb2.GetBackupStatusResponse(status=await self._status_after_scan(context))
         status = await self._core.status(time_left_s(context, CORE_TIMEOUT_S))
         return backup_pb2.GetBackupStatusResponse(status=backup_status(status, self._backup))
 
@@ -55,9 +55,11 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
         config = self._config
         if not config.backup.url:
             raise Rejected(f"{config.node.name} has no backup.url", next_step=_SAME_URL)
-        wish = archiver_pb2.BackupWish(id=secrets.token_bytes(8), archive=True, base=request.base)
-        status = await self._repeat(wish, _is_archived, time_left_s(context, math.inf))
-        if not _is_archived(status, wish.id):
+        backup_request = archiver_pb2.BackupWish(
+            id=secrets.token_bytes(8), archive=True, base=request.base
+        )
+        status = await self._repeat(backup_request, _is_archived, time_left_s(context, math.inf))
+        if not _is_archived(status, backup_request.id):
             found = backup_status(status, config.backup, for_admin=True)
             causes = "".join(f"; {one.detail or one.what}" for one in found.problems[:1])
             lag = f" ({found.behind_s:.0f} s behind)" if found.HasField("behind_s") else ""
@@ -65,41 +67,41 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
                 f"the backup is not complete yet{lag}{causes}",
                 next_step="quorepo backup status; the nodes keep trying",
             )
-        return backup_pb2.BackupNowResponse(status=await self._surveyed(context, status))
+        return backup_pb2.BackupNowResponse(status=await self._status_after_scan(context, status))
 
-    async def _surveyed(
+    async def _status_after_scan(
         self, context: Context, known: core_pb2.CoreStatus | None = None
     ) -> backup_pb2.BackupStatus:
         """Waits a moment for a fresh look at the archive, if the call has the time."""
-        wait_s = time_left_s(context, 2 * _SURVEY_WAIT_S) / 2
-        if known is None or wait_s >= _SURVEY_WAIT_S:
-            wish = archiver_pb2.BackupWish(id=secrets.token_bytes(8))
-            known = await self._repeat(wish, _is_surveyed, wait_s)
+        wait_s = time_left_s(context, 2 * _SCAN_WAIT_S) / 2
+        if known is None or wait_s >= _SCAN_WAIT_S:
+            backup_request = archiver_pb2.BackupWish(id=secrets.token_bytes(8))
+            known = await self._repeat(backup_request, _is_scanned, wait_s)
         return backup_status(known, self._backup, for_admin=True)
 
     async def _repeat(
         self,
-        wish: archiver_pb2.BackupWish,
+        backup_request: archiver_pb2.BackupWish,
         is_done: Callable[[core_pb2.CoreStatus, bytes], bool],
         timeout_s: float,
     ) -> core_pb2.CoreStatus:
         ends, pause_s = time.monotonic() + timeout_s, _POLL_S_MIN
         while True:
             asked = time.monotonic()
-            status = await self._core.status(CORE_TIMEOUT_S, backup_wish=wish)
+            status = await self._core.status(CORE_TIMEOUT_S, backup_request=backup_request)
             now = time.monotonic()
-            if is_done(status, wish.id) or now + pause_s + 2 * (now - asked) >= ends:
+            if is_done(status, backup_request.id) or now + pause_s + 2 * (now - asked) >= ends:
                 return status
             await asyncio.sleep(pause_s)
             pause_s = min(1.5 * pause_s, _POLL_S_MAX)
 
 
-def _is_surveyed(status: core_pb2.CoreStatus, wish_id: bytes) -> bool:
+def _is_scanned(status: core_pb2.CoreStatus, request_id: bytes) -> bool:
     reports = backup_reports(status).values()
-    return not reports or any(wish_id in one.survey.granted for one in reports)
+    return not reports or any(request_id in one.survey.granted for one in reports)
 
 
-def _is_archived(status: core_pb2.CoreStatus, wish_id: bytes) -> bool:
+def _is_archived(status: core_pb2.CoreStatus, request_id: bytes) -> bool:
     """Whether one archive has all groups. Raises Rejected if waiting cannot help."""
     archives: dict[int, int] = {}
     for view in status.views:
@@ -108,11 +110,11 @@ def _is_archived(status: core_pb2.CoreStatus, wish_id: bytes) -> bool:
             what = f"{view.node} leads a group, and has no or another backup.url"
             raise Rejected(what, next_step=_SAME_URL)
         for problem in view.backup.problems if leads else ():
-            if wish_id in problem.refused:
+            if request_id in problem.refused:
                 what = f"backup on {view.node}: {problem.what}"
                 raise Rejected(what, next_step=problem.next_step)
         for number, group in view.backup.groups.items():
-            if group.leading_term and wish_id in group.progress.granted:
+            if group.leading_term and request_id in group.progress.granted:
                 archives[number] = group.progress.begun_ms
     if len(set(archives.values()) - {0}) > 1:
         raise Rejected(

@@ -25,8 +25,8 @@ from quorepo.storage.git.receive_pack import (
 
 def is_fault(error: QuorepoError) -> bool:
     """Whether a node or the cluster is to blame, and not the push: it breaks no rule."""
-    is_wished = isinstance(error, TakesNothing | CallbackFailed)  # the latter has its own alert
-    return isinstance(error, Unavailable | StorageFull | DamagedPack) and not is_wished
+    is_expected = isinstance(error, TakesNothing | CallbackFailed)  # the latter has its own alert
+    return isinstance(error, Unavailable | StorageFull | DamagedPack) and not is_expected
 
 
 @dataclasses.dataclass(slots=True)

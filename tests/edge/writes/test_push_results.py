@@ -71,7 +71,7 @@ def test_a_push_that_the_log_did_not_answer_is_unknown(push: Push, server: EdgeU
 
 
 def test_a_push_to_a_drained_node_did_not_fail(push: Push, server: EdgeUnderTest) -> None:
-    """Somebody wished it, and must not be called for it."""
+    """An operator chose it, and must not be paged for it."""
     server.edge.push_slots.drained = True
     try:
         assert push() == {"rejected": 1}

@@ -82,9 +82,9 @@ class Node(OwnNode):
 
 
 def back_up(led, *, base=False):
-    wish = archiver_pb2.BackupWish(id=os.urandom(8), archive=True, base=base)
-    for _ in range(2):  # a step that meets a gap leaves the wish to the next step
-        led.keep_restorable([wish])
-    assert wish.id in led.progress().granted
+    request = archiver_pb2.BackupWish(id=os.urandom(8), archive=True, base=base)
+    for _ in range(2):  # a step that meets a gap leaves the request to the next step
+        led.keep_restorable([request])
+    assert request.id in led.progress().granted
     assert not led.progress().broken_ms
     return led

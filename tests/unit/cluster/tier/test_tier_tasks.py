@@ -489,15 +489,15 @@ def test_a_backup_that_begins_after_the_tier_takes_evicted_files_from_it(node):
     node.check_restores()
 
 
-def test_a_lost_stored_file_refuses_no_wish_and_is_reported_until_the_purge(node):
+def test_a_lost_stored_file_refuses_no_backup_request_and_is_reported_until_the_purge(node):
     name = node.push()
     node.enable(backup=True).run()
     led = back_up(node.lead(open_tier=lambda: node.tier), base=True)
     node.lose(name)
-    for wish_id in (b"first", b"second"):
+    for request_id in (b"first", b"second"):
         with pytest.raises(StoredFilesLost, match="quorepo tier status"):
-            led.keep_restorable([archiver_pb2.BackupWish(id=wish_id, archive=True)])
-        assert (led.progress().granted, led.progress().broken_ms) == ([wish_id], 0)
+            led.keep_restorable([archiver_pb2.BackupWish(id=request_id, archive=True)])
+        assert (led.progress().granted, led.progress().broken_ms) == ([request_id], 0)
     assert node.loaded == [name]
     node.purge()
     node.tick(led)
