@@ -84,7 +84,7 @@ def merge_packs(
 
 
 def _write_entries(merger: Merger, packs: SourcePacks, options: SearchOptions | None) -> bool:
-    """Returns whether a search for deltas came to its end."""
+    """Writes all objects by type; returns whether a search for deltas ran and finished in time."""
     search = DeltaSearch(merger, packs, options) if options and options.cpu_s_max else None
     for kind in (COMMIT, TAG, TREE, BLOB):  # git's order: a partial clone is the start of the pack
         if search is not None:
@@ -95,7 +95,7 @@ def _write_entries(merger: Merger, packs: SourcePacks, options: SearchOptions | 
 
 
 def _stage_derived(layout: GroupLayout, digest: bytes, parts: PackSet, *, is_pruned: bool) -> None:
-    """The files travel with the new pack, so the next clone waits for them on no node."""
+    """Writes the new pack's lookup tables. They are replicated with it, so no clone waits."""
     pack = PackFile(*layout.quarantine_paths(digest), digest, parts.object_format)
     stage_entry_table(layout, pack, entry_types(parts, pack))
     commits = scan_commits(parts, pack)

@@ -89,8 +89,10 @@ class DeltaSearch:
                 self._remember(lineage[-1].oid, self._sketch(lineage[-1].oid))
 
     def _with_roots(self, lineage: list[Version]) -> Iterator[Version]:
-        """Adds the whole objects that stored deltas rest on, if the walk did not reach them. One
-        example is the base that a thin pack was completed with."""
+        """Yields the versions, and the whole bases of their stored deltas that the walk missed.
+
+        One example is the base that a thin pack was completed with.
+        """
         for version in lineage:
             yield version
             oid = version.oid

@@ -66,7 +66,10 @@ class SourcePacks(PackSet):
         return self._listed.get(oid)
 
     def delta_of(self, oid: bytes) -> Location | None:
-        """Returns a listed copy that is a delta. A later thin pack has the same object whole."""
+        """Finds a copy of the object that is stored as a delta in one of the smaller packs.
+
+        A later thin pack may have the same object whole.
+        """
         known = self._listed.get(oid)
         return known if known and _is_delta(*known) else self._repeated_deltas.get(oid)
 

@@ -94,7 +94,7 @@ def _checked_objects(
     limits: StorageLimits,
     progress: Callable[[str], None],
 ) -> Sequence[bytes]:
-    """The ids of a pack that is what its digests say, every object hashed."""
+    """Verifies a new pack's digests, objects and index, and returns its object ids."""
     name, hash_bytes = pack.digest.hex(), object_format.hash_bytes
     with _opened(layout, repository_id, pack.digest, 0) as file:
         if hashlib.file_digest(file, "sha256").digest() != pack.digest:
@@ -135,14 +135,20 @@ def _checked_objects(
 
 
 def new_pack_file(repository: PackSetDescription, digest: bytes) -> PackFile:
-    """A pack that is not in the repository's set yet. Its first read searches for the files."""
+    """Returns a pack that is not in the repository's set yet.
+
+    Its first read searches for the files.
+    """
     layout = repository.layout
     places = functools.partial(_places, layout, repository.repository_id, digest)
     return PackFile(*layout.quarantine_paths(digest), digest, repository.object_format, places)
 
 
 def _places(layout: GroupLayout, repository_id: str, digest: bytes) -> Iterator[tuple[Path, Path]]:
-    """Where a new pack may be. Another repository, such as a fork, may have the same bytes."""
+    """Yields the possible paths of a new pack.
+
+    Another repository, such as a fork, may have the same bytes.
+    """
     yield layout.quarantine_paths(digest)
     yield layout.pack_paths(repository_id, digest)
     yield layout.retired_pack_paths(digest)
@@ -150,8 +156,10 @@ def _places(layout: GroupLayout, repository_id: str, digest: bytes) -> Iterator[
 
 
 def _opened(layout: GroupLayout, repository_id: str, digest: bytes, part: int) -> BufferedReader:
-    """The new pack (part 0) or its index (1). Apply may move each file at any time, so a path is
-    worth nothing until it is open, and one search may miss the file."""
+    """Opens the new pack (part 0) or its index (1).
+
+    It searches twice, because apply may move the file during a search.
+    """
     for _ in range(2):
         for paths in _places(layout, repository_id, digest):
             with contextlib.suppress(FileNotFoundError):
@@ -160,7 +168,7 @@ def _opened(layout: GroupLayout, repository_id: str, digest: bytes, part: int) -
 
 
 def _without_push_limits(limits: StorageLimits) -> StorageLimits:
-    """A repository may be larger than any push to it; single objects stay bounded, as at ingest."""
+    """Lifts the limits on a whole push, which a repository may exceed. Objects stay bounded."""
     return dataclasses.replace(
         StorageLimits(**dataclasses.asdict(limits)),  # a LimitsSection would refuse these values
         push_bytes_max=_UNLIMITED,
@@ -171,4 +179,4 @@ def _without_push_limits(limits: StorageLimits) -> StorageLimits:
 
 
 def _ignore(_oid: bytes, _type_num: int, _content: bytes, _origin: object = None) -> None:
-    """Only the ids are of interest."""
+    """Discards a resolved object, because the check needs only the ids."""

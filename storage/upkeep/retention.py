@@ -22,8 +22,8 @@ _HEADERS = {COMMIT: (b"tree ", b"parent "), TAG: (b"object ",)}
 def retained_objects(
     packs: PackSet, tips: Iterable[bytes], recent: Iterable[bytes], kept: PackSet
 ) -> set[bytes]:
-    """What must stay stored: everything that `tips`, those of `recent` that exist, and the objects
-    of the packs `kept` reach, themselves included.
+    """Returns the objects that a prune must keep: all that are reachable from `tips`, from those of
+    `recent` that exist, and from the packs `kept`.
 
     `recent` are earlier values of refs, which a shorter grace time may have pruned before. Raises
     DamagedPack when anything else that is reached is not stored.
@@ -43,15 +43,15 @@ def retained_objects(
 
 
 def dead_bytes(pack: PackFile, retained: Container[bytes]) -> int:
-    """How much of a pack its objects take up that are not retained."""
+    """Returns the bytes of a pack's objects that are not retained."""
     return sum(end - offset for offset, end, oid in pack.iter_entries() if oid not in retained)
 
 
 def needed_again(
     packs: PackSet, gone: Container[bytes], roots: Iterable[bytes], new: Iterable[PackFile]
 ) -> bytes | None:
-    """One of the objects `gone` that is among `roots`, or that a pack of `new` holds or refers to;
-    None when there is none.
+    """Returns a pruned object (`gone`) that is among `roots`, or that a pack of `new` holds or
+    refers to; None if there is none.
 
     Nothing else is read. That suffices if the other packs and roots reach nothing in `gone`,
     because every path into `gone` has a first step into it.
@@ -79,8 +79,10 @@ def needed_again(
 
 
 def pointers_to(files: Collection[bytes], packs: PackSet) -> Iterator[tuple[bytes, bytes, bytes]]:
-    """(digest of the pack, id of the blob, file) of each stored blob that names one of these LFS
-    files. Reads every small blob."""
+    """Yields (pack digest, blob id, LFS oid) for each stored pointer to one of these LFS files.
+
+    Reads every small blob.
+    """
     for pack in packs.packs if files else ():
         for offset, _, oid in pack.iter_entries():
             if packs.size_at(pack, offset) in POINTER_BYTES and packs.type_at(pack, offset) == BLOB:
@@ -96,7 +98,7 @@ class _Walk:
         self._entries = tree_entry_pattern(packs.object_format.hash_bytes)
 
     def references(self, oid: bytes) -> list[bytes]:
-        """What an object refers to and is yet to be walked; blobs are retained on the way."""
+        """Returns the objects to walk after this one, and retains a tree's blobs at once."""
         located = self._packs.locate(oid)
         if located is None:
             raise DamagedPack(f"object {oid.hex()} is referred to and not stored")
@@ -124,7 +126,7 @@ class _Walk:
 
 
 def _header_ids(content: bytes, names: tuple[bytes, ...]) -> list[bytes]:
-    """The ids in the headers of a commit or tag, which end at the first empty line."""
+    """Returns the object ids in these headers of a commit or tag."""
     found = []
     for line in content.split(b"\n\n", 1)[0].split(b"\n"):
         for name in names:

@@ -17,7 +17,7 @@ _PACK_BYTES_MIN = 32 * 1024  # a smaller pack is searched faster than one more f
 
 
 def searched_bytes(pack_path: Path, digest: bytes) -> int | None:
-    """Returns the number in a stored pack's mark; None if there is no readable mark."""
+    """Returns the bytes that a pack's last delta search covered; None without a readable mark."""
     try:
         return int(derived_path(pack_path, digest, SEARCHED_KIND).read_bytes())
     except (OSError, ValueError):
@@ -25,11 +25,11 @@ def searched_bytes(pack_path: Path, digest: bytes) -> int | None:
 
 
 def mark_searched(pack: PackFile, all_bytes: int) -> None:
-    """Marks a stored pack, on this node only."""
+    """Records, on this node only, that a stored pack was searched for deltas."""
     write_derived(pack, SEARCHED_KIND, b"%d\n" % all_bytes)
 
 
 def stage_searched(layout: GroupLayout, digest: bytes, pack_bytes: int, *, is_done: bool) -> None:
-    """Marks a pack in quarantine. The mark follows it to the other nodes."""
+    """Records whether a pack in quarantine was searched for deltas. The mark is replicated."""
     if pack_bytes >= _PACK_BYTES_MIN:
         stage_derived(layout, digest, SEARCHED_KIND, b"%d\n" % (pack_bytes if is_done else 0))

@@ -60,7 +60,7 @@ SHORT: Final = Bound(32 * 1024**2, 50_000)
 
 
 def geometric(packs: Sequence[PackSize]) -> list[PackSize]:
-    """The packs to merge into one so that all form a geometric progression; none when they do."""
+    """Chooses the packs to merge so that all sizes form a geometric progression; may be empty."""
     ordered = sorted(packs, key=lambda pack: (pack.object_count, pack.pack_bytes, pack.digest))
     split = len(ordered) - 1
     while split > 0:
@@ -78,8 +78,8 @@ def geometric(packs: Sequence[PackSize]) -> list[PackSize]:
 
 
 def sparing(packs: Sequence[PackSize], packs_max: int) -> list[PackSize]:
-    """The smallest packs of the choice of `geometric`: enough that a third of `packs_max` stay,
-    and with them all that follow without a gap in size.
+    """Chooses like `geometric`, but only enough small packs to leave a third of `packs_max`, plus
+    those that follow without a gap in size.
 
     Every replica checks every copy of an object. Under steady pushes this makes half as many
     copies, because packs of about one size wait for each other instead of being merged in pairs.
@@ -94,7 +94,7 @@ def sparing(packs: Sequence[PackSize], packs_max: int) -> list[PackSize]:
 
 
 def within(packs: Sequence[PackSize], bound: Bound, choose: Choose) -> list[PackSize]:
-    """The packs that one run merges: the choice of `choose`, if the bound holds it.
+    """Returns the packs for one merge: those that `choose` picks, if they fit the bound.
 
     Otherwise `choose` sees only the packs of up to half the bound, and the run takes the smallest
     of its choice. A larger pack might never find a partner of its size, and every run would copy
@@ -116,7 +116,10 @@ def within(packs: Sequence[PackSize], bound: Bound, choose: Choose) -> list[Pack
 
 
 def own_packs(packs: Sequence[PackSize], packs_max: int) -> list[PackSize]:
-    """Leaves out the packs that a fork inherited; of very many, the largest."""
+    """Returns the packs without those that a fork inherited.
+
+    If it inherited very many, the smallest of those are included.
+    """
     inherited = sorted((pack for pack in packs if pack.is_inherited), key=_by_bytes)
     kept = set(inherited[-INHERITED_FACTOR * packs_max :])
     return [pack for pack in packs if pack not in kept]
@@ -145,13 +148,15 @@ def _by_bytes(pack: PackSize) -> tuple[int, bytes]:
 
 
 def smallest(packs: Sequence[PackSize]) -> list[PackSize]:
-    """The smallest packs, as many as one run takes."""
+    """Returns the smallest packs, as many as one merge may take."""
     return sorted(packs, key=_by_bytes)[:RUN_PACKS_MAX]
 
 
 def of_one_age(packs: Sequence[PackSize], log_time_ms: int, grace_ms: int) -> list[list[PackSize]]:
-    """The packs by age, the most numerous age first: those that are older than the grace time of a
-    prune, and of the younger ones those of each quarter of that time.
+    """Groups packs by age, the largest group first.
+
+    Packs older than a prune's grace time form one group, and each quarter of that time forms
+    another.
     """
     ages: dict[int, list[PackSize]] = {}
     step_ms = max(1, grace_ms // _AGES)
@@ -175,8 +180,9 @@ def deadest(packs: Sequence[tuple[PackSize, int]], bytes_max: int) -> list[PackS
 
 
 def turn_of(repository_id: str, time_s: float, interval_s: float) -> int:
-    """The number of a repository's turn at a time: turns are `interval_s` long and begin, for each
-    repository, at another moment of it, the same one for ever.
+    """Returns the number of the repository's upkeep interval at `time_s`.
+
+    Each repository's intervals have their own fixed offset, which spreads the work.
     """
     phase = zlib.crc32(repository_id.encode()) / 2**32
     return math.floor(time_s / interval_s - phase)

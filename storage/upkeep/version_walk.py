@@ -41,8 +41,11 @@ class VersionWalk:
         self._trees = TreeEntries(packs)
 
     def run(self, head: bytes | None, done: PackFile | None, must_stop: Callable[[], bool]) -> None:
-        """Walks from `head`, and then the other commits. Of the pack `done` it takes only the
-        commits at which other packs may go on."""
+        """Collects the lineages, from `head` first.
+
+        Of the pack `done`, which was searched before, it visits only the tips and the parents of
+        other packs' commits.
+        """
         commits: dict[bytes, Commit] = {}
         for pack in self._packs.packs:
             if pack is not done:

@@ -169,7 +169,7 @@ class Upkeep:
         unnamed_lfs_files: bool = False,
         progress: Progress | None = None,
     ) -> Outcome:
-        """Removes objects that nothing has led to for `grace_s`; see `Pruning.prune`.
+        """Removes the objects that have been unreachable for `grace_s`; see `Pruning.prune`.
 
         Raises: as `optimize`.
         """
@@ -216,7 +216,10 @@ class Upkeep:
         await asyncio.gather(*running, return_exceptions=True)
 
     async def _start_short_merges(self) -> None:
-        """Starts with the repositories that have most packs. Raises an earlier merge's error."""
+        """Starts short merges, first in the repositories with most packs.
+
+        Raises an earlier merge's error.
+        """
         due, running = self._due, self._short_running
         for repository_id in [key for key, task in running.items() if task.done()]:
             running.pop(repository_id).result()
@@ -303,7 +306,8 @@ class Upkeep:
         return own_packs(packs, self._storage_config.packs_max)
 
     async def _search(self) -> None:
-        """Prunes what is due in the next part of the round, and merges all that is still due."""
+        """Scans the next repositories and prunes those that are due, then runs the pending
+        merges."""
         settings, due = self._storage_config, self._due
         await due.count_again(due.to_merge)
         if not (settings.consolidate or settings.prune) or not await self._leads():
@@ -370,8 +374,11 @@ class Upkeep:
     async def _plan(
         self, choose: Choose, runs: int = 1
     ) -> Callable[[Sequence[PackSize], Bound], list[PackSize]]:
-        """The same choice among packs of about one age, if that makes them fewer, and bounded. So
-        many `runs` share the room in the tier's backlog."""
+        """Returns a function that applies `choose` within a bound, if possible to packs of about
+        one age.
+
+        The room in the tier's backlog is divided among `runs` concurrent merges.
+        """
         settings = self._storage_config
         log_time_ms = await asyncio.to_thread(self._storage.log_time_ms)
         room = await self._pack_switch.backlog_room() // runs
@@ -402,7 +409,7 @@ class Upkeep:
         progress: Progress,
         kind: _Kind = "long",
     ) -> Outcome:
-        """Runs attempts until one is not overtaken by another change of the packs."""
+        """Merges the chosen packs, and retries with backoff if the packs change meanwhile."""
         with self._pack_switch.counted(
             "repack" if kind == "repack" else "consolidate", path
         ) as run:

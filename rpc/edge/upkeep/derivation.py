@@ -73,7 +73,7 @@ class Derivation:
         self.waiting = 0  # packs that wait for their derived files, or are being given them
 
     def look(self, view: RepositoryView) -> None:
-        """Puts the packs that lack files into the queue. May be called in any thread."""
+        """Queues the view's packs that lack derived files. May be called in any thread."""
         found = view.describe(), view.pack_rows, view.row.counter
         pause = self._pauses.get(view.repository_id)
         if pause is not None and view.row.counter >= pause.counter + _BUSY_REVISIONS:
@@ -99,7 +99,8 @@ class Derivation:
                 self._loop.call_soon_threadsafe(self._put, repository, wanted, counter)
 
     def _look_after_load(self, repository: PackSetDescription) -> None:
-        """Eviction removed the derived files too, and the store may have had none."""
+        """Queues loaded packs again: eviction removed their derived files, and the tier may have
+        had none."""
         for digest in repository.packs:
             self._seen.pop((repository.key, digest), None)
         reader = self._reads.states.reader(repository.group)

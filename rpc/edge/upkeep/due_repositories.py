@@ -52,11 +52,12 @@ class DueRepositories:
 
     @property
     def surplus_packs(self) -> int:
-        """The packs beyond storage.packs_max, in all repositories that are known to have any."""
+        """The number of packs beyond storage.packs_max, summed over the repositories found so
+        far."""
         return sum(map(self._surplus, self.to_merge.values()))
 
     async def changed(self) -> set[str]:
-        """The ids of the repositories that changed since the last call; updates `to_merge`."""
+        """Returns the ids of the repositories changed since the last call; updates `to_merge`."""
         if self._followed_index is None:
             self._followed_index = await asyncio.to_thread(self._storage.applied_index)
         changed: set[str] = set()
@@ -86,8 +87,9 @@ class DueRepositories:
     async def search(
         self, forget: Callable[[Container[str]], None], now_s: float
     ) -> AsyncIterator[PackUse]:
-        """The next repositories of the round that have a pack old enough for a prune; updates
-        `to_merge` and `to_repack`. When the round ends, `forget` gets the ids that still exist.
+        """Scans the next repositories of the round, and yields those with a pack old enough to
+        prune; updates `to_merge` and `to_repack`. When the round ends, `forget` gets the ids that
+        still exist.
 
         A search takes so many repositories that a round lasts half of storage.prune_interval_s at
         most.
@@ -124,8 +126,11 @@ class DueRepositories:
         return self._storage_config.consolidate and use.pack_bytes >= REPACK_BYTES_MIN
 
     def _has_turn(self, use: PackUse) -> bool:
-        """Tells whether this round has the repository's turn. Turns are spread over the interval,
-        so that neither an upgrade nor a new leader starts with all repositories."""
+        """Whether the repository's turn for a repack falls into this round.
+
+        Turns are spread over the interval, so that neither an upgrade nor a new leader starts with
+        all repositories.
+        """
         interval_s = self._storage_config.prune_interval_s
         first, last = (turn_of(use.repository_id, time_s, interval_s) for time_s in self._turns_s)
         return first < last and use.oldest_ms / 1000 < self._turns_s[1] - interval_s

@@ -52,7 +52,10 @@ class Expiry:
     _held_until = 0.0
 
     def job(self) -> BackgroundJob:
-        """Returns the job. It backs off after NotDue, or a clock that is ahead fills the log."""
+        """Returns the expiry job.
+
+        It backs off after NotDue, so a fast clock cannot fill the log.
+        """
         return BackgroundJob(
             "expiry",
             self._step,
@@ -70,7 +73,10 @@ class Expiry:
         return IDLE
 
     async def delete_due(self) -> None:
-        """One round. Raises NotDue, and what `Core.propose` raises."""
+        """Deletes the repositories that have expired.
+
+        Raises NotDue, and what `Core.propose` raises.
+        """
         log_ms = await self.states.in_thread(self.states.newest_log_time_ms)
         now_ms = max(log_ms, self.clock.now_ms())
         oldest = await self._due(now_ms, _START, 1)

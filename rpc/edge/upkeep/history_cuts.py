@@ -54,7 +54,8 @@ class HistoryCuts:
         self._storage_config = storage_config
 
     async def cut(self, origin: Origin, before_ms: int) -> tuple[int, int]:
-        """Returns the number of rows removed, and `before_ms` as far as the retentions allowed it.
+        """Deletes each group's history before `before_ms`. Returns the number of rows removed, and
+        the cut's time, which the retentions may have made earlier.
 
         Raises: Unavailable, OutcomeUnknown, MembersTooOld.
         """

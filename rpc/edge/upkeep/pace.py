@@ -23,7 +23,7 @@ class Pace:
 
     @contextlib.contextmanager
     def timed(self) -> Iterator[None]:
-        """Extends the pause for the run inside."""
+        """Times the block, and extends the next pause in proportion."""
         began_s = time.monotonic()
         try:
             yield

@@ -63,7 +63,7 @@ class Outcome:
     lfs_bytes_dropped: int = 0
 
     def after(self, earlier: Outcome) -> Outcome:
-        """The account of two consecutive runs together."""
+        """Returns the combined outcome of an earlier run and this one."""
         return dataclasses.replace(
             self,
             packs_before=earlier.packs_before,
@@ -84,7 +84,7 @@ class Run:
 
 
 def silent(_message: str) -> None:
-    """Discards the report."""
+    """Discards a progress message."""
 
 
 class PackSwitch:
@@ -119,13 +119,15 @@ class PackSwitch:
         await asyncio.gather(self._long_worker.close(), self._short_worker.close())
 
     def turn(self, path: str) -> asyncio.Lock:
-        """A short merge holds this lock of its repository throughout, and a long run until it has
-        taken its packs. So the two never replace the same pack."""
+        """Returns the repository's lock, which keeps two runs from replacing the same pack.
+
+        A short merge holds it throughout, and a long run until it has claimed its packs.
+        """
         return self._turns.setdefault(path, asyncio.Lock())
 
     @contextlib.asynccontextmanager
     async def long_run(self) -> AsyncIterator[None]:
-        """Waits for the long runs before this one; gives back `taken` at the end."""
+        """Holds the node's one slot for long runs, and releases the packs in `taken` at the end."""
         async with self.lock:
             try:
                 yield
@@ -150,7 +152,7 @@ class PackSwitch:
             self._metrics.upkeep_seconds.labels(kind).inc(time.monotonic() - started)
 
     async def is_here(self, repository_id: str) -> bool:
-        """Whether no pack of the repository is evicted. Needs no view, and is no use."""
+        """Whether no pack of the repository is evicted. Asking does not delay an eviction."""
         if not self._reads.loads.is_on:
             return True
         reader, folder = (
@@ -165,7 +167,7 @@ class PackSwitch:
         return await asyncio.to_thread(look)
 
     async def sizes(self, repository_id: str, rows: Sequence[PackRow]) -> list[PackSize]:
-        """Describes a repository's packs for the choice among them."""
+        """Returns the size, age and sharing of each pack, for planning a merge or prune."""
         reader = self._reads.states.reader(GROUP_STORAGE)
         shared = await asyncio.to_thread(reader.read, lambda db: shared_packs(db, repository_id))
         return [
@@ -177,8 +179,11 @@ class PackSwitch:
         ]  # fmt: skip
 
     async def backlog_room(self) -> int:
-        """The bytes that an automatic run may rewrite. A new pack joins the tier's backlog, and
-        pushes must keep half of the room below tier.backlog_bytes_max."""
+        """Returns the bytes that an automatic run may rewrite.
+
+        A new pack joins the tier's backlog, and pushes must keep half of the room below
+        tier.backlog_bytes_max.
+        """
         tier = await asyncio.to_thread(self._reads.states.reader(GROUP_STORAGE).read, tier_of)
         if tier is None:
             return sys.maxsize
@@ -209,8 +214,11 @@ class PackSwitch:
             return await worker.run(job, repository, self._limits.worker_timeout_s, progress)
 
     def command_at(self, origin: Origin, counter: int, removed: Iterable[bytes]) -> log_pb2.Command:
-        """A separate request for these packs at this revision. A repeat finds them replaced, and a
-        rebuilt pack does not inherit the refusal of earlier packs."""
+        """Returns an empty command with its own request id for these packs and this revision.
+
+        A repeat finds them replaced, and a rebuilt pack does not inherit the refusal of earlier
+        packs.
+        """
         packs = b"".join(removed).hex()
         command = origin.step(f"replace packs at {counter}: {packs}").command()
         # Building and checking may have taken longer than requests are remembered.
@@ -224,7 +232,7 @@ class PackSwitch:
         removed: Collection[bytes],
         command: log_pb2.Command,
     ) -> None:
-        """Every replica that can be reached gets the new pack and checks `command` with it.
+        """Sends the new pack to all reachable replicas, and has them check `command` with it.
 
         Raises:
             PacksChanged: packs that it removes disappeared meanwhile, so no replica can check it.
@@ -262,7 +270,7 @@ class PackSwitch:
         result: IngestResult | None,
         dropped: int,
     ) -> Outcome:
-        """The account of a replacement that was applied: `digests`, of the packs `before`, went."""
+        """Logs, counts and returns the outcome of an applied replacement of the packs `digests`."""
         added = set() if result is None else {result.digest}
         going = set(digests) - added
         removed = [row for row in before if row.digest in going]

@@ -91,7 +91,7 @@ class _Built:
 
 
 def _walk_key(job: Prune, digests: Sequence[bytes]) -> bytes:
-    """Equal for two repositories in which the job finds the same dead bytes."""
+    """Hashes a prune's inputs, so that forks with equal inputs share one walk's result."""
     files = [file.oid for file in job.old_files]
     packs = sorted(digests), sorted(job.old), sorted(job.shared)
     lists = job.retain.tips, job.retain.recent, *packs, files, job.unnamed
@@ -137,7 +137,7 @@ class Pruning:
         unnamed_lfs_files: bool = False,
         progress: Progress = silent,
     ) -> Outcome:
-        """Removes objects that nothing has led to for `grace_s` seconds of log time.
+        """Removes the objects that have been unreachable for `grace_s` seconds of log time.
 
         None means storage.prune_grace_s, which a restore starts again. With `unnamed_lfs_files`,
         older LFS files that no commit here has named go too.
@@ -164,7 +164,7 @@ class Pruning:
         )
 
     async def look_after(self, use: PackUse, path: str, origin: Origin) -> None:
-        """Prunes a repository if enough of it is dead. Raises as `prune`."""
+        """Prunes a repository if enough of it is unreachable. Raises as `prune`."""
         settings = self._storage_config
         started_s = self._now_s()
         entry_limit = max(1, await self._pack_switch.backlog_room())
@@ -178,7 +178,7 @@ class Pruning:
         self._looked_s[use.repository_id] = started_s  # one that failed is tried again before
 
     def leave_out(self, use: PackUse) -> None:
-        """Gives up the repository's turn."""
+        """Skips the repository's automatic prune until its next interval."""
         self._looked_s[use.repository_id] = self._now_s()
 
     def forget(self, known: Container[str]) -> None:
@@ -215,7 +215,10 @@ class Pruning:
     async def _prune_once(
         self, path: str, origin: Origin, options: _Options, progress: Progress
     ) -> tuple[Outcome, Sequence[bytes]]:
-        """One command. Also returns the dead LFS files that did not fit into it."""
+        """Builds, checks and proposes one prune command.
+
+        Also returns the dead LFS files that did not fit into it.
+        """
         for _ in range(_BUILDS_MAX):
             async with self._pack_switch.long_run():
                 view = await self._reads.open(path)
@@ -236,7 +239,8 @@ class Pruning:
     async def _build(
         self, view: RepositoryView, options: _Options, progress: Progress
     ) -> _Built | None:
-        """None when nothing is dead, or too little."""
+        """Finds the unreachable objects and builds a pack without them; None if they are too
+        few."""
         repository_id = view.repository_id
         async with self._pack_switch.turn(view.path):
             before_ms = await asyncio.to_thread(
@@ -293,7 +297,7 @@ class Pruning:
         return _Built(roots, before_ms, rows, answer.pack, answer.dropped, now, later)
 
     async def _shared(self, repository_id: str, rows: Sequence[PackRow]) -> frozenset[bytes]:
-        """Returns the packs of which a prune would give each fork its own copy."""
+        """Returns the inherited packs that are still shared: pruning would copy them per fork."""
         sizes = await self._pack_switch.sizes(repository_id, rows)
         return frozenset(pack.digest for pack in sizes if pack.is_inherited and pack.is_shared)
 
@@ -310,7 +314,7 @@ class Pruning:
     async def _prove(
         self, view: RepositoryView, built: _Built, origin: Origin, progress: Progress
     ) -> None:
-        """Every replica that can be reached has the new pack, and has checked the prune once."""
+        """Sends the new pack to all reachable replicas, and has them check the prune."""
         progress("Replicas check the new pack")
         if built.result is not None:
             pack = pack_addition(built.result)
@@ -330,7 +334,10 @@ class Pruning:
         await self._pack_switch.prove(view, pack, command.prune.removed, command)
 
     async def _order(self, view: RepositoryView, built: _Built, origin: Origin) -> Outcome:
-        """Raises PacksChanged: it has to be built again. Unavailable: overtaken every time."""
+        """Proposes the prune, and retries when a push comes first.
+
+        Raises PacksChanged if it must be built again, and Unavailable after the last attempt.
+        """
         attempts_max = self._storage_config.prune_attempts_max
         removed = {row.digest for row in built.removed}
         for _ in range(attempts_max):
@@ -366,7 +373,7 @@ class Pruning:
     def _command(
         self, view: RepositoryView, built: _Built, origin: Origin, counter: int
     ) -> log_pb2.Command:
-        """The prune, computed from revision `counter`: built earlier, and proven up to it."""
+        """Builds the command of a prepared prune, valid only at revision `counter`."""
         removed = [row.digest for row in built.removed]
         command = self._pack_switch.command_at(origin, counter, [*removed, *built.files])
         body = command.prune

@@ -39,7 +39,7 @@ class Repacks:
     _settings: StorageSection
 
     async def due(self, repository_id: str, *, has_turn: bool) -> list[PackSize]:
-        """Returns the packs of an age whose bytes have doubled since its last search for deltas.
+        """Returns packs of similar age whose total size has doubled since the last delta search.
 
         Without `has_turn`, a pack that has no mark counts as searched. So the large pack of an
         earlier release or a first push waits for its repository's turn. Loads nothing.
