@@ -39,7 +39,7 @@ class Pointer(NamedTuple):
 
 
 def parse_pointer(blob: bytes) -> Pointer | None:
-    """None if the blob is no pointer. An empty blob is none: it stands for itself."""
+    """Parses a Git LFS pointer; returns None for any other blob, including an empty one."""
     if len(blob) not in POINTER_BYTES or b"oid sha256:" not in blob:
         return None
     values: list[str] = []

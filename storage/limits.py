@@ -18,7 +18,7 @@ GIB = 1024 * MIB
 
 
 def _limit(default: float, **checks: object) -> Any:
-    """`checks`: the bounds and the description, as pydantic's `Field` takes them."""
+    """Declares a limit. `checks` are its bounds and description, for pydantic's `Field`."""
     return dataclasses.field(default=default, metadata=checks)
 
 

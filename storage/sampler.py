@@ -141,7 +141,10 @@ class _Samples:
             self._given_ns[thread] = until_ns
 
     def report(self, *, is_last: bool) -> bytes:
-        """One line. `frames` continues the list into which the stacks of all lines point."""
+        """Encodes the new samples as one line of JSON.
+
+        `frames` continues the list into which the stacks of all lines point.
+        """
         if is_last:
             for thread, seen_ns in self._seen_ns.items():
                 self._give(thread, _UNSEEN, seen_ns)

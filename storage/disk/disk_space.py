@@ -188,7 +188,7 @@ class DiskReserve:
         return bool(self._full)
 
     def look_again(self) -> None:
-        """The next answer is measured anew, because the caller knows that room was freed."""
+        """Drops the cached measurement of free space, after room was freed."""
         self._looked_at = float("-inf")
 
     def check_new(self, size_bytes: int = 0) -> None:
@@ -199,7 +199,10 @@ class DiskReserve:
             raise self._refusal(self._reserve_bytes)
 
     async def await_room(self, size_bytes: int = 0) -> None:
-        """`check_new`, after evictions if it needs them. Also raises what `evict` raises."""
+        """Checks the space like `check_new`, but tries evicting before it fails.
+
+        Also raises what `evict` raises.
+        """
         try:
             self.check_new(size_bytes)
         except StorageFull:

@@ -448,7 +448,7 @@ def _link_from_elsewhere(layout: GroupLayout, target: Path, likely: Iterable[Pat
 
 
 def _link_derived(layout: GroupLayout, folder: Path, target: Path, digest: bytes) -> None:
-    """Derived files are never changed in place, so repositories that share a pack share them."""
+    """Links a shared pack's derived files too, which is safe: they never change in place."""
     for kind in DERIVED_KINDS:
         if (known := derived_path(folder / target.name, digest, kind)).exists():
             with contextlib.suppress(OSError):  # a missing one is derived again

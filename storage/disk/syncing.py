@@ -23,7 +23,7 @@ _sync_file_range = getattr(_libc, "sync_file_range", None)
 
 
 def fsync_together(descriptors: Sequence[int]) -> None:
-    """Returns once all are durable. Raises the OSError of one that is not."""
+    """Syncs the files in parallel. Raises the OSError of a sync that fails."""
     first, *others = descriptors
     syncs = [_threads.submit(os.fsync, descriptor) for descriptor in others]
     try:

@@ -91,7 +91,7 @@ class CommitGraph:
         return graph
 
     def oids(self) -> list[bytes]:
-        """All of them, sorted."""
+        """Returns the sorted ids of all commits."""
         commits = self._commits
         return commits.oids() if isinstance(commits, _MappedCommits) else sorted(commits)
 
@@ -166,7 +166,7 @@ def commit_graph_of(objects: PackSet, pack: PackFile) -> CommitGraph:
 
 
 def commit_graphs(objects: PackSet) -> list[CommitGraph]:
-    """One per pack that holds commits. What is missing is read from its file, or made."""
+    """Returns the graph of each pack that holds commits, loading or building it if needed."""
     missing = [pack for pack in objects.packs if pack not in _graphs]
     if missing:
         _provide(objects, missing)

@@ -16,7 +16,10 @@ _ARMORS = (b"PGP SIGNATURE", b"PGP MESSAGE", b"SIGNED MESSAGE", b"SSH SIGNATURE"
 
 
 def split_commit(content: bytes, hash_bytes: int) -> tuple[bytes, bytes]:
-    """(signed bytes, signature). A signature for the other object format is part of neither."""
+    """Splits a commit into (signed bytes, signature).
+
+    A signature for the other object format is part of neither.
+    """
     headers, rest = _headers_and_rest(content)
     own = _HEADER_BY_HASH_BYTES[hash_bytes]
     signature = b"".join(
@@ -35,7 +38,10 @@ def with_signature(payload: bytes, signature: bytes, hash_bytes: int) -> bytes:
 
 
 def split_tag(content: bytes) -> tuple[bytes, bytes]:
-    """(signed bytes, signature). A signature for the other object format is part of neither."""
+    """Splits a tag into (signed bytes, signature).
+
+    A signature for the other object format is part of neither.
+    """
     # The last one counts: the message may quote others.
     last = max(content.rfind(b"\n-----BEGIN %b-----" % armor) for armor in _ARMORS)
     start = last + 1 or len(content)

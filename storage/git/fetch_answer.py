@@ -111,8 +111,10 @@ def request_error(request: FetchRequest, message: str) -> bytes:
 
 
 def _preamble_v2(request: FetchRequest, negotiation: Negotiation) -> bytes:
-    """With `sideband-all` every line goes into band 1; markers stay as they are
-    (pkt-line.c, packet_writer_write).
+    """Encodes the sections before the pack in protocol v2.
+
+    With `sideband-all` every line goes into band 1; markers stay as they are (pkt-line.c,
+    packet_writer_write).
     """
     sections = _sections_v2(request, negotiation)
     if not request.sideband_all:

@@ -168,7 +168,7 @@ class _Fields:
         self.done = False
 
     def oid(self, text: bytes) -> bytes:
-        """Raises InvalidArgument for anything but a full lowercase or uppercase hex object id."""
+        """Parses a full hex object id in either case. Raises InvalidArgument."""
         if len(text) != 2 * self.object_format.hash_bytes:
             raise InvalidArgument(f"protocol error, expected an object id, not '{_shown(text)}'")
         try:
@@ -214,7 +214,7 @@ class _Fields:
         done: bool,
         negotiates: bool,
     ) -> FetchRequest:
-        """Raises InvalidArgument when the lines contradict each other."""
+        """Builds the request from the parsed lines. Raises InvalidArgument if they conflict."""
         values = dict(self.values)
         if values.get("depth") and ("deepen_since" in values or self.deepen_not):
             raise InvalidArgument(
@@ -275,7 +275,7 @@ class _Fields:
         return False
 
     def _take_features(self, features: list[bytes]) -> None:
-        """Unknown features are ignored, as git ignores them: clients send what they please."""
+        """Records the client's capabilities, and ignores unknown ones as git does."""
         for feature in features:
             if feature in (b"ofs-delta", b"thin-pack", b"include-tag", b"no-progress", b"no-done"):
                 self.values[feature.decode("ascii").replace("-", "_")] = True

@@ -78,7 +78,7 @@ class _Builder:
         self._number = lru_cache(_NUMBERS_KEPT)(partial(_number_of, pack))
 
     def build(self, progress: Callable[[str], None]) -> ChangeTables:
-        """All tables."""
+        """Builds the tables of what each commit of the pack changed."""
         tables = self._tables
         self._describe_entries()
         oids = commit_graph_of(self._objects, self._pack).oids()

@@ -27,7 +27,8 @@ def split_ofs_delta(data: bytes) -> tuple[int, int, int]:
 
 
 def encode_header(type_num: int, size: int) -> bytes:
-    """Type in bits 4-6 of the first byte, the size in 4 bits and then 7 bits per byte."""
+    """Encodes a pack entry's header: the type in bits 4-6, and the size in 4 bits and then 7 bits
+    per byte."""
     byte = type_num << 4 | size & 15
     size >>= 4
     encoded = bytearray()

@@ -42,7 +42,7 @@ def begins_with(pack: PackFile) -> bytes | None:
 
 
 def head_of(pack: PackFile) -> PackHead:
-    """Reads the headers of all entries, the first time."""
+    """Returns the ids and offsets of a small pack's entries, and caches them."""
     head = _heads.get(pack)
     if head is None:
         head = _heads[pack] = _read(pack)

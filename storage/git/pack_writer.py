@@ -141,7 +141,7 @@ class _PackWriter:
         return self._out.finish(total, self._reused)
 
     def _copy_pack(self, whole: WholePack, by_reference: bool) -> Splice:
-        """The entries of a pack, which stands alone, in as few pieces as its gaps allow."""
+        """Copies a self-contained pack's entries, in as few byte ranges as its gaps allow."""
         pack, left_out = whole.pack, whole.left_out
         splice = Splice(pack, self._out, partial(self._copy_bytes, by_reference))
         if whole.changes is not None:
@@ -159,7 +159,7 @@ class _PackWriter:
                 self._emit(pack.slice(place, min(end, place + _COPY_BYTES)))
 
     def _copy_part(self, part: PackPart, by_reference: bool) -> None:
-        """Chosen entries of one pack. Those that cannot be copied are chosen one by one."""
+        """Copies the selected entries of one pack, and queues those that cannot be copied."""
 
         def new_delta(oid: bytes, offset: int, base: bytes, position: int, size: int) -> bool:
             return self._write_delta_of(oid, part.pack, offset, size, (base, position))
@@ -203,7 +203,7 @@ class _PackWriter:
         return any(pack.find(oid) is None for oid in earlier)
 
     def _copy_heads(self) -> None:
-        """Copy what small packs begin with, as far as all of it is sent."""
+        """Copies the leading entries of each small pack as one block, as far as all are sent."""
         chosen = self._chosen
         for pack in self._objects.packs:
             first = begins_with(pack)
@@ -291,8 +291,9 @@ class _PackWriter:
         return places[0] + places[1]
 
     def _locate(self, oid: bytes) -> tuple[PackFile, int]:
-        """The oldest pack that holds it: younger ones hold it whole if they were completed with it,
-        as a base of what came later.
+        """Finds an object in the oldest pack that has it.
+
+        A later pack may hold it whole, as the base that completed a thin pack.
         """
         for pack in self._objects.packs:
             offset = pack.find(oid)
@@ -303,8 +304,10 @@ class _PackWriter:
     def _copy_entry(
         self, oid: bytes, pack: PackFile, offset: int, moved: Mapping[int, int]
     ) -> bool:
-        """The short way for nearly all entries: whole ones, and deltas whose base was written
-        before from the same pack, `moved` there. False when the entry is neither.
+        """Copies a whole entry, or a delta whose base from the same pack is written; returns False
+        for any other.
+
+        `moved` maps offsets in the pack to positions in the answer.
         """
         data = pack.slice(offset, pack.end_of(offset))
         type_num = (data[0] >> 4) & 7
@@ -437,7 +440,10 @@ class _PackWriter:
         return True
 
     def _new_base(self, oid: bytes) -> tuple[bytes, int] | None:
-        """(what stood there before and can be a base now, its position or -1 at the client)."""
+        """Finds an earlier version to use as the object's delta base.
+
+        Returns its id and its position in the answer, which is -1 if the client has it.
+        """
         earlier = self._earlier.get(oid)
         seen = {oid}
         while earlier and earlier not in seen and self._base_steps > 0:

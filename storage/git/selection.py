@@ -34,8 +34,10 @@ def select_objects(
     *,
     by_parts: bool = False,
 ) -> Selection:
-    """Enumerate. `tags` are (tag object, peeled) for `include-tag`; `count` hears of progress.
-    `by_parts`: entries of a large pack may be chosen by their numbers.
+    """Selects the objects that a fetch must send.
+
+    `tags` are (tag object, peeled) for `include-tag`; `count` hears of progress. `by_parts`:
+    entries of a large pack may be chosen by their numbers.
     """
     wants = reader.roots(request.wants)
     haves = reader.roots(negotiation.common)
@@ -93,7 +95,7 @@ class _Enumeration:
         self.selection = Selection()
 
     def take_commits(self, commits: CommitRange, named: Container[bytes], haves: Roots) -> None:
-        """The new commits; those that are `named` whatever the filter says."""
+        """Selects the new commits. The filter does not apply to those that are `named`."""
         selection = self.selection
         new: Iterable[bytes] = commits.new
         if not self._filter.keeps_type(COMMIT):
@@ -103,7 +105,8 @@ class _Enumeration:
         selection.known.update(commits.had, haves.tags, haves.blobs)
 
     def take_named(self, wants: Roots, haves: Roots) -> None:
-        """What a client names it gets: filters do not apply, nor what it might have already."""
+        """Selects the tags, trees and blobs that the client wants by id, whatever the filter
+        says."""
         had_tags = set(haves.tags)
         for oid in (
             *(tag for tag in wants.tags if tag not in had_tags),
@@ -123,7 +126,7 @@ class _Enumeration:
         *,
         compares: bool,
     ) -> None:
-        """The trees and blobs of the new commits and of the trees that the client named.
+        """Selects the trees and blobs of the new commits and of the trees that the client named.
 
         `ends`: root trees that it has, although no commit of them is a parent of a new one.
         `compares`: the trees of all parents are sent or had, also where there is no boundary.
@@ -154,7 +157,7 @@ class _Enumeration:
             self._walk_filtered(roots, wants.trees)
 
     def take_tags_of(self, tags: Sequence[tuple[bytes, bytes]]) -> None:
-        """Annotated tags of what is sent, with the tags that they point to on the way."""
+        """Selects the annotated tags that lead to sent objects, including nested tags."""
         selection = self.selection
         for tag, peeled in tags:
             oid = tag
@@ -166,7 +169,8 @@ class _Enumeration:
                 oid = self._reader.tag_target(oid)
 
     def _mark_known(self, roots: Iterable[bytes], has_blobs: bool = True) -> None:
-        """The client has these trees and all in them, files only if it `has_blobs`."""
+        """Records that the client has these trees and their subtrees; with `has_blobs`, files
+        too."""
         known = self.selection.known
         chosen = self.selection.chosen
         get = self._reader.objects.get
@@ -189,7 +193,7 @@ class _Enumeration:
                 known.add(oid)
 
     def _walk(self, roots: Iterable[bytes], named: Iterable[bytes], keeps_blobs: bool) -> None:
-        """Every tree once, depth first, newest commit first; those that the client named before."""
+        """Selects the contents of the `named` trees and then of `roots`, depth first, each once."""
         chosen = self.selection.chosen
         known = self.selection.known
         self._descend(list(named), keeps_blobs)
@@ -199,7 +203,7 @@ class _Enumeration:
                 self._descend([root], keeps_blobs)
 
     def _descend(self, pending: list[bytes], keeps_blobs: bool) -> None:
-        """Chooses what is in these trees, which are chosen already."""
+        """Selects everything below these trees, which are selected already."""
         chosen = self.selection.chosen
         known = self.selection.known
         get = self._reader.objects.get

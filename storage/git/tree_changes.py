@@ -64,7 +64,7 @@ class Selection:
         self.drop(part.__contains__)
 
     def drop(self, is_sent: Callable[[bytes], bool]) -> None:
-        """Takes back the choice of what is sent in another way."""
+        """Deselects the objects that are sent in another way."""
         commit_count = self.commit_count
         for place, oid in enumerate(list(self.chosen)):
             if is_sent(oid):

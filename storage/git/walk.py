@@ -143,7 +143,7 @@ def wants_reach_common(
 
 
 def _add_path(reached: set[bytes], child_of: dict[bytes, bytes], oid: bytes) -> None:
-    """Every commit on the way from the want down to `oid` reaches a common commit as well."""
+    """Marks the commits between the want and `oid` as reaching a common commit."""
     while child_of[oid] != oid:
         oid = child_of[oid]
         reached.add(oid)

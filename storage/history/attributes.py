@@ -80,7 +80,10 @@ class Attributes:
     """Looks up the git attributes of paths in a tree. It reads only the folders on those paths."""
 
     def __init__(self, history: History, tree: bytes, *, skips_bom: bool = True) -> None:
-        """git skips a byte order mark in a work tree's file, but not when it makes an archive."""
+        """Reads the root's attributes.
+
+        git skips a byte order mark in a work tree's file, but not when it makes an archive.
+        """
         self._history = history
         self._skips_bom = skips_bom
         root = self._file_in(tree)

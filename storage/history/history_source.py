@@ -96,8 +96,11 @@ class History:
         return self.any_leads_to(descendant, lambda: [descendant], ancestor)
 
     def any_leads_to(self, key: bytes, tips: Callable[[], list[bytes]], ancestor: bytes) -> bool:
-        """The same for several commits. The next question with this `key` resumes the walk, so the
-        key must stand for exactly these `tips`."""
+        """Whether any of `tips` reaches `ancestor`.
+
+        The next question with this `key` resumes the walk, so the key must stand for exactly these
+        `tips`.
+        """
         get, known = self.reader.get, self._caches.ancestors
         ancestors = known.get(key) or Ancestors(tips(), get)
         known[key] = ancestors

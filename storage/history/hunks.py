@@ -24,7 +24,7 @@ _BLOB = 3
 
 
 def hunks(old: bytes, new: bytes) -> list[Hunk]:
-    """What differs, without context: in order."""
+    """Returns the hunks between two texts in order, without context lines."""
     old, new = _trimmed(old, new)
     start = needless_head(old, new)
     lines = 0

@@ -124,7 +124,7 @@ class _Walk:
             self._tables = [table for table in tables if table is not None]
 
     def by_date(self) -> Iterator[bytes]:
-        """The latest committer date first; equal ones in the order in which they were reached."""
+        """Yields the commits by committer date, newest first; ties in the order of the walk."""
         commit = self._history.commit
         since = self._query.since
         numbers = itertools.count()
@@ -147,7 +147,7 @@ class _Walk:
             yield oid
 
     def topological(self) -> Iterator[bytes]:
-        """Children first, and lines of history kept together."""
+        """Yields children before their parents, and keeps each line of history together."""
         listed = list(self.by_date())
         degrees = dict.fromkeys(listed, 1)
         for oid in listed:

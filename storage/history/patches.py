@@ -100,7 +100,8 @@ def _type_change(
     with_text: bool,
     attributes: Attributes | None,
 ) -> FilePatch:
-    """git writes a change of type as a deletion and an addition."""
+    """Returns the patch for a change of file type, which git writes as a deletion and an
+    addition."""
     text = b""
     additions = deletions = 0
     binary = False
@@ -174,7 +175,7 @@ def _names(change: Change) -> tuple[bytes, bytes]:
 
 
 def _tabbed(name: bytes) -> bytes:
-    """git ends a name that has a space with a tab, for the sake of `patch`."""
+    """Appends a tab to a name with a space, as git does for `patch`."""
     return name + b"\t" if b" " in name and not name.startswith(b'"') else name
 
 

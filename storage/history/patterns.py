@@ -82,7 +82,10 @@ _ESCAPE_OR_CLASS = re.compile(rb"\\.|\[:(\^?\w+):\]")
 
 
 def compile_pattern(pattern: bytes, *, regular_expression: bool, ignore_case: bool) -> Pattern:
-    """The pattern, for lines. It can take long: call it in a worker. Raises InvalidArgument."""
+    """Compiles a pattern for searching lines.
+
+    It can take long: call it in a worker. Raises InvalidArgument.
+    """
     if not pattern or b"\n" in pattern:
         raise InvalidArgument("pattern must not be empty, and must not have a line end")
     if not regular_expression:

@@ -93,7 +93,7 @@ class Substitution:
         self._wrap(out, wrap_start, wrap)
 
     def _wrap(self, out: bytearray, start: int, arguments: bytes) -> None:
-        """`%w(width,first,rest)` for the text since `start`."""
+        """Wraps the text after `start`, as `%w(width,first,rest)` asks."""
         width, first, rest, *_ = (*map(int, re.findall(rb"\d+", arguments)), 0, 0, 0)
         if not (width or first or rest):
             return
@@ -138,7 +138,7 @@ class Substitution:
         return {**_CONSTANTS, **fields}
 
     def _call(self, name: bytes, arguments: bytes) -> bytes | None:
-        """`%(name:key=value,flag)`; None if git would not understand it."""
+        """Expands `%(name:key=value,flag)`; returns None if git would not understand it."""
         options: dict[bytes, bytes | bool] = {}
         lists: dict[bytes, list[bytes]] = {b"match": [], b"exclude": [], b"key": []}
         for key, equals, value in (word.partition(b"=") for word in arguments.split(b",") if word):
@@ -181,7 +181,10 @@ def _literal(text: bytes) -> bytes:
 
 
 def _padded(value: bytes, padding: re.Match[bytes], out: bytearray) -> bytes:
-    """`%<(N)` and its kin. Each character counts as one column."""
+    """Pads or truncates a value for `%<(N)`, `%>(N)` and `%><(N)`.
+
+    Each character counts as one column.
+    """
     text, width = value.decode("utf-8", "surrogateescape"), int(padding["width"])
     if padding["to_column"]:
         width -= len(out[out.rfind(b"\n") + 1 :].decode("utf-8", "surrogateescape"))

@@ -117,7 +117,7 @@ class _Table:
         self._numbers: dict[bytes, int] = {}
 
     def rank(self, commit: bytes) -> int | None:
-        """None: the commit is not in the pack."""
+        """Returns a commit's rank in the pack's table of changes; None if the pack lacks it."""
         if commit not in self._ranks:
             self._ranks[commit] = self.changes.rank(commit)
         return self._ranks[commit]
@@ -129,7 +129,7 @@ class _Table:
         return oid
 
     def oid(self, number: int) -> bytes:
-        """The object of a number."""
+        """Returns the object id of the pack entry with this number."""
         oid = self.pack.oid_numbered(number)
         self._numbers[oid] = number
         return oid

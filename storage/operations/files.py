@@ -58,7 +58,10 @@ def check_path(path: bytes) -> None:
 
 
 def submodule_commit(objects: NewObjects, path: bytes, text: bytes) -> bytes:
-    """The raw id. The commit is in another repository, so only its form can be checked."""
+    """Parses a submodule's commit id.
+
+    The commit is in another repository, so only its form can be checked.
+    """
     digits = 2 * objects.packs.object_format.hash_bytes
     if not re.fullmatch(rb"[0-9a-fA-F]{%d}\n?" % digits, text) or not text.strip(b"0\n"):
         raise InvalidArgument(
@@ -94,7 +97,7 @@ class _Folder:
         return found
 
     def write(self) -> bytes | None:
-        """The id of the tree; None when it is empty."""
+        """Writes the edited trees, and returns this folder's tree id; None if it is empty."""
         for folder in reversed(self.opened()):
             folder._tree = folder._written()
         return self._tree

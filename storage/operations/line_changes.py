@@ -108,8 +108,11 @@ class _Marks:
             changed[start:end] = bytes(end - start)
 
     def slide(self, side: int) -> None:
-        """Where lines repeat, a run of changes can stand in several places. It goes to the last
-        place that faces a change of the other side, or else to the last place of all."""
+        """Slides each run of changed lines to its canonical place.
+
+        Where lines repeat, a run of changes can stand in several places. It goes to the last place
+        that faces a change of the other side, or else to the last place of all.
+        """
         lines, changed = self._lines[side], self.changed[side]
         facing, extra = {}, 0  # the other side's runs, by the number of equal lines before them
         for equal, count in _runs(self.changed[1 - side]):

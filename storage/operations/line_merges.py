@@ -40,7 +40,10 @@ def merge_lines(
 
 
 def _regions(old: Lines, ours: Lines, theirs: Lines) -> Iterator[_Region]:
-    """Changes of the two sides that overlap or touch in the ancestor make one region."""
+    """Yields the changed regions of a three-way merge.
+
+    Changes of the two sides that overlap or touch in the ancestor make one region.
+    """
     sides = line_changes(old, ours), line_changes(old, theirs)
     pending = sorted((span, side) for side in (0, 1) for span in sides[side])[::-1]
     shifts = [0, 0]  # from the ancestor's line numbers to those of each side

@@ -339,7 +339,7 @@ def _combine(merger: _Merger, spec: Merge | Pick | Rebase) -> _Made | Conflicts:
 
 @contextlib.contextmanager
 def _merger(objects: NewObjects, folder: Path, texts: Texts | None = None) -> Iterator[_Merger]:
-    """`folder` exists only during the merge."""
+    """Yields a merger whose scratch `folder` is removed after the block."""
     folder.parent.mkdir(mode=0o700, exist_ok=True)
     folder.mkdir(mode=0o700)
     try:

@@ -85,7 +85,10 @@ def mailed_files(text: bytes) -> Iterator[FilePatch]:
 
 
 def read_mail(text: bytes, now: bytes) -> Mail:
-    """`now`, as `seconds +hhmm`, dates a mail without a date. Raises InvalidArgument."""
+    """Parses a mailed patch.
+
+    `now`, as `seconds +hhmm`, dates a mail without a date. Raises InvalidArgument.
+    """
     mail, parts = _parsed(text)
     headers = {
         name.lower().encode(): value.encode("ascii", "surrogateescape")
@@ -196,7 +199,7 @@ def _content(part: Message) -> bytes:
 
 
 def _headers_in_body(body: bytes) -> tuple[dict[bytes, bytes], bytes]:
-    """A sender names another author in the first lines. Returns these headers and the rest."""
+    """Splits off the headers at the start of a mail's body, such as another author's `From:`."""
     headers: dict[bytes, bytes] = {}
     at = 0
     while found := _IN_BODY.match(body, at):
@@ -268,7 +271,10 @@ def _person(sender: bytes) -> bytes:
 
 
 def _date(text: bytes) -> bytes:
-    """`seconds +hhmm`. A date without a zone would depend on the node."""
+    """Converts a mail's date to `seconds +hhmm`.
+
+    Refuses one without a zone, which would depend on the node.
+    """
     try:
         if re.match(rb"\d{4}-", text):
             time = datetime.datetime.fromisoformat(re.sub(" (?=[+-])", "", text.decode("ascii")))

@@ -46,7 +46,8 @@ def roots_of(roots: Mapping[bytes, int]) -> PackRoots:
 
 
 def encode_roots(digest: bytes, roots: PackRoots) -> bytes:
-    """Magic, pack digest, usable (one byte), number of commits (4), ids, SHA-256 of all that."""
+    """Encodes a roots file: magic, pack digest, usable (one byte), number of commits (4), ids, and
+    the SHA-256 of all that."""
     counts = bytes([roots.is_usable]) + len(roots.commits).to_bytes(4, "big")
     body = b"".join([_MAGIC, digest, counts, *roots.commits, *roots.tags])
     return body + hashlib.sha256(body).digest()

@@ -88,7 +88,7 @@ class Connectivity:
         )
 
     def check_tips(self, tips: Sequence[Tip]) -> None:
-        """Every ref's new object is there, and a branch's is a commit. Raises CorruptPack."""
+        """Raises CorruptPack unless each new tip exists and a branch's is a commit."""
         _check_tips(tips, self._existing, self._type_in_pack)
 
     def refused_tips(self, tips: Sequence[Tip]) -> dict[bytes, str]:
@@ -107,7 +107,7 @@ class Connectivity:
 
 
 def check_tips(existing: PackSet, new_tips: Sequence[Tip]) -> None:
-    """The check of a push without a pack: every new tip exists, and a branch's is a commit.
+    """Checks, for a push without a pack, that each new tip exists and a branch's is a commit.
 
     Raises CorruptPack; its metadata `ref` names the ref.
     """

@@ -69,7 +69,8 @@ def _submodule_problems(name: bytes, key: bytes, value: bytes | None) -> Iterato
 
 
 def _is_harmless_url(url: bytes) -> bool:
-    """submodule-config.c: check_submodule_url (CVE-2018-17456, CVE-2020-5260, CVE-2020-11008)."""
+    """Whether a submodule's URL passes git's check_submodule_url (submodule-config.c;
+    CVE-2018-17456, CVE-2020-5260, CVE-2020-11008)."""
     if url.startswith(b"-"):
         return False
     if _RELATIVE.match(url) or url.startswith(b"git://"):
@@ -87,7 +88,7 @@ def _is_harmless_url(url: bytes) -> bool:
 
 
 def _has_plain_host(url: bytes) -> bool:
-    """credential.c: credential_from_url_gently accepts the URL, and it has a host."""
+    """Whether the URL has a host, and passes git's credential_from_url_gently (credential.c)."""
     scheme, separator, rest = url.partition(b"://")
     if not scheme or not separator or b"\n" in unquote_to_bytes(url):
         return False
@@ -147,7 +148,7 @@ def _parse_variable(text: bytes, position: int) -> tuple[bytes, bytes | None, in
 
 
 def _parse_value(text: bytes, position: int) -> tuple[bytes, int]:
-    """config.c: parse_value; returns the value and where the next line starts."""
+    """Parses a value as git's config.c does; returns it and where the next line starts."""
     value = bytearray()
     quoted = commented = False
     spaces = 0

@@ -208,7 +208,7 @@ class _Ingest:
         self.base_bytes = 0  # of the stored objects that its deltas build on, inflated
 
     def verify(self, file: IO[bytes], tips: Sequence[Tip], refused: dict[bytes, str] | None) -> int:
-        """All checks; changes nothing on disk. Returns how many objects the pack has."""
+        """Runs all checks on the pack, and returns its object count. Changes nothing on disk."""
         count = self._check_frame(file)
         self._connectivity.expect(count)
         self._commits = {} if count >= GRAPH_OBJECTS_MIN else None
@@ -321,7 +321,7 @@ class _Ingest:
         )
 
     def _check_frame(self, file: IO[bytes]) -> int:
-        """Size, header and trailing hash. Returns the object count of the header."""
+        """Checks the pack's size, header and trailing hash; returns the header's object count."""
         size = file.seek(0, os.SEEK_END)
         file.seek(0)
         if size > self._limits.push_bytes_max:
@@ -368,7 +368,7 @@ class _Ingest:
             self._fsck.trust_tree(oid, content)
 
     def _check_special_blobs(self) -> None:
-        """`.gitmodules` and `.gitattributes`, wherever in the pack or the store they lie."""
+        """Checks the `.gitmodules` and `.gitattributes` blobs, whether pushed or already stored."""
         for oids, problems, file in (
             (self._fsck.gitmodules, gitmodules_problems, b".gitmodules"),
             (self._fsck.gitattributes, gitattributes_problems, b".gitattributes"),

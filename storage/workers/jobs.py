@@ -70,7 +70,7 @@ class Job(Struct, Generic[_T], forbid_unknown_fields=True):
         return self
 
     def decode_result(self, body: bytes | Raw) -> _T:
-        """Raises msgspec.DecodeError unless `body` is a result of this kind of job."""
+        """Decodes a result of this kind of job. Raises msgspec.DecodeError."""
         kind: type = type(self)
         result: _T = decode(body, _result_type(kind))
         return result
@@ -99,8 +99,11 @@ class Order(Struct):
     def of(
         cls, job: Job[Any], repository: PackSetDescription, known: PackLists | None = None
     ) -> Order:
-        """Leaves out the packs that the worker has in `known`. The slot is taken out of `known`,
-        because only a finished job shows that the worker has read the order."""
+        """Builds a job's order, without the packs that the worker has in `known`.
+
+        The slot is taken out of `known`, because only a finished job shows that the worker has read
+        the order.
+        """
         slot = zlib.crc32(repository.repository_id.encode()) % _PACK_LISTS_MAX
         kept = common_length(known.pop(slot, ()), repository.packs) if known else 0
         rest = msgspec.structs.replace(repository, packs=repository.packs[kept:])
@@ -115,7 +118,10 @@ class Order(Struct):
         return msgspec.structs.replace(self.repository, packs=packs)
 
     def decode_job(self, body: bytes) -> Job[Any]:
-        """Raises InvalidArgument for an unknown job, msgspec.DecodeError for a malformed job."""
+        """Decodes the order's job.
+
+        Raises InvalidArgument for an unknown job, msgspec.DecodeError for a malformed job.
+        """
         is_ours = self.job_class.startswith("quorepo.storage.")
         kind = pkgutil.resolve_name(self.job_class) if is_ours else None
         if not (isinstance(kind, type) and issubclass(kind, Job)):
@@ -158,7 +164,8 @@ Report = Ready | Progressed | Finished | Failed
 
 
 def encode(message: object) -> bytes:
-    """JSON, because numbers in filters and commits can exceed the 64 bits of MessagePack."""
+    """Encodes a message as JSON: numbers in filters and commits can exceed MessagePack's 64
+    bits."""
     return msgspec.json.encode(message, enc_hook=os.fsencode)
 
 
@@ -195,7 +202,7 @@ def _members(value: Any) -> dict[str, Any]:
 
 
 def decode(body: bytes | Raw, kind: Any) -> Any:
-    """Raises msgspec.DecodeError unless `body` is a value of the type `kind`."""
+    """Decodes a value of the type `kind`. Raises msgspec.DecodeError."""
     return _decoder(kind).decode(body)
 
 

@@ -38,7 +38,7 @@ def admitted() -> Iterator[None]:
 
 
 def named(user: str, name: str) -> str:
-    """The caller that has a part of the user's share. Without a name it is the user itself."""
+    """Returns the key for a named part of a user's share; without a name, the user's own key."""
     return f"{user}{_BEFORE_NAME}{name}" if name else user
 
 
@@ -66,7 +66,7 @@ class _Tally:
         self.taken = 0
 
     def add(self, caller: str, count: int) -> None:
-        """A negative count takes slots away."""
+        """Adds `count`, which may be negative, to the slots that the caller and its user hold."""
         self.taken += count
         for key in (caller, user_of(caller)) if _BEFORE_NAME in caller else (caller,):
             if held := self._held.pop(key, 0) + count:
@@ -200,7 +200,7 @@ class Line(Generic[_Slot]):
         self.held.add(waiter.caller, 1)
 
     def ended(self, caller: str) -> None:
-        """A slot that `next` gave is free again. The caller's waiters go behind all others."""
+        """Frees a slot that `next` gave, and moves the caller's waiters behind all others."""
         self.waiting.sort(key=lambda waiter: nearness(waiter.caller, caller))
         self.held.add(caller, -1)
 

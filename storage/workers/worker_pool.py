@@ -138,7 +138,10 @@ class _Worker:
 
     @classmethod
     async def start(cls, limits: StorageLimits) -> _Worker:
-        """A process that is ready. Raises _WorkerDied, TimeoutError or OSError when it is not."""
+        """Starts a worker and waits until it is ready.
+
+        Raises _WorkerDied, TimeoutError or OSError.
+        """
         process = await asyncio.create_subprocess_exec(
             sys.executable,
             "-P",  # the working directory never shadows a module
