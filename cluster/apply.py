@@ -81,7 +81,7 @@ class DiskActions:
         on_lost: Callable[[bytes], bool] = lambda digest: False,
         is_held: Callable[[bytes], bool] = lambda digest: False,
     ) -> None:
-        """Takes four callbacks.
+        """Sets up the file operations of one group's apply.
 
         `on_stored(pack)` is called once a pack that came in its entry can be read.
 
@@ -330,7 +330,8 @@ class ApplyThread:
 
     @contextlib.contextmanager
     def between_batches(self, group: int, *repository_ids: str) -> Iterator[None]:
-        """Lets another thread change or remove these folders, or any. The log waits meanwhile."""
+        """Pauses apply during the block, so that another thread can change the folders of these
+        repositories, or of any if none is given."""
         with self._folders[group]:
             self._actions[group].forget(*repository_ids)
             yield

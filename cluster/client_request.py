@@ -17,8 +17,10 @@ def asked_as(command: log_pb2.Command) -> bytes:
 
 
 def requests_in(payload: bytes) -> list[str]:
-    """`asked_as` of each request in a serialized command, as text for log lines. A command that
-    does not parse gives one empty text."""
+    """Returns the clients' request ids in a serialized command, as text for log lines.
+
+    A command that does not parse gives one empty text.
+    """
     try:
         command = log_pb2.Command.FromString(payload)
     except DecodeError:

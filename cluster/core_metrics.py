@@ -233,7 +233,7 @@ class ClusterMetrics:
         self.snapshot_seconds.labels("made").observe(seconds)
 
     def snapshot_received(self, group: int, outcome: str, seconds: float) -> None:
-        """One attempt to get a snapshot ended; `outcome` is one of a few words."""
+        """Counts an attempt to receive a snapshot; `outcome` is one of a few words."""
         self.snapshots.labels(group, "received", outcome).inc()
         if outcome == "installed":
             self.snapshot_seconds.labels("received").observe(seconds)
@@ -264,12 +264,12 @@ class ClusterMetrics:
         self.peer_direct.remove(node)
 
     def proposed(self, group: int, outcome: str, seconds: float) -> None:
-        """One request ended; `outcome` is `Outcome.value`."""
+        """Counts and times a finished proposal; `outcome` is `Outcome.value`."""
         self.proposals.labels(group, outcome).inc()
         self.proposal_seconds.labels(group).observe(seconds)
 
     def applied(self, group: int, results: Sequence[log_pb2.Result | None], seconds: float) -> None:
-        """One batch was applied; `results` has one item for each entry."""
+        """Counts and times an applied batch; `results` has one item for each entry."""
         self.applied_entries.labels(group).inc(len(results))
         self.apply_seconds.labels(group).observe(seconds)
         for result in results:
@@ -277,21 +277,21 @@ class ClusterMetrics:
                 self.entry_transactions.observe(len(result.shared_entry.results) or 1)
 
     def pack_stored(self, size_bytes: int) -> None:
-        """A pack that came in its log entry was written."""
+        """Counts a pack that was written from its log entry."""
         self.packs.labels("log", "ok").inc()
         self.pack_bytes.labels("log").inc(size_bytes)
 
     def replacement_checked(self, outcome: str, seconds: float) -> None:
-        """A replacement pack was checked: passed, refused, stale, too-early, evicted or failed."""
+        """Counts a replacement's check: passed, refused, stale, too-early, evicted or failed."""
         self.replacement_checks.labels(outcome).inc()
         self.replacement_check_seconds.inc(seconds)
 
     def journal_synced(self, seconds: float) -> None:
-        """The journal synced once."""
+        """Records the duration of one sync of the journal."""
         self.journal_fsync_seconds.observe(seconds)
 
     def failed(self, kind: str) -> None:
-        """A request failed; `kind` is `QuorepoError.reason`, never free text."""
+        """Counts a failed request; `kind` is `QuorepoError.reason`, never free text."""
         self.request_errors.labels(kind).inc()
 
     def observe_group(self, status: GroupStatus) -> None:

@@ -36,7 +36,10 @@ class CommittedMembers:
         self._known: tuple[int, DesiredMembers] | None = None  # with the number of `changes`
 
     async def desired_members(self) -> DesiredMembers:
-        """What the directory wants, as far as this node knows. Raises Unavailable, FatalError."""
+        """Reads the running membership change and the nodes' marks from the local directory.
+
+        Raises Unavailable, FatalError.
+        """
         number = None if self._changes is None else self._changes.number
         if self._known is not None and self._known[0] == number:
             return self._known[1]

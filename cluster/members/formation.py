@@ -94,7 +94,7 @@ class FormationPlan:
 
     @property
     def digest(self) -> bytes:
-        """Equal on nodes that expect the same members; empty when no node is expected."""
+        """Hashes the expected founders, for nodes to compare; empty if none is expected."""
         if not self.expect:
             return b""
         text = "\n".join([str(self.expect), *sorted(self.contacts)])
@@ -139,7 +139,7 @@ class Formation:
         )
 
     def called_from(self, member_address: str) -> None:
-        """A member said where it listens; a node without a cluster asks there too."""
+        """Remembers a calling member's address, as one more place to ask for the cluster."""
         caller = PeerAddress("", member_address)
         if member_address and caller not in (*self._callers, *self.places()):
             self._callers = [*self._callers, caller][-_CALLERS_MAX:]
@@ -294,7 +294,7 @@ class Formation:
             )
 
     def _tell(self, message: str, *, level: int = logging.INFO, **details: str) -> None:
-        """Logs what is waited for, once as long as it is the same."""
+        """Logs a message, unless it repeats the last one."""
         if (message, details) != self._last_logged:
             self._last_logged = (message, details)
             log.log(level, message, extra=fields(**details))

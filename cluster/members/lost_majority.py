@@ -82,7 +82,7 @@ class Survivor:
 
     @property
     def access_as_of_ms(self) -> int:
-        """Later changes of users, grants and revocations are not on this disk."""
+        """The log time up to which this disk has the changes of users, grants and revocations."""
         return self.groups[0].last_time_ms  # of the directory
 
     @property
@@ -135,7 +135,8 @@ def _identity(data_dir: Path) -> NodeIdentity:
 
 
 async def look(data_dir: Path, groups: Sequence[int]) -> Survivor:
-    """What the disk holds. Opens it as a start of the node does, so no node may run on it.
+    """Summarizes the logs, voters and repositories on a surviving node's disk. It opens the disk as
+    a start does, so the node must be stopped.
 
     Raises Rejected, FatalError.
     """
@@ -242,7 +243,7 @@ def _entries(disk: NodeDisk, group: int, start: int) -> list[tuple[int, int, byt
 def _pending(
     index: int, term: int, time_ms: int, payload: bytes, directory: StateReader
 ) -> list[Pending]:
-    """Each transaction of a shared entry is named, because each has its own client."""
+    """Describes each command in a log entry, because each has its own client."""
     try:
         command = log_pb2.Command.FromString(payload)
     except DecodeError:

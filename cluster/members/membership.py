@@ -66,7 +66,7 @@ class Rounds:
         self._rounds: dict[tuple[int, str], _Round] = {}
 
     def caught_up(self, status: GroupStatus) -> frozenset[str]:
-        """The learners that ended a round in time; the others are given another round."""
+        """Returns the learners that finished a catch-up round in time; others start a new round."""
         now = self._monotonic()
         ready = []
         seen = {r.replica_id: r for r in status.replicas if not r.votes}
@@ -233,7 +233,7 @@ class Membership:
             await self._take(group, step)
 
     def _is_settled(self, group: int) -> bool:
-        """Whether a group that this node leads is as it should be."""
+        """Whether a group that this node leads needs no further membership step."""
         configuration = self._host.status(group).configuration
         seen = self.desired_members, configuration
         if self._settled.get(group) == seen:
@@ -350,7 +350,7 @@ class Membership:
     # ---- new nodes, and nodes that lost their disk
 
     def expects(self, node: str) -> bool:
-        """Whether a node may come as another replica without being asked for."""
+        """Whether a node may rejoin with a new replica id, without an operator's request."""
         return any(expects(self._host.status(group).configuration, node) for group in self._groups)
 
     async def rejoin(

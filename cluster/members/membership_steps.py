@@ -39,7 +39,7 @@ class Step:
 
 
 def majority_of(voters: int) -> int:
-    """How many of so many voters decide."""
+    """Returns the quorum size for this number of voters."""
     return voters // 2 + 1
 
 
@@ -228,7 +228,7 @@ def _promote(
 
 
 def _mark_drained(status: GroupStatus, wanted: DesiredMembers, me: str) -> Step | None:
-    """A drained replica must not be elected; an undrained replica may be elected again.
+    """Returns the next step that makes drained replicas ineligible to lead, and others eligible.
 
     A drained leader hands over. While no replica can take over, the others are marked anyway: one
     of them may be able to then.

@@ -44,7 +44,7 @@ class DurablePacks:
         return digest in self._digests.get(group, ())
 
     def add(self, group: int, digest: bytes) -> None:
-        """The pack is durable on this node: pack, index and folder are fsynced."""
+        """Records that a pack is durable on this node: pack, index and folder are fsynced."""
         with self._lock:
             self._digests.setdefault(group, set()).add(digest)
             self._coming.pop((group, digest), None)

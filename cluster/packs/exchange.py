@@ -362,7 +362,7 @@ class PackExchange:
     async def _reading(
         self, header: peer_pb2.PackHeader, offset: int = 0
     ) -> AsyncIterator[PackReader]:
-        """An open reader. Raises NotFound."""
+        """Opens a pack for reading during the block. Raises NotFound."""
         reader = PackReader(self._layout(header.group), header, offset)
         try:
             await self._files.read(reader.open)
@@ -763,7 +763,7 @@ class _IncomingPack:
 
     @property
     def missing_bytes(self) -> int:
-        """What is still to come."""
+        """The number of bytes that have not arrived yet."""
         return self._size_bytes - self.received_bytes
 
     async def feed(self, chunk: bytes) -> None:

@@ -221,7 +221,7 @@ class PackReader:
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def close(self) -> None:
-        """Idempotent."""
+        """Closes the files; a second call does nothing."""
         with self._lock:
             self._closed = True
             for descriptor in self._descriptors:

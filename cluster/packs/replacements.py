@@ -88,8 +88,11 @@ class ColdPacks(Protocol):
     def for_check(
         self, repository_id: str, digests: Sequence[bytes], *, is_whole: bool, may_load: bool
     ) -> contextlib.AbstractAsyncContextManager[bool]:
-        """Gives whether none of these packs is evicted, nor with `is_whole` any other pack of the
-        repository. Raises Unavailable."""
+        """Pins packs for a check, and yields whether all are on this disk.
+
+        `is_whole` includes the repository's other packs, and `may_load` loads evicted ones. Raises
+        Unavailable.
+        """
 
 
 def replacement_of(command: log_pb2.Command) -> Replacement | None:

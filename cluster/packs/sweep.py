@@ -298,7 +298,10 @@ class Sweeper:
     # ---- what the journal names; on the Raft thread, in pieces
 
     async def named_by_log(self, group: int, scanned: int = 0) -> tuple[dict[bytes, int], int]:
-        """`_named_in` for the entries behind index `scanned`, and the last index read."""
+        """Scans the log after index `scanned`.
+
+        Returns the packs that its entries add, each with its last index, and the last index read.
+        """
         named: dict[bytes, int] = {}
         loop = asyncio.get_running_loop()
         while True:
@@ -382,8 +385,11 @@ def _of_lfs(
 
 
 def _must_stay(connection: sqlite3.Connection, digest: bytes, horizon_ms: int) -> bool:
-    """For a pack outside the repositories' folders. No eviction finds it there, so a stored pack
-    goes although a cold repository, such as a fork, still names it."""
+    """Whether the sweep must keep a pack that lies outside the repositories' folders.
+
+    Eviction never finds it there, so it goes once the tier has it, even if a cold fork still names
+    it.
+    """
     return is_needed(connection, digest, horizon_ms) and not stored_among(connection, [digest])
 
 

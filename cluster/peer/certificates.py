@@ -293,7 +293,7 @@ def read_private(path: Path, key: str, section: str = "cluster.tls") -> bytes:
 
 
 def way_to_privacy(path: Path, status: os.stat_result) -> str | None:
-    """What to do about the mode of a secret file; None: nothing, it is private.
+    """Returns the command that makes a secret file private; None if it is private already.
 
     A file is private if only its owner may read it, or if root hands it out with mode 0440:
     Kubernetes gives a secret to the group of the pod (fsGroup), systemd a credential to the service

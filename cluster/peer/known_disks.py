@@ -115,8 +115,7 @@ class KnownDisks:
         self._writing = asyncio.Lock()
 
     async def judge(self, first: peer_pb2.RaftFrame, *, another_is_here: bool) -> Verdict:
-        """Whether the caller is the disk that it says; when it is, that start is known durably on
-        return.
+        """Checks a peer's boot record against its known disk, and saves it durably if it passes.
 
         Args:
             first: the first frame of a stream, checked in every other way.
@@ -194,7 +193,7 @@ class KnownDisks:
     # ---- on disk
 
     async def keep(self) -> None:
-        """Saves what is promised, for as long as the node lives."""
+        """Saves the peers' acknowledged terms and indexes at intervals, for ever."""
         logged = False
         while True:
             await asyncio.sleep(_SAVE_INTERVAL_S)

@@ -258,7 +258,7 @@ class PeerLink:
                 await self._hurry.wait()
 
     async def _connect_once(self) -> bool:
-        """One stream from its start to its end; returns whether it ever was up."""
+        """Opens one stream to the peer and runs it to its end; returns whether it ever was up."""
         # On a slow link, a ping needs time to be sent again.
         usual = self._limits.keepalive
         timeout_s = usual.timeout_s + min(self._hello_s, usual.timeout_s)
@@ -340,7 +340,7 @@ class PeerLink:
                 self._counters.bytes_sent.inc(len(frame))
 
     async def _connect_directly(self, hello: peer_pb2.RaftHello, call: Any) -> None:
-        """Has frames go by a connection of their own, where the peer can be reached by one."""
+        """Moves Raft frames from gRPC to a direct TLS connection, if the peer accepts one."""
         host = self._called.address.rpartition(":")[0].strip("[]")
         # No longer than the peer waits: it would close a connection that looks complete here.
         usual_s = self._limits.direct_timeout_s
@@ -435,7 +435,7 @@ class PeerLink:
         return cause
 
     def _note(self, cause: str, text: str, *, lives: bool = False) -> None:
-        """An attempt has failed. Logs once per change, not once per attempt."""
+        """Records a failed connection attempt, and logs it if the cause has changed."""
         self._is_undecided = lives
         # The addresses and ports in an unreachable peer's text differ between attempts.
         news = (cause, text if cause == "refused" else "")

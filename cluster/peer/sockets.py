@@ -20,7 +20,7 @@ def host_to_bind(host: str) -> str | None:
 
 
 def listening_sockets(host: str, port: int) -> list[socket.socket]:
-    """One for each address of `host`, all at the same port; 0 takes a free one.
+    """Opens a listening socket on each address of `host`, all at one port; 0 picks a free one.
 
     Raises OSError; then none is left open.
     """

@@ -31,13 +31,12 @@ class ConfigurationHistory:
         return self._known[-1][0]
 
     def append(self, index: int, configuration: log_pb2.Configuration) -> None:
-        """A configuration entry was appended to the log: it is in force at once."""
+        """Records a configuration entry that was appended to the log. It takes effect at once."""
         assert index > self.current_index, (index, self.current_index)
         self._known.append((index, configuration))
 
     def truncate_from(self, index: int) -> bool:
-        """The log was cut from `index` on; returns whether another configuration is in force
-        now."""
+        """Drops the configurations from `index` on; returns whether the current one changed."""
         before = len(self._known)
         # The first is committed, so it is never cut (GroupLog.truncate_from sees to that).
         while len(self._known) > 1 and self._known[-1][0] >= index:
@@ -49,7 +48,7 @@ class ConfigurationHistory:
         self._known = [(index, configuration)]
 
     def commit(self, index: int) -> None:
-        """Entries up to `index` are committed: forgets what can no longer come back."""
+        """Forgets the configurations that a committed one, up to `index`, has superseded."""
         while len(self._known) > 1 and self._known[1][0] <= index:
             del self._known[0]
 

@@ -287,7 +287,7 @@ class Elections:
             engine.hooks.become_leader()
 
     def on_timeout_now(self, node: Node, message: Message) -> None:
-        """The leader hands over: campaign at once (dissertation, 3.10)."""
+        """Campaigns at once, because the leader transfers its leadership (dissertation, 3.10)."""
         if (
             message["term"] == self._engine.current_term
             and node == self._engine.leader

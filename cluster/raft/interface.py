@@ -171,14 +171,17 @@ class PackGate(Protocol):
         """Packs that `data` adds and this node does not hold. Called on the Raft thread."""
 
     def lost(self, group: int, needs: Sequence[PackNeed]) -> bool:
-        """Whether all of them were asked for, and no node that could be reached had them."""
+        """Whether all these packs were requested, and no reachable node had them."""
 
     def want(self, group: int, needs: Sequence[PackNeed], from_replica: str) -> None:
         """Starts fetching; calls `RaftHost.packs_arrived(group)` afterwards. Never blocks."""
 
     def scope(self, data: bytes) -> str:
-        """Whose readers must wait for the command: a repository's id, `EVERY_SCOPE`, or nobody's
-        if it is empty. Called on the Raft thread."""
+        """Returns which reads must wait for the command: a repository's id, `EVERY_SCOPE`, or ""
+        for none.
+
+        Called on the Raft thread.
+        """
 
 
 class DiskSpace(Protocol):

@@ -319,7 +319,7 @@ class Journal:
         return self._logs.get(group, _EMPTY).exceeds(start, bytes_max)
 
     def first_copied(self, group: int) -> int:
-        """Where a log, which has entries, must begin so as not to keep the oldest segment."""
+        """Returns the index at which to cut a non-empty log, so that the oldest segment can go."""
         log, oldest = self._logs[group], min(self._segments)
         is_old = log.segment_of(log.first_index) == oldest != self._writer.segment.header.number
         return self._moved_from(log) if is_old else log.first_index
@@ -389,8 +389,9 @@ class Journal:
         return oldest < self._needed
 
     def wipe(self, group: int, index: int) -> dict[int, int]:
-        """Leaves the segments that may have a group's dropped entries before `index`, so that
-        `free_segment` removes them. Does nothing while the log still has such entries.
+        """Copies the live entries out of segments that may hold a group's dropped entries before
+        `index`, so that `free_segment` removes those segments. Does nothing while the log still has
+        such entries.
 
         Returns the logs that are too long to be copied out, each with the index to cut it at.
         """
@@ -659,7 +660,7 @@ def _end(location: EntryLocation) -> int:
 
 
 def _run(locations: Sequence[EntryLocation], start: int) -> Sequence[EntryLocation]:
-    """The locations from `start` on that are worth one read."""
+    """Returns the locations from `start` on that lie close enough together for one read."""
     first = before = locations[start]
     stop = start + 1
     while stop < len(locations):

@@ -62,7 +62,10 @@ class LogIndex:
 
     @classmethod
     def located_nowhere(cls, bounds: LogBounds) -> LogIndex:
-        """A log whose entries lie in segments that are gone; what follows must make up for them."""
+        """Creates the index of a log whose segments are gone.
+
+        Later records must copy or drop its entries.
+        """
         log = cls()
         log.first_index = bounds.first_index
         log.last_index = bounds.last_index

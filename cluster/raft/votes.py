@@ -56,7 +56,7 @@ class VoteFile:
             self.term, self.voted_for = self._decode(data)
 
     def store(self, term: int, voted_for: str | None) -> None:
-        """Stores both; durable on return. Does nothing when they are stored already.
+        """Stores the term and the vote durably. Does nothing when they are stored already.
 
         Raises:
             FatalError: EXIT_IO_ERROR when it may not be durable; EXIT_BUG for a term that falls

@@ -62,7 +62,7 @@ class StagedSnapshot:
     """
 
     def __init__(self, layout: GroupLayout, manifest: peer_pb2.SnapshotManifest) -> None:
-        """Use `begin`."""
+        """Only sets the paths; callers use `begin`."""
         self._layout = layout
         self._folder = _folder(layout)
         self._part = self._folder / "database.part"

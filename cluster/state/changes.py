@@ -38,6 +38,9 @@ class Changes:
         return self._number[0]
 
     def count(self) -> None:
-        """Call it after a change and before reporting the change. Thread-safe."""
+        """Increments the counter.
+
+        Call it after a change and before reporting the change. Thread-safe.
+        """
         with self._lock:
             self._number[0] = (self._number[0] + 1) % (1 << 64)

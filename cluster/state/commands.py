@@ -151,7 +151,7 @@ def is_foreign(kept: log_pb2.Result, actor: str, request_digest: bytes) -> bool:
 
 
 def malformed(command: log_pb2.Command, group: int) -> str | None:
-    """Why `command` could not be right in any state of `group`; None when it could."""
+    """Returns why `command` is invalid in every state of `group`, or None."""
     if len(command.request_id) != REQUEST_ID_BYTES:
         return f"request id has {len(command.request_id)} bytes, not {REQUEST_ID_BYTES}"
     kind = command_kind(command)
@@ -208,7 +208,7 @@ def _check_for_directory(command: log_pb2.Command) -> None:
 
 
 def rejection(reason: log_pb2.RejectionReason.ValueType, message: str) -> log_pb2.Result:
-    """A typed refusal.
+    """Builds the result that rejects a command.
 
     Its message is replicated state too: change one only with COMMAND_VERSION, and never let it
     depend on the Python version (`repr` of a str does, through Unicode's tables: use `ascii`, in

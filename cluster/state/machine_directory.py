@@ -141,7 +141,7 @@ def _holder(context: Context, path: str) -> tuple[str, int] | None:
 def _held(
     context: Context, command: log_pb2.ReleasePath | log_pb2.RenamePath
 ) -> tuple[str, int] | Applied:
-    """The repository that a command takes the path from, with its group, or why it must not."""
+    """Returns the id and group of the repository at the command's path, or the rejection."""
     holder = _holder(context, command.path)
     if holder is None or holder[0] != command.repository_id:
         return Applied(
@@ -156,7 +156,7 @@ def _held(
 
 
 def _newest(context: Context, repository_id: str) -> int:
-    """The newest tombstone by which the repository got a path; 0: none."""
+    """Returns the newest tombstone counter with which the repository reserved a path, or 0."""
     row = context.connection.execute(
         "SELECT tombstone FROM buried WHERE repository_id = ?", (repository_id,)
     ).fetchone()

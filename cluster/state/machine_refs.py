@@ -173,7 +173,7 @@ class _Names:
 
 
 def _parents(name: bytes) -> Iterator[bytes]:
-    """`refs/heads/a/b` -> `refs/heads`, `refs/heads/a`."""
+    """Yields a ref's parent names: `refs/heads` and `refs/heads/a` for `refs/heads/a/b`."""
     slash = name.find(b"/", len(b"refs/"))
     while slash != -1:
         yield name[:slash]

@@ -41,7 +41,7 @@ def renames_after(connection: Connection, log_index: int, limit: int) -> list[Pa
 
 
 def first_change(connection: Connection, repository_id: str) -> PathChange | None:
-    """The change that took a repository from the first path that the history knows."""
+    """Returns the oldest recorded change of a repository's path, or None."""
     return next(iter(_changes(connection, "repository_id = ?", (repository_id,), 1)), None)
 
 

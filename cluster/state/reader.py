@@ -175,9 +175,12 @@ class StateReader:
     def named_since(
         self, repository_id: str, oids: Collection[bytes] | None, age_ms: int, since_ms: int
     ) -> list[tuple[bytes, bytes]]:
-        """(ref, object id): which refs pointed to one of `oids` in the last `age_ms` of log time
-        and after `since_ms`, and were moved since. Reads as much history as that time has. If
-        `oids` is None, returns the newest moves of that time."""
+        """Returns (ref, object id) for the refs that moved away from one of `oids` in the last
+        `age_ms` of log time and after `since_ms`.
+
+        Reads as much history as that time has. If `oids` is None, returns the newest moves of that
+        time.
+        """
         wanted = f"IS NOT NULL ORDER BY counter DESC LIMIT {_MOVES_MAX}"
         if oids is not None:
             wanted = f"IN ({', '.join('?' * len(oids))})"

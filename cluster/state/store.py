@@ -71,8 +71,11 @@ class FileActions(Protocol):
     """
 
     def evicted(self, stored: Fork) -> set[bytes]:
-        """Those of a repository's new packs, which a tier has, that this disk cannot give to the
-        repository without a search. They stay absent. The source's id is empty except in a fork."""
+        """Returns those of a repository's new packs that are in the tier and not at hand on this
+        disk.
+
+        They stay absent. The source's id is empty except in a fork.
+        """
 
     def fork(self, forks: Sequence[Fork]) -> set[str]:
         """Gives forks their packs, durably, before the commit. Returns the ids of the forks that

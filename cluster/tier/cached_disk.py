@@ -115,8 +115,10 @@ class Leases:
             self._tidied_at = now
 
     def begin_uses(self, units: Iterable[Unit]) -> list[Unit]:
-        """Returns the units whose use is new. The requests of one clone are one use, but a lease
-        that never lapses is many."""
+        """Records a use of the units, and returns those with no use in the last lease period.
+
+        The requests of one clone are one use, but a lease that never lapses is many.
+        """
         now = time.monotonic()
         new = [unit for unit in units if self._uses.get(unit, 0.0) <= now]
         self._uses.update(dict.fromkeys(new, now + LEASE_S))
@@ -190,7 +192,7 @@ class CachedDisk:
         return await asyncio.to_thread(self.reader.read, function)
 
     def lacking_bytes(self) -> int:
-        """How far the free room is below its aim; 0 or less if there is enough."""
+        """Returns how many bytes eviction should free; 0 or less if there is enough room."""
         space, aim = self.space, self._free_bytes_min
         aim = space.total_bytes() // _FREE_SHARE if aim is None else aim
         lacking = space.reserve_bytes + aim - space.free_bytes()

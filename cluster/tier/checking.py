@@ -61,7 +61,8 @@ class Check:
         self._listed = functools.lru_cache(maxsize=2)(self._list)
 
     def step(self) -> bool:
-        """Checks a page of files, at last the sample. Returns whether more is left.
+        """Checks that the tier lists the next page of files; the last step reads a sample. Returns
+        whether more is left.
 
         Raises StoreFails, CoreAway.
         """
@@ -167,8 +168,11 @@ class Check:
 
 
 def follow_holders(state: sqlite3.Connection, lost: Lost, names: Sequence[bytes]) -> set[bytes]:
-    """Ends the loss of those files that no repository has any more. Returns the files that another
-    repository has got, because a push may have brought the same bytes. Asks no store."""
+    """Updates the holders of lost files, and forgets the files that have no holder left.
+
+    Returns the files that another repository has got, because a push may have brought the same
+    bytes. Asks no store.
+    """
     holders = {file.digest: ids for file, ids in _needed(state, names)}
     gained = {name for name, ids in holders.items() if not set(ids).issubset(lost[name])}
     lost.update(holders)

@@ -130,8 +130,11 @@ class Loader:
     async def for_check(
         self, repository_id: str, digests: Sequence[bytes], *, is_whole: bool, may_load: bool
     ) -> AsyncIterator[bool]:
-        """Implements `ColdPacks` of cluster/packs/replacements.py. A whole repository stays leased
-        afterwards, because the gate checks a prune again for the revision of its entry."""
+        """Pins packs for a replacement's check, and yields whether all are here (see `ColdPacks`).
+
+        A whole repository stays leased afterwards, because the gate checks a prune again for the
+        revision of its entry.
+        """
         disk, generation = self._disk, self._disk.generation
         load = _Load(repository_id, tuple(digests), (), is_whole)
         with disk.leases.pinned(load.units):
@@ -172,7 +175,7 @@ class Loader:
             return
 
     async def make_room(self, size: int) -> None:
-        """`await_room` for a write that a client waits for. The caller looks at the disk again."""
+        """Waits briefly for evictions to free `size` bytes. The caller checks the disk again."""
         with contextlib.suppress(Unavailable):
             tier = await self._disk.read(tier_of)
             if tier is not None and not self._evictor.problem:

@@ -40,7 +40,7 @@ class Responder:
         self._answered: set[str] = set()
 
     def answer(self, store: TierStore, cluster_id: str) -> None:
-        """Answers the calls that are new."""
+        """Writes this process's answer to each new roll call in the store."""
         tokens = {one.name.rpartition("/")[2] for one in store.bucket.listing(CALLS)}
         for token in tokens - self._answered:
             name = f"{ANSWERS}/{token}.{cluster_id}.{self.process_id}"
@@ -51,7 +51,8 @@ class Responder:
 def call_roll(
     store: TierStore, own_processes: Callable[[], Set[str]], wait_s: float, only: str = ""
 ) -> Stranger | None:
-    """Returns the first stranger that answers; with `only`, the first of that cluster.
+    """Asks all nodes that use the store to answer, and returns the first unknown one that does.
+    `only` limits that to one cluster.
 
     Raises ArchiveUnavailable if no node of the caller's cluster answers either, because silence
     then proves nothing.

@@ -199,7 +199,8 @@ def _is_written_by(archive: Archive, cluster_id: str) -> bool:
 
 @contextlib.contextmanager
 def for_everybody(section: str = "tier") -> Iterator[None]:
-    """Logs a store's words, and raises a cause that names no URL and no path."""
+    """Logs a store's error in the block, and raises one without URL or path, which any user may
+    see."""
     store = "the store" if section == "tier" else "the backup's store"
     try:
         yield

@@ -70,7 +70,7 @@ class ArchivedLog:
 
     @property
     def cut_name(self) -> str:
-        """Names the marker that the log's beginning has expired, even if segments of it remain."""
+        """Returns the name of the marker which says that the start of the log has expired."""
         return f"{self.folder}/cut"
 
     def segment_name(self, first_index: int) -> str:
@@ -118,7 +118,7 @@ class ArchivedLog:
         return self._stamps("receipts", from_index)
 
     def floors(self) -> list[Stamp]:
-        """Lists the notes of which base an expiry left as the oldest; the last reveals its loss."""
+        """Lists the records of the oldest base that each expiry kept. They reveal a lost base."""
         return self._stamps("floors", 0)
 
     def _stamps(self, kind: str, from_index: int) -> list[Stamp]:

@@ -172,7 +172,10 @@ def _fetch_newest_catalog(
 def _fill(
     own: Catalog, known: Catalog, stock: Stock, state: sqlite3.Connection, parts_max: int
 ) -> list[_Held]:
-    """Enters the state's packs; returns those to upload, each with a repository that has it."""
+    """Adds the state's packs to the catalog `own`.
+
+    Returns those that the archive lacks, each with a repository that has it.
+    """
     lacking = []
     # The cluster may still have a repository that was purged only from the archive.
     wanted = {digest for holder, digest in holdings(state) if holder not in stock.purged}

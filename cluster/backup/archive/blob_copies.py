@@ -51,7 +51,7 @@ class Blob:
 
     @property
     def name(self) -> str:
-        """The start of the names of its copies."""
+        """The prefix of the object names of the blob's copies."""
         digest = self.files[0][0].hex()
         return f"{self.kind}/{digest[:2]}/{digest}"
 
@@ -64,7 +64,7 @@ class Blob:
         return (f"{self.name}.{number}" for number in itertools.count())
 
     def current_copy(self, marks: Container[str]) -> str:
-        """The copy that a writer counts on."""
+        """Returns the name of the blob's first unmarked copy, which writers use."""
         return next(name for name in self.copy_names() if name not in marks)
 
     def pieces(self, copy: str) -> list[str]:
@@ -76,7 +76,7 @@ class Blob:
 
 
 def lacking_pieces(archive: Archive, blob: Blob) -> tuple[str, list[int]]:
-    """The copy that a writer counts on, and the numbers of the pieces that it lacks."""
+    """Returns the name of the blob's first unmarked copy, and the numbers of its missing pieces."""
     # The mark comes first here, and goes last in an expiry. So a copy that is being deleted never
     # looks both whole and unmarked.
     copy = next(name for name in blob.copy_names() if not archive.is_marked(name))
@@ -85,7 +85,7 @@ def lacking_pieces(archive: Archive, blob: Blob) -> tuple[str, list[int]]:
 
 
 def upload(archive: Archive, blob: Blob, places: Iterable[Sequence[Path]]) -> bool:
-    """Makes sure that the archive has a whole copy without a mark.
+    """Uploads the pieces that the blob's first unmarked copy lacks.
 
     `places` are where this disk may have the blob's files. Returns False if the archive lacks the
     blob and no place has the right bytes.
@@ -109,7 +109,10 @@ def upload(archive: Archive, blob: Blob, places: Iterable[Sequence[Path]]) -> bo
 
 
 def carry_over(source: Archive, target: Archive, blob: Blob) -> bool:
-    """`upload` from another store, without room on a disk. Returns False if both lack the blob."""
+    """Copies a blob from one store to another, without using the disk.
+
+    Returns False if both lack the blob.
+    """
     copy, lacking = lacking_pieces(target, blob)
     if not lacking:
         return True
@@ -148,7 +151,7 @@ def upload_packs(
 def by_size(
     work: Callable[[A], B], items: Sequence[A], pack_of: Callable[[A], log_pb2.PackAddition]
 ) -> Iterator[B]:
-    """`side_by_side` for many small packs at a time, and then for a few large ones."""
+    """Maps `work` over packs in parallel: many small ones at a time, then a few large ones."""
     yield from side_by_side(work, (i for i in items if pack_of(i).pack_bytes <= _SMALL_BYTES))
     yield from side_by_side(work, (i for i in items if pack_of(i).pack_bytes > _SMALL_BYTES), 4)
 
@@ -161,7 +164,10 @@ def has_content(blob: Blob, paths: Sequence[Path]) -> bool:
 
 @contextlib.contextmanager
 def _opened(blob: Blob, places: Iterable[Sequence[Path]]) -> Iterator[Sequence[BinaryIO]]:
-    """The files of the first place that has the right bytes. They stay readable if they move."""
+    """Opens the blob's files at the first location where their digests match.
+
+    They stay readable if they move.
+    """
     for paths in places:
         with contextlib.ExitStack() as stack:
             try:
@@ -260,7 +266,7 @@ def write_checked(
 
 
 def _start_writeback(file: BinaryIO) -> None:
-    """The disk then works during the download, and not only in the sync after it."""
+    """Starts flushing the last piece, so that the disk works during the download."""
     if hasattr(os, "posix_fadvise"):
         start = max(0, file.tell() - PIECE_BYTES)
         os.posix_fadvise(file.fileno(), start, 0, os.POSIX_FADV_DONTNEED)

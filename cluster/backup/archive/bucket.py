@@ -215,7 +215,8 @@ class Bucket:
         return False
 
     def exists_by_now(self, name: str) -> bool:
-        """`exists` for a name that is asked for again and again, in a folder with few objects.
+        """Returns whether an object exists, bypassing NFS's cache. It is for polling a small
+        folder.
 
         NFS remembers for a minute that a name is absent, but checks a folder when it is opened.
         """

@@ -53,7 +53,10 @@ class Chain:
             self._note(segment)
 
     def begin_after(self, index: int) -> None:
-        """Goes on without a link, behind a segment that is unreadable. A base must follow."""
+        """Restarts the digest chain after entry `index`, whose segment is unreadable.
+
+        A base must follow.
+        """
         self.last_index, self.last_segment, self._digest = index, 0, b""
         self.last_entry = None
 

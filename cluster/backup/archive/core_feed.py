@@ -97,7 +97,8 @@ class ArchiveFeed:
                 backlog.measured_after = archived
 
     def describe(self) -> archiver_pb2.CoreBackup:
-        """What this node knows now."""
+        """Returns this node's view of the backup: open requests, and each group's progress and
+        lag."""
         now = time.monotonic()
         self._requests = {key: kept for key, kept in self._requests.items() if kept[1] > now}
         view = archiver_pb2.CoreBackup(

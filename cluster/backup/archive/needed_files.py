@@ -28,7 +28,7 @@ def is_lfs(pack: log_pb2.PackAddition) -> bool:
 def needed_files(
     state: Connection, repository_id: str | None = None
 ) -> Iterator[tuple[str, log_pb2.PackAddition]]:
-    """Each file of all repositories, or of one, once; with a repository that has it."""
+    """Yields each pack and LFS file of one or all repositories once, with a holder's id."""
     yield from live_additions(state, repository_id)
     last = b""
     for holder, row in live_lfs_rows(state, repository_id):

@@ -91,7 +91,8 @@ def starts(log: ArchivedLog) -> list[Stamp]:
 
 
 def start_ms(log: ArchivedLog, start: Stamp) -> int:
-    """The first log time that one of the `starts` gives; 0 if it has only the founding entry."""
+    """Returns the earliest log time that a replay from `start` can restore; 0 if the log has only
+    the founding entry."""
     if start == EMPTY and (segment := log.segment(1)):
         return next(filter(None, (entry.time_ms for entry in segment.entries)), 0)
     return start.time_ms
@@ -237,7 +238,7 @@ def _apply_log(rebuilt: Rebuilt, moment: Moment, hint: int) -> bool:
 
 
 def apply_members(rebuilt: Rebuilt, is_reached: Callable[[], bool]) -> None:
-    """Goes on inside the next entry, if transactions share it, until the state `is_reached`.
+    """Applies the next log entry's transactions one by one, until `is_reached` returns True.
 
     The state then belongs to no index of the log, so it serves only to read a repository.
     """

@@ -42,7 +42,10 @@ class Position(NamedTuple):
     stored_files: int
 
     def name(self, cluster_id: str) -> str:
-        """The name of its record. These names sort as the positions do."""
+        """Returns the object name that records this position.
+
+        These names sort as the positions do.
+        """
         return f"{POSITIONS}/{cluster_id}/{self.epoch:020}-{self.stored_files:020}"
 
 
@@ -61,8 +64,10 @@ class TierStore(Archive):
     """
 
     def claim(self, cluster_id: str) -> bytes:
-        """Gives an empty place an id, and returns the id. Raises ArchiveUnusable if the place has
-        anything but an earlier claim of this cluster."""
+        """Creates a tier id in an empty store, and returns it.
+
+        Raises ArchiveUnusable if the store has anything but an earlier claim of this cluster.
+        """
         self.refuse_foreign(cluster_id)
         self.bucket.check_conditional_writes()
         self.register(cluster_id)
@@ -73,7 +78,7 @@ class TierStore(Archive):
         return tier_id
 
     def refuse_foreign(self, cluster_id: str) -> None:
-        """The check of `claim`. It writes nothing."""
+        """Raises ArchiveUnusable if the store has anything but this cluster's own claim."""
         own = (ID, PROBE, f"{CLUSTERS}/{cluster_id}")
         for one in self.bucket.listing():
             if one.name not in own and not one.name.startswith(INCOMING):
@@ -100,7 +105,7 @@ class TierStore(Archive):
         self.check_id(tier_id)
 
     def refuse_backup(self) -> None:
-        """Raises ArchiveUnusable if a backup has settled in this place."""
+        """Raises ArchiveUnusable if this store holds a backup."""
         if timeline_numbers(self):
             raise ArchiveUnusable(
                 f"{self.bucket.url.location} is a backup, and a tier cannot share its URL",
@@ -135,14 +140,14 @@ class TierStore(Archive):
         return not lacking and (not read or is_sound(self, blob, copy))
 
     def put(self, blob: Blob, places: Sequence[Sequence[Path]]) -> bool:
-        """Makes sure of a copy without a mark, and reads it back (rule S2).
+        """Uploads the blob unless the tier has an unmarked copy, and reads it back (rule S2).
 
         Returns False if the tier has no sound copy and no place has the right bytes.
         """
         return self._put(blob, lambda: upload(self, blob, places))
 
     def put_from(self, source: Archive, blob: Blob) -> bool:
-        """`put` with the bytes of any sound copy in `source`, which may be this tier."""
+        """Stores the blob like `put`, from any sound copy in `source`, which may be this tier."""
         return self._put(blob, lambda: carry_over(source, self, blob))
 
     def _put(self, blob: Blob, write: Callable[[], bool]) -> bool:

@@ -103,7 +103,7 @@ class Archive:
         return {one.name.removeprefix(f"{MARKS}/"): one.modified_ms for one in listed}
 
     def note_purge(self, repository_id: str) -> None:
-        """Binds every later restore, of any moment and timeline, to leave the repository out."""
+        """Records a purge, so that later restores of any moment or timeline omit the repository."""
         self.create(f"{_PURGES}/{repository_id}")
 
     def purged(self) -> set[str]:
@@ -117,7 +117,7 @@ class Archive:
 
 
 def side_by_side(work: Callable[[A], B], items: Iterable[A], width: int = 32) -> Iterator[B]:
-    """`map` with `width` calls under way, because a store answers slowly but answers many.
+    """Maps `work` over `items` in `width` threads, in order, to hide a store's latency.
 
     Each call may hold an object of several MiB, so work on several objects takes a smaller width.
     """

@@ -72,7 +72,10 @@ class OwnNode:
         return _call(self._stub.GetStatus, request)
 
     def load(self, group: int, repository_id: str, digest: bytes) -> None:
-        """Lets the core bring a stored file, from a peer if need be. It may not find the file."""
+        """Asks the core to load a file from the tier or a peer, and waits.
+
+        It may not find the file.
+        """
         request = core_pb2.LoadRequest(group=group, repository_id=repository_id)
         if oid := lfs_oid(digest):
             request.lfs_oids.append(oid)
@@ -81,7 +84,7 @@ class OwnNode:
             answer = _call(self._stub.Load, request)
 
     def propose(self, group: int, command: log_pb2.Command) -> log_pb2.Result:
-        """Orders a command whose repeat is harmless. Raises CoreAway unless it was applied."""
+        """Proposes an idempotent command. Raises CoreAway unless it was applied."""
         command.version, command.request_id = COMMAND_VERSION, secrets.token_bytes(16)
         command.first_seen_ms, command.actor = time.time_ns() // 1_000_000, "archiver"
         request = core_pb2.ProposeRequest(

@@ -54,7 +54,10 @@ class OwnTimeline:
             return found
 
     def _of_state(self) -> tuple[archive_pb2.Timeline, str]:
-        """The record that the states ask for, and the cluster that this cluster continues."""
+        """Builds the timeline's record from the states.
+
+        Also returns the id of the cluster that this one continues after a recovery or takeover.
+        """
         for group in self._groups:  # after a recovery, the new timeline is at first only in the log
             self.node.read_index(group)
         rows = [self.node.read(group, _newest_row) for group in self._groups]

@@ -88,7 +88,8 @@ class TargetDisk:
             yield
 
     def attempt(self, asked: str) -> Attempt | None:
-        """An unfinished attempt, or a finished attempt at `asked` whose node never started."""
+        """Returns the restore to resume: an unfinished one, or a finished one of `asked` whose node
+        never started."""
         if unfinished := self._read(RESTORING):
             return unfinished
         is_unused = self.cluster_id() and not (self.data_dir / "boots.json").exists()
@@ -110,7 +111,7 @@ class TargetDisk:
         write_durably(self.data_dir / RESTORING, json.dumps(dataclasses.asdict(attempt)).encode())
 
     def cluster_id(self) -> str:
-        """Empty if the directory belongs to no cluster."""
+        """Returns the id of the data directory's cluster; empty if it belongs to none."""
         if not (self.data_dir / "node.json").exists():
             return ""
         return NodeIdentity.open(self.data_dir, self.node, start=False).cluster_id

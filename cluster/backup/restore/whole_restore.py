@@ -67,7 +67,10 @@ class Order:
 
 
 def dry_run(order: Order, folder: Path) -> Report:
-    """The report, with all refs. Writes only into the scratch `folder`."""
+    """Returns the report of what a restore would bring back, with all refs.
+
+    Writes only into the scratch `folder`.
+    """
     with order.disk.locked(create=False):
         started, run = time.monotonic(), _Run(order, may_write=False)
         with planned(run.wanted, run.attempt.number, folder) as plan:
@@ -319,7 +322,7 @@ def absent_packs(plan: Plan, folder: Path) -> dict[bytes, str]:
 
 
 def fetch_seconds(plan: Plan) -> float:
-    """An estimate, from the time that a sample of the needed objects takes."""
+    """Estimates the restore's download time by timing a sample of the needed objects."""
     seconds = 0.0
     for group, sources in plan.sources.items():
         log, names = plan.groups[group].log, set()

@@ -154,7 +154,7 @@ class Fence:
         self._confirmed, self._failure = asked, ""
 
     def hear(self, peers: Sequence[core_pb2.CoreStatus]) -> None:
-        """Takes a peer's word that the cluster was superseded. Blocks."""
+        """Fences this node if a peer reports that the cluster was superseded. Blocks."""
         own = self._fence_record
         reported = (
             one.condition.superseded_by for one in peers if one.cluster_id == own.cluster_id

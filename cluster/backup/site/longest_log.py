@@ -134,7 +134,7 @@ class LongestLog(ScratchState):
         return True
 
     def _jump(self, base_index: int) -> bool:
-        """Takes the state of a later base, where the log does not lead there."""
+        """Skips a hole in the log by adopting a later base's state; returns whether it did."""
         index = self.position.applied_index
         rebuilt = self._rebuilt if base_index > index else None
         if rebuilt is None or rebuilt.position.applied_index <= index:

@@ -98,7 +98,10 @@ def base_intervals(
     *,
     compare_rows: bool = True,
 ) -> Iterator[BaseInterval]:
-    """One interval for each start. The scratch folder holds at most two states at a time."""
+    """Replays the log from each base to the next, and yields the findings of each interval.
+
+    The scratch folder holds at most two states at a time.
+    """
     with contextlib.closing(_Replayer(log, scratch, room, compare_rows)) as replayer:
         for start, end in itertools.zip_longest(starts, starts[1:]):
             interval = BaseInterval(start, end, start.time_ms)
