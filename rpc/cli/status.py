@@ -243,7 +243,7 @@ def _ages(serving: dict[str, Any]) -> str:
 
 
 def _picture(document: dict[str, Any], output: str) -> Any:
-    """The tables, as something to print; `output`: see Settings."""
+    """Builds the status tables for the output format `output`."""
     from rich.console import Group
     from rich.text import Text
 
@@ -308,7 +308,7 @@ def node_state(node: dict[str, Any], document: dict[str, Any]) -> str:
 
 
 def _member(node: dict[str, Any], document: dict[str, Any]) -> str:
-    """The part that it has in the cluster; of a newcomer, how far it is."""
+    """Describes a node's membership, with its catch-up progress and its missing packs."""
     part = node["member"] or "no member"
     is_known = node["reachable"] and all(group["leader"] for group in document["groups"])
     if node["member"] == "learner" and is_known:
@@ -385,7 +385,7 @@ def _look(settings: Settings) -> Any:
 
 
 def _print_once(settings: Settings) -> None:
-    """One document per look: JSON on a line of its own, YAML documents apart with ---."""
+    """Prints one status of a watch: tables, a line of JSON, or a YAML document after `---`."""
     try:
         status = ask_status(settings)
     except Failure as failure:

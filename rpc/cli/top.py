@@ -104,7 +104,7 @@ def _ask(measure: str, settings: Settings) -> Activity:
 
 
 def _watch(measure: str, interval_s: float, settings: Settings) -> None:
-    """Asks again if no node answers. Raises any other Failure, which waiting does not mend."""
+    """Redraws the activity at each interval. It retries only if no node answers."""
     from rich.console import Group
     from rich.live import Live
     from rich.text import Text

@@ -9,7 +9,10 @@ _Value = TypeVar("_Value")
 
 
 def added(default: _Value) -> _Value:
-    """A field at the end of its class. `==` ignores it, so values that were equal stay equal."""
+    """Declares a dataclass field that a later release appended.
+
+    `==` ignores it, so values that were equal stay equal.
+    """
     return dataclasses.field(default=default, compare=False)
 
 

@@ -20,7 +20,7 @@ _Reader = Callable[[Any], Any]
 
 
 def taken(kind: type[_Kind], message: Message, /, **given: Any) -> _Kind:
-    """A `kind` with the values of the message's fields of the same names, and the `given` ones.
+    """Builds a `kind` from the message's fields of the same names, and from `given`.
 
     A repeated field becomes a tuple, an enumeration the last part of its name in lowercase, and a
     message that is not set None where the field allows it.
@@ -31,7 +31,7 @@ def taken(kind: type[_Kind], message: Message, /, **given: Any) -> _Kind:
 
 @functools.cache
 def _readers(kind: Any, descriptor: Any, given: tuple[str, ...]) -> list[tuple[str, _Reader]]:
-    """Made once for each class: a listing converts thousands of rows."""
+    """Returns a converter for each field. It is cached, because a listing has thousands of rows."""
     hints = typing.get_type_hints(kind)
     fields = descriptor.fields_by_name
     return [(name, _reader(hints[name], fields[name])) for name in hints if name not in given]
@@ -57,7 +57,7 @@ def _reader(hint: Any, field: Any) -> _Reader:
 
 
 def _word(enum: Any, number: int) -> str:
-    """MEMBERSHIP_CHANGE_STATE_RUNNING of MembershipChangeState: running."""
+    """Returns an enum value's short name: "running" for MEMBERSHIP_CHANGE_STATE_RUNNING."""
     prefix = enum.values_by_number[0].name.removesuffix("UNSPECIFIED")
     known = enum.values_by_number.get(number)
     return "" if known is None else known.name.removeprefix(prefix).lower()

@@ -52,7 +52,10 @@ def check_consistency(asked: str | None) -> None:
 
 
 def check_action(action: FileAction) -> None:
-    """Raises InvalidArgument. A kind in capitals only warns, because released versions took it."""
+    """Raises InvalidArgument for an unknown kind or mode.
+
+    A kind in capitals only warns, because released versions took it.
+    """
     if action.kind not in _ACTION_KINDS:
         text = _none_of("kind", action.kind, _ACTION_KINDS)
         if action.kind.lower() not in _ACTION_KINDS:

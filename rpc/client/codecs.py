@@ -142,7 +142,7 @@ def foreign(source_repository: str, revision: str | bytes) -> common_pb2.Foreign
 
 
 def own(source_repository: str, revision: str | bytes) -> bytes:
-    """The field for which `foreign` stands: empty with a source repository."""
+    """Encodes a revision of the request's own repository; empty with a source repository."""
     return b"" if source_repository else to_bytes(revision)
 
 

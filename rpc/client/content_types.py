@@ -232,7 +232,7 @@ class BatchBlob:
 
     @property
     def missing(self) -> bool:
-        """There is no such object or path, or it is no blob."""
+        """Whether the object or path does not exist, or is no blob."""
         return not self.oid
 
 

@@ -47,7 +47,7 @@ def generated() -> Iterator[tuple[Path, str]]:
 
 
 def _tidied(text: str, target: Path) -> str:
-    """Imports sorted and once, lines as ruff wants them."""
+    """Returns the source as ruff formats it, with sorted imports and none twice."""
     name = ["--stdin-filename", str(target)]
     for arguments in (["check", "--fix", "--quiet", "--select", "I,F811"], ["format"]):
         command = [sys.executable, "-m", "ruff", *arguments, *name, "-"]

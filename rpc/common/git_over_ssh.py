@@ -86,7 +86,7 @@ class Commands(NamedTuple):
 
     @property
     def has_options(self) -> bool:
-        """A section of push options follows."""
+        """Whether a section of push options follows."""
         return b"push-options" in self.capabilities
 
 

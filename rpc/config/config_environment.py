@@ -46,7 +46,7 @@ def apply_environment(data: dict[str, Any], environment: Mapping[str, str]) -> d
 
 
 def _value(text: str) -> object:
-    """Lists and tables as in TOML; the model turns the rest from text into what it needs."""
+    """Parses a variable's list or table as TOML; other text is left for the model to convert."""
     if text.startswith(("[", "{")):
         try:
             return tomllib.loads(f"value = {text}")["value"]

@@ -42,7 +42,7 @@ class FsckRules:
         return self._git.fsck_policy(path)
 
     def take(self, git: GitSection) -> bool:
-        """Follows another version of the file. Returns whether the rules changed."""
+        """Adopts a reloaded [git] section. Returns whether the rules changed."""
         before, self._git = self._git, git
         self.digest = value_digest(git.fsck)
         return before.fsck != git.fsck

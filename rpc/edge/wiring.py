@@ -774,7 +774,7 @@ class Edge:
 
     @functools.cached_property
     def _methods(self) -> Methods:
-        """One for gRPC and HTTP, which so share api.calls_max."""
+        """The API's handlers. gRPC and HTTP use the same ones, so they share api.calls_max."""
         methods = Methods(
             self.auditor, self.cookies, self.directory, self.guard, self.logins, self.push_slots,
             self.states, self.refused_logins, self.repeats, self.failures, self.stopping,
@@ -785,7 +785,7 @@ class Edge:
         return methods
 
     def grpc_server(self, address: str, tls: grpc.ServerCredentials | None = None) -> GrpcServer:
-        """The public API."""
+        """Creates the gRPC server of the public API."""
         methods = self._methods
         return GrpcServer(
             methods, self.services, self.transfers, self.readiness, self.job_runner,

@@ -82,7 +82,10 @@ class ErrorWatch(Protocol):
     writing: int
 
     async def settle(self, stop_requested: asyncio.Event) -> None:
-        """Reads the reports. The node does not end before this returns."""
+        """Handles the children's reports of I/O errors.
+
+        The node does not end before this returns.
+        """
 
 
 def node_children(
@@ -255,8 +258,8 @@ class Supervisor:
             await asyncio.wait_for(self._stopping.wait(), pause_s)
 
     def _reap_orphans(self) -> None:
-        """Process 1 of a container inherits orphans, such as the workers of a killed edge. They
-        stay zombies until it reaps them."""
+        """Reaps the zombies that process 1 of a container inherits, such as a killed edge's
+        workers."""
         while True:
             try:
                 ended = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)

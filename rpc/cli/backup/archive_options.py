@@ -41,7 +41,7 @@ class ArchiveOptions:
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[Archive]:
-        """The archive. Errors within the block become a Failure."""
+        """Opens the archive. Errors within the block become a Failure."""
         from quorepo.cluster.backup.archive.vault import Archive
 
         with archive_failures():
@@ -107,7 +107,7 @@ def as_url(text: str) -> str:
 
 
 def archive_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """`--from`, `--key-file` and `--scratch`; the function gets `source`, an ArchiveOptions."""
+    """Adds `--from`, `--key-file` and `--scratch`; the command gets `source: ArchiveOptions`."""
 
     @click.option(
         "--from",
@@ -137,7 +137,7 @@ def archive_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def backup_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """The function gets `settings`, and a `source` that has a URL."""
+    """Adds archive and client options; the command gets `settings`, and a `source` with a URL."""
 
     @archive_options
     @config_option(required=False)

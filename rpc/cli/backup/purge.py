@@ -106,7 +106,10 @@ def command(
 
 
 def _catch_up(settings: Settings, url: StoreUrl) -> bool:
-    """Whether the archive's cluster answers. If so, the archive has its deletions and forks."""
+    """Has the archive's cluster back up now; returns whether that cluster answered.
+
+    If so, the archive has its deletions and forks.
+    """
     try:
         with api_client(settings) as client:
             theirs = client.backup.status().url

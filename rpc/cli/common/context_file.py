@@ -45,7 +45,7 @@ class Contexts:
     current: str = ""
 
     def current_context(self) -> Context | None:
-        """The chosen one; None when there is none."""
+        """Returns the selected context, or None."""
         return self.contexts.get(self.current)
 
     def get(self, name: str) -> Context:

@@ -200,7 +200,7 @@ def addresses(endpoints: Iterable[str]) -> tuple[str, ...]:
 def resolve_settings(
     given: dict[str, Any], *, output: str = "table", timeout_s: float = _DEFAULT_TIMEOUT_S
 ) -> Settings:
-    """What options, environment, context and defaults come to, in this order.
+    """Resolves the settings from options, environment, context and defaults, in this order.
 
     Args:
         given: `cluster`, `endpoints`, `token_file` and `ca_file` of the command line, or nothing.

@@ -21,7 +21,7 @@ Advance = Callable[[str, int, int], None]
 
 @contextlib.contextmanager
 def progress(title: str, *, in_bytes: bool = False) -> Iterator[Advance]:
-    """Shows how far something is.
+    """Shows a progress bar on a terminal, and otherwise prints progress lines.
 
     Yields:
         A function (phase, done, total); `total` 0 when it is not known yet. It may be called as

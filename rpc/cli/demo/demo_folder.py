@@ -105,7 +105,7 @@ class DemoNode:
 
     @property
     def argv(self) -> list[str]:
-        """Starts this node, from anywhere, also with an emptied data directory."""
+        """The command line that starts this node from any folder, even with an empty disk."""
         return [sys.executable, "-m", "quorepo", "serve", "--config", str(self.config)]
 
     @property
@@ -133,7 +133,7 @@ class DemoLayout:
 
     @property
     def json_path(self) -> Path:
-        """What is written once every node is ready."""
+        """The path of `demo.json`, which is written once every node is ready."""
         return self.root / "demo.json"
 
     @property
@@ -241,7 +241,7 @@ def _let_in(ssh_key: str | bytes, tokens: Path) -> None:
 
 
 def _shape(root: Path, nodes: int | None, base_port: int | None, ephemeral: bool) -> dict[str, int]:
-    """What `layout.json` says; written here as long as no node ever ran in the folder."""
+    """Returns the demo's `layout.json`, and writes it if no node has run in the folder yet."""
     path = root / "layout.json"
     stored = _read_shape(path) if path.exists() else {}
     if not stored and root.is_dir() and any(root.iterdir()):

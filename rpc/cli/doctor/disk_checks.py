@@ -50,7 +50,7 @@ def core_process(data_dir: Path) -> int | None:
 
 
 def check_data_directory(machine: Machine) -> Iterator[Finding]:
-    """Is it there, ours alone, of this node and of a format that this program knows?"""
+    """Checks that the data directory exists, is private, is this node's, and has a known format."""
     path, name = machine.config.node.data_dir, machine.config.node.name
     if not path.is_dir():
         parent = _existing(path)
@@ -147,7 +147,7 @@ def _identity_problem(path: Path, name: str) -> Finding | None:
 
 
 def check_machine(machine: Machine) -> Iterator[Finding]:
-    """What a node asks before its first write: system, SQLite, kind of file system."""
+    """Checks the operating system, SQLite's version and the type of file system."""
     data_dir, good = machine.config.node.data_dir, True
     for found in machine_problems(data_dir):
         good = False
@@ -158,7 +158,7 @@ def check_machine(machine: Machine) -> Iterator[Finding]:
 
 
 def check_sync_latency(machine: Machine) -> Iterator[Finding]:
-    """How long the disk takes until a small write is safe: every push waits for that."""
+    """Checks the disk's fsync latency, which every push waits for."""
     folder = _existing(machine.config.node.data_dir)
     try:
         taken = sorted(sync_latencies_s(folder))
@@ -217,7 +217,7 @@ def _nameless(folder: Path) -> Iterator[int]:
 
 
 def check_free_space(machine: Machine) -> Iterator[Finding]:
-    """Is there room, and is it above the reserve?"""
+    """Checks the free bytes and inodes against their reserves."""
     folder = _existing(machine.config.node.data_dir)
     reserve = machine.config.storage.reserve_bytes
     status = os.statvfs(folder)
@@ -252,7 +252,7 @@ def check_free_space(machine: Machine) -> Iterator[Finding]:
 
 
 def check_open_files(machine: Machine) -> Iterator[Finding]:
-    """The limit of the running node, or of this shell when it is stopped."""
+    """Checks the open-file limit of the running node, or of this shell if the node is stopped."""
     needed = 2 * 5 * machine.config.limits.open_packs_max + _FILES_BESIDE_PACKS
     soft = resource.getrlimit(resource.RLIMIT_NOFILE)[1]  # a node takes what it may have
     whose = "of this shell (the node is stopped)"

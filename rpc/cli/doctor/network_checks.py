@@ -69,7 +69,7 @@ def other_nodes(machine: Machine) -> list[Other]:
 
 
 def check_addresses(machine: Machine) -> Iterator[Finding]:
-    """A running node answers where it listens; for a stopped one the address is free."""
+    """Checks that each listen address answers, or is free if the node is stopped."""
     good = []
     # A running node listens for Raft only once it belongs to a cluster.
     names = ("http", "grpc", "metrics", "peer", "ssh", *(() if machine.running else ("raft",)))
@@ -113,7 +113,7 @@ def _bind(host: str, port: int) -> None:
 
 
 def check_peers(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
-    """Each one's peer port, with mutual TLS, from this machine."""
+    """Checks that this machine reaches each other node's peer port with mutual TLS."""
     tls = machine.config.cluster.tls
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # with the checks that a node makes
     try:
@@ -172,7 +172,7 @@ def _handshake(other: Other, context: ssl.SSLContext, timeout_s: float) -> None:
 
 
 def check_heard(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
-    """Does each of the others have a connection with this node? Asked of them, over their API."""
+    """Asks each other node, through its API, whether it is connected to this node."""
     if not machine.running:
         yield Finding(12, "skipped", "the node is stopped", "start it, then run doctor again")
         return
@@ -264,7 +264,7 @@ def _client(machine: Machine, address: str, timeout_s: float, server_name: str =
 
 
 def check_versions(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
-    """This program against what the nodes registered when they started last."""
+    """Compares this program's version with those that the other nodes last registered."""
     different = [other for other in others if other.version and other.version != __version__]
     if different:
         listed = ", ".join(f"{other.name} {other.version}" for other in different)
@@ -280,7 +280,7 @@ def check_versions(machine: Machine, others: Sequence[Other]) -> Iterator[Findin
 
 
 def check_clocks(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
-    """This machine's clock against the Date header of the others' HTTP, to about half a second."""
+    """Compares this clock with the other nodes' HTTP Date headers, to about half a second."""
     asked = [other for other in others if other.http]
     if not asked:
         yield Finding(
@@ -344,7 +344,7 @@ def _each(others: Sequence[Other], ask: Callable[[Other], Finding]) -> Iterator[
 
 
 def check_cluster(machine: Machine) -> Iterator[Finding]:
-    """Asks the node on this machine, which asks the others."""
+    """Checks the cluster's health through the node on this machine."""
     if not machine.running or not machine.token:
         why = "no access token to ask the node with" if machine.running else "the node is stopped"
         yield Finding(14, "skipped", why, "quorepo cluster health, with any node that runs")

@@ -87,7 +87,7 @@ def _secret_files(machine: Machine) -> Iterator[tuple[str, Path]]:
 
 
 def check_peer_certificate(machine: Machine) -> Iterator[Finding]:
-    """Is it this node's, signed by the CA, and for how long yet?"""
+    """Checks the name, the issuer and the expiry of the node's peer certificate."""
     tls = machine.config.cluster.tls
     if not machine.config.cluster.peers and not tls.certificate_file.exists():
         yield Finding(
@@ -117,7 +117,7 @@ def check_peer_certificate(machine: Machine) -> Iterator[Finding]:
 
 
 def check_listener_certificates(machine: Machine) -> Iterator[Finding]:
-    """What clients are shown over HTTP, gRPC and for metrics."""
+    """Checks that the HTTP, gRPC and metrics certificates load, and when they expire."""
     metrics = EdgeMetrics()
     try:
         certificates = listener_certificates(machine.config, metrics)

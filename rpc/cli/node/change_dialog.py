@@ -98,7 +98,8 @@ def carry_out(
     request_id: str | None,
     wait_s: float = 0,
 ) -> dict[str, Any]:
-    """Plans, asks, begins, waits for the end. Returns what to print.
+    """Plans a membership change, has the user confirm it, starts it and waits for its end. Returns
+    what to print.
 
     Args:
         verb: the name of the subcommand, such as "add".

@@ -292,7 +292,7 @@ def _opened(
 def _store(
     place: TierPlace, dry_run: bool, url: str, key_file: Path | None, config: str | None
 ) -> Iterator[TierStore]:
-    """Errors within the block become a Failure."""
+    """Opens the tier's store. Errors within the block become a Failure."""
     from quorepo.cluster.backup.archive.tier_store import TierStore
     from quorepo.rpc.config.node_config import load_config
 

@@ -45,7 +45,7 @@ class Calls:
         return self._transport.endpoint_count
 
     def attempts(self, request_id: str, timeout_s: float | None = None) -> Attempts:
-        """Attempts for `unary`. Without a `request_id` they repeat the call as they do a read."""
+        """Creates the retry state for `unary`. Without a `request_id`, it retries like a read."""
         return self._transport.attempts(request_id, timeout_s)
 
     def call(
@@ -148,7 +148,8 @@ class Calls:
     async def follow(
         self, request: Message, *, timeout_s: float | None = None
     ) -> AsyncGenerator[Any, None]:
-        """An endless stream. After a break it goes on from the last `cursor`, on any node.
+        """Yields the messages of an endless stream. After a break it goes on from the last
+        `cursor`, on any node.
 
         Args:
             timeout_s: ends the iteration after so long; None: never.

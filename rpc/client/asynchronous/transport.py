@@ -250,7 +250,7 @@ class Transport:
         changes: bool = False,
         repeatable: bool = True,
     ) -> Attempts:
-        """The attempts of one call, which tell afterwards what was in doubt: see `Attempts`."""
+        """Creates the retry state of one call, which also tracks unknown outcomes."""
         options = self._options
         return Attempts(
             timeout_s or options.timeout_s,
@@ -281,7 +281,10 @@ class Transport:
         return True
 
     def _error(self, raised: grpc.RpcError, endpoint: _Endpoint, attempts: Attempts) -> ApiError:
-        """The typed error. If the node may be at fault, its health is asked before its next use."""
+        """Converts a gRPC error to an ApiError.
+
+        If the node may be at fault, its health is asked before its next use.
+        """
         request_id, changes = attempts.request_id, attempts.changes
         error = from_rpc_error(raised, endpoint.address, request_id, changes=changes)
         if error.reason in OF_ONE_NODE:

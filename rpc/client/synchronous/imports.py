@@ -146,7 +146,7 @@ class Imports:
         return codecs.long_running_operation(answer.operation)
 
     def _ask(self, request: Message) -> Any:
-        """An operation is known to one node: the endpoints are asked in turn."""
+        """Asks the endpoints in turn until one knows the operation, since only one node does."""
         for left in range(self._calls.endpoint_count - 1, -1, -1):
             try:
                 attempts = self._calls.attempts("", method_of(request).timeout_s)

@@ -40,7 +40,8 @@ class Tier:
         return taken(TierFiles, self._calls.unary(request))
 
     def release(self, place: TierPlace, files: Sequence[str]) -> list[str]:
-        """A step of `quorepo tier expire`. Returns the files that the cluster has given up."""
+        """Has the cluster release unneeded files for `quorepo tier expire`; returns those
+        released."""
         request = pb.ReleaseTierFilesRequest(
             tier_id=place.tier_id, cluster_id=place.cluster_id, files=files
         )

@@ -62,7 +62,7 @@ class Query(NamedTuple):
     hidden: tuple[bytes, ...] = ()  # starts of the ref names that the caller does not see
 
     def wants_user(self, user: str) -> bool:
-        """NAME includes NAME:sub."""
+        """Whether the filter matches this user. A filter NAME also matches NAME:sub."""
         return self.user in ("", user or ANYONE) or user.startswith(f"{self.user}:")
 
     def wants_repository(self, path: str, repository_id: str) -> bool:
@@ -80,7 +80,7 @@ class Scan(NamedTuple):
 
 
 def scan(steps: Iterable[Step], size: int) -> Scan:
-    """The first `size` matches, or fewer if they are far apart."""
+    """Collects up to `size` matching entries, in a bounded number of steps."""
     found = []
     for count, (key, entry) in enumerate(steps, 1):
         if entry is not None:

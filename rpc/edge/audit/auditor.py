@@ -192,7 +192,7 @@ class Auditor:
     def visit(
         self, identity: Identity, action: str, via: str, client: str, change: Change | None
     ) -> AuditedVisit:
-        """The visit in which a protocol serves one request."""
+        """Creates the audited context in which one request is served."""
         return AuditedVisit(self, identity, action, via, client, change)
 
     def login_refused(self, via: str, client: str, path: str, why: str) -> None:
@@ -220,7 +220,7 @@ class Auditor:
         )
 
     def resource(self, asked: str) -> Resource:
-        """What a client's text names. A text such as `team/../x` names nothing."""
+        """Resolves a client's path to a resource. A text such as `team/../x` names nothing."""
         path = ""
         with contextlib.suppress(InvalidArgument, Unavailable):
             path = normalize_scope(asked)

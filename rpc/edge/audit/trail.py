@@ -124,7 +124,7 @@ class Trail:
             self.problem = problem
 
     def _append(self, files: FileSet, batch: _Batch) -> str:
-        """Returns what went wrong."""
+        """Writes a batch to the trail's files; returns why that failed, or ""."""
         try:
             if self._disk.low():  # the reserve is for the log
                 return _FULL

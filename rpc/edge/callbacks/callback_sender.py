@@ -205,7 +205,10 @@ class Sender:
             turns.release()
 
     async def get(self, url: str, timeout_s: float, bytes_max: int) -> bytes:
-        """A document, under the same checks. Raises Unavailable, whose message is the reason."""
+        """Fetches a URL under the address checks of callbacks.
+
+        Raises Unavailable, whose message is the reason.
+        """
         try:
             async with asyncio.timeout(timeout_s):
                 return await self._request(urlsplit(url), {}, None, timeout_s, bytes_max)

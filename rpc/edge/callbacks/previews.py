@@ -51,7 +51,7 @@ class Previews:
         packs: Sequence[PackAddition] = (),
         head: bytes = b"",
     ) -> Preview:
-        """A preview that its caller must close."""
+        """Creates a view of the repository as if the change were applied. The caller closes it."""
         return Preview(self, path, real, object_format, refs, packs, head)
 
 
@@ -199,14 +199,17 @@ class PreviewReader:
         self._actor = actor
 
     def now(self) -> Identity:
-        """Raises Unauthenticated once the callback has answered."""
+        """Returns an identity that may read only the preview.
+
+        Raises Unauthenticated once the callback has answered.
+        """
         if self.has_ended:
             raise Unauthenticated("this token ended with the callback's answer")
         limit = Limit(ALLOWED["read"], repository_ids=frozenset({self.preview.repository_id}))
         return Identity(self._actor, "read", limits=(limit,), is_replicated=True, revalidator=self)
 
     async def renewed(self, path: str = "") -> Identity:
-        """The same as `now`."""
+        """Returns `now()`, because this identity needs no refresh."""
         return self.now()
 
     async def view(self, path: str) -> RepositoryView:

@@ -59,7 +59,7 @@ class Mark(NamedTuple):
 
 
 def positions_of(row: TransactionRow) -> range:
-    """The positions in a transaction. `stop` is the position after it."""
+    """Returns the cursor positions of a transaction's events. `stop` is the position after it."""
     start = row.place * _POSITIONS
     return range(start, WHOLE if row.is_last else start + _POSITIONS)
 

@@ -67,7 +67,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
     async def GetBlob(
         self, request: blob_pb2.GetBlobRequest, context: Context
     ) -> blob_pb2.GetBlobResponse:
-        """A small blob."""
+        """Returns a blob of at most api.unary_bytes_max in one message."""
         await self._guard.authorize("read", request.repository)
         view = await self._views.open(context, request.repository, request.consistency)
         oid = objects.parse_oid(view, request.oid, "oid")
@@ -237,7 +237,7 @@ class _Batch:
             self._root = tree_of(history, view, request.commit, b"")[1]
 
     def next_blobs(self) -> list[_Response.Blob]:
-        """The next few, small ones with their content."""
+        """Reads the next batch of blobs; small ones come with their content."""
         found: list[_Response.Blob] = []
         left = _BATCH_BYTES
         for index in range(self.position, min(len(self._items), self.position + _BATCH_ITEMS)):

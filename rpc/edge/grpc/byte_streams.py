@@ -97,11 +97,11 @@ class StreamReply:
         """Does nothing: a call has no connection of its own to close."""
 
     def abort(self) -> None:
-        """The answer can't be completed: no trailer follows."""
+        """Marks the answer as incomplete, so that no trailer follows."""
         self.aborted = True
 
     def end(self) -> None:
-        """Nothing more is written; `pieces` ends when all has been taken."""
+        """Ends the answer; `pieces` stops once it has yielded the rest."""
         self._pieces.put_nowait(None)
 
     @property

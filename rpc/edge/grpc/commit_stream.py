@@ -118,7 +118,10 @@ class CommitStream:
     def operation(
         self, parents: list[bytes], spool: Upload, author: bytes, committer: bytes, message: bytes
     ) -> CommitFiles | ApplyPatch:
-        """What the whole stream asks for. Raises InvalidArgument: only mails need no author."""
+        """Builds the commit or patch operation from the finished stream.
+
+        Raises InvalidArgument if a commit of files has no author.
+        """
         file, limits = spool.path if spool.size_bytes else None, self._limits
         shared = file, spool.held, author, committer, message, self._allow_empty
         if self._is_patch:
@@ -130,7 +133,7 @@ class CommitStream:
         return CommitFiles(base, self.actions, *shared, self.apply_attributes, parents[1:])
 
     def _add(self, piece: bytes) -> None:
-        """More content of the last action, or of the patch."""
+        """Counts a piece of content towards the last action or the patch, and checks the limit."""
         self._size += len(piece)
         if self._size > self._limits.commit_bytes_max:
             raise LimitExceeded(

@@ -102,7 +102,7 @@ def request_uuid(text: str) -> uuid.UUID:
 
 @contextlib.contextmanager
 def telling_request_id(request_id: uuid.UUID) -> Iterator[None]:
-    """Every error of a mutating call names the request id that it can be repeated with."""
+    """Adds the request id to each error of the block, so that the caller can retry with it."""
     try:
         yield
     except QuorepoError as error:

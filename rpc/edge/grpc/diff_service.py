@@ -94,7 +94,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
     async def Diff(
         self, request: diff_pb2.DiffRequest, context: Context
     ) -> AsyncIterator[diff_pb2.DiffResponse]:
-        """The changes one by one."""
+        """Streams the changed files of a diff."""
         await self._guard.authorize("read", request.repository)
         kind = _FORMATS.get(request.format)
         if kind is None:
@@ -250,7 +250,7 @@ def _ends(history: History, view: RepositoryView, diff_range: diff_pb2.DiffRange
 
 
 def _side(history: History, view: RepositoryView, revision: bytes) -> tuple[bytes, bytes]:
-    """(commit or empty, tree)."""
+    """Resolves one side of a diff to (commit id, tree id); a bare tree has an empty commit id."""
     oid, kind = peel(history, resolve(history, view, revision))
     if kind == BLOB:
         raise history.wrong_kind(oid, kind, COMMIT)

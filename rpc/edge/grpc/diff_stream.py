@@ -20,7 +20,7 @@ _Response = diff_pb2.DiffResponse
 async def diff_messages(
     parts: AsyncIterator[Part], header: _Response.Header, grouped: bool
 ) -> AsyncIterator[_Response]:
-    """The header when the first part is there, the changes, the trailer."""
+    """Converts a diff's parts to messages. The header waits for the first part."""
     stream = _Grouped(header) if grouped else _OneByOne(header)
     digest = hashlib.sha256()
     async for part in parts:

@@ -186,7 +186,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
     async def WaitOperation(
         self, request: PB.WaitOperationRequest, context: Context
     ) -> PB.WaitOperationResponse:
-        """Waits for its end, within the deadline."""
+        """Waits for an import to end, within the deadline."""
         if not 0 <= request.timeout_s <= _WAIT_S_MAX:
             raise InvalidArgument(f"timeout_s must be 0 to {_WAIT_S_MAX:g}")
         wait_s = time_left_s(context, request.timeout_s or _WAIT_S_MAX)
@@ -204,7 +204,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
     async def CancelOperation(
         self, request: PB.CancelOperationRequest, context: Context
     ) -> PB.CancelOperationResponse:
-        """Stops it, unless it is over or proposed."""
+        """Cancels an import, unless it has ended or is already proposed to Raft."""
         if caller().reads_all:  # other callers find only the running imports that they may cancel
             await self._guard.authorize("create")
         answer, why = await self._elsewhere(

@@ -180,10 +180,10 @@ class Methods(grpc.GenericRpcHandler):
         return self._handlers[path]
 
     def add_generic_rpc_handlers(self, handlers: object) -> None:
-        """Generated code registers each service twice."""
+        """Does nothing: generated code also calls `add_registered_method_handlers`."""
 
     def add_registered_method_handlers(self, service: str, handlers: Mapping[str, Any]) -> None:
-        """The methods of one service."""
+        """Wraps and registers the handlers of one service."""
         for name, handler in handlers.items():
             method = f"/{service}/{name}"
             wrapped = handler if service in _OPEN_SERVICES else self._wrap(handler, method)
@@ -213,7 +213,7 @@ class Methods(grpc.GenericRpcHandler):
         return make(self._stream(stream, received, facts), decode)
 
     def _for_readers_of_all(self, behaviour: Any) -> Any:
-        """For channelz, which is not our code and so checks no right."""
+        """Wraps a channelz handler, which checks no right itself, to require read access to all."""
 
         async def call(request: Any, context: Context) -> Any:
             await self._guard.authorize("read")
@@ -415,7 +415,10 @@ class _Undecodable:
 
 
 def _never_raising(decode: Any, method: str) -> Any:
-    """gRPC would answer a decoder's error itself: as UNKNOWN, which says "it may have happened"."""
+    """Wraps a decoder so that it returns a marker instead of raising.
+
+    gRPC would report its error as UNKNOWN, which says "it may have happened".
+    """
 
     def decoded(data: bytes) -> Any:
         try:
@@ -452,7 +455,7 @@ async def _only(body: HttpBody, change: Change | None) -> Any:
 
 
 def _decoded(request: Any, change: Change | None) -> Any:
-    """The message that arrived. Raises InvalidArgument."""
+    """Counts and returns a request. Raises InvalidArgument if it could not be decoded."""
     if isinstance(request, _Undecodable):
         kind = request.method.rpartition("/")[2]
         raise InvalidArgument(f"what was sent is no {kind} request: it can't be decoded")
@@ -465,7 +468,8 @@ def _decoded(request: Any, change: Change | None) -> Any:
 
 
 def _without_secret(request: Message) -> Message:
-    """A guessed password of an import's source could be tested against a stored digest."""
+    """Returns the request without `authorization`, so that nobody can test guessed passwords
+    against its stored digest."""
     if "authorization" in request.DESCRIPTOR.fields_by_name:
         request = copy.copy(request)
         request.ClearField("authorization")

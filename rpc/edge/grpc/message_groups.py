@@ -32,6 +32,6 @@ class Group(Generic[_Message]):
         return self._bytes >= _GROUP_BYTES
 
     def take(self) -> list[_Message]:
-        """All of them; the group is empty then."""
+        """Returns all messages, and empties the group."""
         messages, self._messages, self._bytes = self._messages, [], 0
         return messages

@@ -19,7 +19,7 @@ _ERROR = {
 
 
 def document(methods: Iterable[Method]) -> dict[str, Any]:
-    """OpenAPI 3.1. A stream is described by one of its messages."""
+    """Builds the API's OpenAPI 3.1 document. A stream is described by one of its messages."""
     schemas: dict[str, Any] = {"Error": _ERROR}
     paths = {}
     for method in methods:

@@ -84,7 +84,7 @@ class RefRestores:
         self._limits = limits
 
     async def run(self, request: RestoreRefsRequest, context: Context) -> RestoreRefsResponse:
-        """Answers one call."""
+        """Serves RestoreRefs: plans and commits the changes, or repeats a retry's first answer."""
         await self._guard.authorize("write", request.repository)
         request_id = request_uuid(request.request_id)
         origin = self._origins.new(caller().user, request_id.bytes)

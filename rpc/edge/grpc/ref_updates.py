@@ -125,7 +125,7 @@ class RefUpdates:
     async def batch(
         self, request: ref_pb2.BatchUpdateRefsRequest, identity: Identity, timeout_s: float
     ) -> ref_pb2.BatchUpdateRefsResponse:
-        """Many transactions.
+        """Runs a batch of ref transactions, and answers each separately.
 
         Raises:
             InvalidArgument: none, or one request id stands for two of them.

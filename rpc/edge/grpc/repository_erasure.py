@@ -37,7 +37,10 @@ class RepositoryErasures:
     limits: StorageLimits
 
     async def run(self, request: PruneRepositoryRequest, origin: Origin) -> tuple[Outcome, Erasure]:
-        """Erases for an admin of everything. Must not be cancelled. Raises as `Pruning.prune`."""
+        """Prunes without a grace time, and ends the old packs' retention.
+
+        Only for an admin of `/`. Must not be cancelled. Raises as `Pruning.prune`.
+        """
         view = await self.reads.open(normalize_path(request.path))
         erasure, last = await self._describe(view), origin.step("end retention")
         # A repeated request must not take what has become unreachable since.

@@ -556,7 +556,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     async def GetRepositoryChecksum(
         self, request: repository_pb2.GetRepositoryChecksumRequest, context: Context
     ) -> repository_pb2.GetRepositoryChecksumResponse:
-        """The checksum that apply keeps, and only for the present."""
+        """Returns the repository's current checksum, which apply maintains."""
         await self._guard.authorize("read", normalize_path(request.path))
         view = await self._views.open(context, request.path, request.consistency)
         return repository_pb2.GetRepositoryChecksumResponse(

@@ -147,7 +147,10 @@ class TierService(tier_pb2_grpc.TierServiceServicer):
         return tier
 
     async def _names_of(self, repository_ids: set[str]) -> list[str]:
-        """Paths. A deleted repository also gets its id, because its path may be in use again."""
+        """Returns the sorted paths of the repositories.
+
+        A deleted repository also gets its id, because its path may be in use again.
+        """
 
         def former(state: Connection) -> dict[str, str]:
             query = "SELECT deleted_path FROM repositories WHERE repository_id = ?"

@@ -113,7 +113,7 @@ class TransferService(transfer_pb2_grpc.TransferServiceServicer):
     # ---- what they share
 
     async def _admit(self, header: PB.TransferHeader, action: Action) -> str:
-        """The path, normalized."""
+        """Authorizes a transfer, and returns its normalized path."""
         path = (normalize_address if action == "read" else normalize_path)(header.repository)
         await self._guard.authorize(action, path)
         return path

@@ -154,7 +154,7 @@ class Views:
         return after.encode() + _SEEN + seen.encode("ascii")
 
     async def _check_ancestor(self, view: RepositoryView, wanted: common_pb2.Revision) -> None:
-        """`refuse_lost` for the event loop. The current incarnation needs no thread."""
+        """Raises RevisionNotReached if `wanted` is of an earlier incarnation and was lost."""
         if 0 < wanted.incarnation < view.row.incarnation:
             await self._reads.states.in_group(
                 view.group, lambda state: refuse_lost(state, view, wanted, RevisionNotReached)

@@ -289,7 +289,7 @@ async def start_server(
 
 
 def end_keep_alive(git_server: web.AppRunner) -> None:
-    """Each further answer ends its connection, so that a balancer places the next request anew."""
+    """Closes each connection after its next answer, so that a balancer chooses anew."""
     git_server.app[_CONNECTIONS].keep_alive = False
 
 

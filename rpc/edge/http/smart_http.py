@@ -148,7 +148,7 @@ class SmartHttp:
         return web.Response(text="ok\n")
 
     async def other(self, request: web.Request) -> web.StreamResponse:
-        """Everything that is not smart HTTP."""
+        """Serves all but smart HTTP: go-import pages, web pages, or an error with advice."""
         if asks_for_go_import(request):
             return await self._go_imports.page(request)
         if self._pages is not None and (page := await self._pages.serve(request)) is not None:

@@ -88,11 +88,11 @@ class Members:
     # ---- what there is
 
     async def status(self) -> core_pb2.CoreStatus:
-        """Every reachable node's status, as one. Raises Unavailable."""
+        """Returns the merged status of all reachable nodes. Raises Unavailable."""
         return await self._core.status(_STATUS_TIMEOUT_S)
 
     async def desired_members(self) -> DesiredMembers:
-        """What the directory of this node wants of the members."""
+        """Reads the running membership change and the nodes' marks from the local directory."""
         return await self._read(GROUP_DIRECTORY, desired_members)
 
     async def change(self, change_id: bytes) -> ChangeRow:

@@ -58,7 +58,7 @@ def add_level_waits(
 def condition_message(
     view: core_pb2.CoreStatus | core_pb2.CoreNodeView,
 ) -> cluster_pb2.NodeCondition | None:
-    """What a node measures of itself; None of the version before, which does not tell."""
+    """Converts a node's report on its disk, clock and links; None if an older node sends none."""
     if not view.HasField("condition"):
         return None
     own = view.condition
@@ -206,7 +206,7 @@ def _election_message(election: core_pb2.CoreElection) -> cluster_pb2.Election:
 def change_message(
     row: ChangeRow, status: core_pb2.CoreStatus | None = None
 ) -> cluster_pb2.MembershipChange:
-    """A change; with how far it is when it runs and a status of the groups is given."""
+    """Converts a membership change to its message; `status` adds a running change's progress."""
     message = cluster_pb2.MembershipChange(
         change_id=row.change_id.hex(),
         kind=_KINDS.get(row.kind, ""),

@@ -63,7 +63,7 @@ class FilePart(NamedTuple):
         return self.end - self.start
 
     def read(self) -> bytes:
-        """The bytes. Raises Unavailable if the file ends before them."""
+        """Reads the part's bytes. Raises Unavailable if the file ends before them."""
         data = os.pread(self.file.fileno(), self.size, self.start)
         if len(data) < self.size:
             raise too_short()

@@ -58,7 +58,7 @@ class Incoming:
         self._judged_bytes = 0  # that had been received then
 
     def expect(self, bytes_per_s_min: int) -> None:
-        """Refuses a client that sends less from now on: `limits.request_bytes_per_s_min`.
+        """Enforces a minimum upload rate from now on: `limits.request_bytes_per_s_min`.
 
         The rate is checked after every idle timeout spent waiting, except the first: a client may
         have to compute before it sends.

@@ -77,7 +77,7 @@ def share_of_owner(owner: str, path: str) -> str:
 
 @contextlib.contextmanager
 def counted_as(caller: str) -> Iterator[None]:
-    """The block uses this caller's share of the node."""
+    """Charges the block's work to this caller's share of the node."""
     token = _counted_as.set(caller)
     try:
         yield
@@ -155,7 +155,7 @@ class Judge(Protocol):
     usage_by_user: RecentUsage
 
     def again(self, identity: Identity, overtime_ms: int) -> Identity:
-        """Judges the caller's credential by what this node knows now."""
+        """Revalidates the caller's credential against this node's current state."""
 
     def require(self, identity: Identity, action: Action, resource: Resource) -> None:
         """Raises unless the caller has the right."""
@@ -262,12 +262,15 @@ class Visit:
             self._guard.usage_by_repository.add(self.repository, self.usage)
 
     def require(self, action: Action, resource: Resource) -> None:
-        """Judges credential and right anew. Raises what `Guard.require` and `Logins` raise."""
+        """Checks the credential and one right again.
+
+        Raises what `Guard.require` and `Logins` raise.
+        """
         self.identity = self._guard.again(self.identity, self.overtime_ms)
         self._guard.require(self.identity, action, resource)
 
     def require_again(self) -> None:
-        """Judges anew every right that a grant gave to this visit. Raises as `require`."""
+        """Checks again every right that a grant gave to this request. Raises as `require`."""
         for path, actions in self.allowed.items():
             for action, repository_id in actions.items():
                 self.require(action, Resource(path, repository_id))

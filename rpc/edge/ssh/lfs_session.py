@@ -78,7 +78,7 @@ class LfsCommand:
     agent: str
 
     async def run(self, streams: Streams) -> str:
-        """Serves the client until it ends, and gives "ok".
+        """Serves the client until it ends, and returns "ok".
 
         Raises:
             QuorepoError: the session cannot go on; git-lfs shows the standard error.
@@ -95,7 +95,10 @@ class LfsCommand:
 
     @contextlib.asynccontextmanager
     async def visit(self, action: str, *, is_change: bool = False) -> AsyncIterator[Change | None]:
-        """The visit of one request. `LfsFiles` and `LfsLocks` check the caller's rights."""
+        """Revalidates the caller, and audits the block as one request.
+
+        `LfsFiles` and `LfsLocks` check the caller's rights.
+        """
         if self.identity.revalidator is not None:  # a guest's rights depend on the repository
             self.identity = await self.identity.revalidator.renewed(path_of(self.path))
         self.identity = self.parts.logins.again(self.identity)
@@ -109,7 +112,7 @@ class LfsCommand:
 
     @contextlib.asynccontextmanager
     async def question(self, action: str) -> AsyncIterator[None]:
-        """The visit of a request that changes nothing. Of an upload, only a refusal is recorded."""
+        """Audits the block as a read. In an upload session, only a refusal is recorded."""
         async with self.visit(action, is_change=self.operation == "upload") as change:
             if change is not None:
                 change.is_read = True

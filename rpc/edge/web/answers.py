@@ -81,5 +81,5 @@ async def static_file(page: Page) -> web.Response:
 
 
 async def robots(_page: Page) -> web.Response:
-    """Crawlers may read the lists and the front pages."""
+    """Serves robots.txt, which allows only the lists and the front pages."""
     return web.Response(text=_ROBOTS)

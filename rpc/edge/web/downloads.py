@@ -241,7 +241,7 @@ def _is_known(page: RepositoryPage, tag: str) -> bool:
 
 
 def _asked_part(page: RepositoryPage, tag: str, size: int) -> range | None:
-    """As `asked_range`. A client that has a part of another version gets the whole file."""
+    """Returns the requested byte range; None for the whole file, as after a stale If-Range."""
     request = page.request
     is_same = request.headers.get("If-Range") in (None, f'"{tag}"')
     return asked_range(request, size) if is_same and size and request.method == "GET" else None

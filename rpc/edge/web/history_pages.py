@@ -92,7 +92,10 @@ class HistoryPages:
         return await page.render("commit.html", commit=commit, parent=parent, here=here, **diff)
 
     async def compare(self, page: RepositoryPage) -> web.Response:
-        """Three dots show what HEAD changed since it left BASE; two dots compare directly."""
+        """Serves the compare page.
+
+        Three dots show what HEAD changed since it left BASE; two dots compare directly.
+        """
         view = page.view
         if not page.rest and (asked := page.param_bytes("head").strip()):
             base = page.param_bytes("base").strip() or b"HEAD"

@@ -33,7 +33,7 @@ class LastCommits:
         self._kept: KeptAnswers[tuple[Traced, dict[bytes, Summary]]] = KeptAnswers(_KEPT_BYTES)
 
     async def of_entry(self, spot: Spot) -> Summary | None:
-        """The last commit of the spot itself."""
+        """Returns the last commit that changed the page's file or folder."""
         if not spot.entry.path:
             found = await self._history.read(
                 spot.page.view, lambda history: summaries(history, [spot.commit]), small=True

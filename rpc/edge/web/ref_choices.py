@@ -19,7 +19,7 @@ _PRERELEASE = re.compile(rb"(?<=\d)[._]?(?=(?:dev|alpha|beta|pre|preview|rc)(?![
 
 
 async def ref_choices(states: States, view: RepositoryView) -> dict[str, list[tuple[bytes, bytes]]]:
-    """Under "branches" and "tags": each name for a reader, and its spelling for a link."""
+    """Returns (label, spelling in links) for the "branches" and "tags" of the ref chooser."""
 
     def chosen() -> dict[str, list[tuple[bytes, bytes]]]:
         refs = view.encoded(_KEY, lambda shown: _first_refs(view, shown)).split()
@@ -32,7 +32,7 @@ async def ref_choices(states: States, view: RepositoryView) -> dict[str, list[tu
 
 
 def _first_refs(view: RepositoryView, refs: RefsView) -> bytes:
-    """The default branch first, and the tags with the highest versions."""
+    """Joins the chooser's ref names: the default branch, more branches, and the highest tags."""
     default = [refs.head] if refs.head and refs.head_oid() else []
     branches = dict.fromkeys(default + _first(refs, b"refs/heads/"))
     rows = refs.table.starting_with(b"refs/tags/")[-_SORTED_MAX:]

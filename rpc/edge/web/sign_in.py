@@ -35,7 +35,7 @@ class SignIn:
         self._refused_logins = refused_logins
 
     async def sign_in(self, page: Page) -> web.Response:
-        """The form and its answer, and the link of a demo."""
+        """Serves the sign-in form, and signs in with a posted token or a demo's link."""
         try:
             if page.request.method == "POST":
                 _refuse_other_sites(page)

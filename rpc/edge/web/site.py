@@ -275,8 +275,10 @@ class Site:
             )
 
     async def _path_alone(self, asked: str, page: Page) -> web.StreamResponse:
-        """`/`, a folder of repositories, or a repository. A path can be both of the latter: then
-        a slash at the end means the folder."""
+        """Serves a bare path: `/`, a folder of repositories, or a repository.
+
+        If the path is both a folder and a repository, a trailing slash means the folder.
+        """
         try:
             path = asked and normalize_path(asked)
         except InvalidArgument:

@@ -140,7 +140,7 @@ class Spots:
         )
 
     async def or_detour(self, page: RepositoryPage) -> Spot | str:
-        """As `of`, or the URL that stands for a path which the commit's tree does not have."""
+        """Resolves a page's `REV/PATH` to a tree entry, or to a redirect's URL if it is missing."""
         found = await self.commits.locate(page.view, page.rest, may_write=page.may_write)
 
         def look(history: History) -> Spot | str:
@@ -165,8 +165,11 @@ def _root(history: History, page: RepositoryPage, found: Located) -> Spot:
 
 
 def _detour(history: History, root: Spot, path: bytes) -> str:
-    """The URL behind a symbolic link or a submodule, or the nearest folder for the chooser of
-    branches. Empty if there is none."""
+    """Returns the redirect for a missing path: through a symbolic link or a submodule, or to the
+    nearest folder after a switch of branches.
+
+    Empty if there is none.
+    """
     page = root.page
     nearest, rest = root.towards(history, path)
     spot, rest = nearest.resolved(history, rest)

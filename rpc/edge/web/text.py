@@ -54,12 +54,12 @@ def short(oid: bytes | str) -> str:
 
 
 def count(number: int) -> str:
-    """Such as `1,234`."""
+    """Formats a number, such as `1,234`."""
     return f"{number:,}"
 
 
 def plural(number: int, one: str, many: str = "") -> str:
-    """Such as `1 file` or `3 files`."""
+    """Formats a number with its noun, such as `1 file` or `3 files`."""
     return f"{number:,} {one if number == 1 else many or one + 's'}"
 
 
@@ -70,7 +70,7 @@ def date(unix_s: float) -> str:
 
 
 def exact(unix_s: float) -> str:
-    """Such as `26 Dec 2026, 09:30:00 UTC`."""
+    """Formats a Unix time, such as `26 Dec 2026, 09:30:00 UTC`."""
     moment = _moment(unix_s)
     return "unknown date" if moment is None else f"{date(unix_s)}, {moment:%H:%M:%S} UTC"
 

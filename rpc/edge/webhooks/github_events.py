@@ -53,7 +53,10 @@ class GithubEvents:
     async def push(
         self, view: RepositoryView | None, event: Event, change: Event.RefChange
     ) -> Message:
-        """The change of one ref. `view` is the repository now; None if it was deleted since."""
+        """Builds GitHub's `push` event for one ref.
+
+        `view` is the repository now; None if it was deleted since.
+        """
         zero = "0" * len(change.old_oid or change.new_oid)
         body = {
             "ref": _text(change.name),
@@ -90,7 +93,7 @@ class GithubEvents:
         return _message("repository", {**body, "sender": {"login": event.actor}})
 
     def ping(self, path: str, scope: str) -> Message:
-        """The test of the webhook on a repository or a folder."""
+        """Builds GitHub's `ping` event for a repository or a folder."""
         body: dict[str, Any] = {"zen": f"This is a test of the webhook on {path}."}
         if not path.endswith("/"):
             body["repository"] = self._repository(None, path, scope)

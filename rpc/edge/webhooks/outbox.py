@@ -100,7 +100,7 @@ class Outbox:
         self._lost.time.FromMilliseconds(time_ms)
 
     def state(self, purged: Container[str]) -> WebhookState:
-        """What other nodes should know. It names no ref of a purged repository."""
+        """Returns the delivery state to replicate. It names no ref of a purged repository."""
 
         def is_kept(entry: WebhookState.Entry) -> bool:
             return entry.repository_id not in purged or not entry.delivery.ref

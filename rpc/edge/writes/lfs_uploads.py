@@ -115,7 +115,7 @@ class LfsUploads:
     # ---- shared work
 
     async def _run_rounds(self) -> None:
-        """One round at a time takes all uploads that wait.
+        """Replicates and proposes the waiting uploads in batches, one round at a time.
 
         git-lfs keeps a fixed number of uploads under way, so the next files follow the answers at
         once. A round waits for as many as were there the last time, but not longer than it takes.

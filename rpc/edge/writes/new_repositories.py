@@ -372,7 +372,7 @@ class NewRepositories:
         return made
 
     async def _made_elsewhere(self, origin: Origin) -> Made | None:
-        """What this same request made, on its way through another node."""
+        """Returns the repository that this request created through another node, or None."""
         try:
             return await self.made(origin)
         except Unavailable as error:

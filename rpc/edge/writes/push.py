@@ -361,7 +361,10 @@ class _Push:
         return None
 
     async def _find(self) -> tuple[RepositoryView | None, QuorepoError | None]:
-        """The push's view. Without a leader or after a cancel: the local view, and the error."""
+        """Opens the repository for the push, linearizably.
+
+        Without a leader or after a cancel, it returns the local view and the error.
+        """
         problem, visit = None, self._origin.visit
         consistency: Consistency = "linearizable"
         if (
@@ -435,7 +438,10 @@ class _Push:
         return dataclasses.replace(target, object_format=parser.object_format)
 
     async def _handle(self, target: Target, problem: QuorepoError | None) -> None:
-        """Fills in the outcome; raises only when the client is gone."""
+        """Checks and commits the push, and records the outcome.
+
+        Raises only if the client is gone.
+        """
         try:
             if problem is not None:
                 raise problem

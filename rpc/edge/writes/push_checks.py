@@ -67,7 +67,7 @@ def stale_reason(change: RefChange, actual: bytes | None, object_format: ObjectF
 
 
 def conflict_reason(name: bytes, existing: bytes) -> str:
-    """`a` against `a/b`, in the words of git's refs.c."""
+    """Returns git's message (refs.c) for conflicting ref names such as `a` and `a/b`."""
     return f"'{_text(existing)}' exists; cannot create '{_text(name)}'"
 
 

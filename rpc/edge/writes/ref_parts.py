@@ -126,7 +126,7 @@ def _in_the_way(changes: Sequence[RefChange]) -> set[bytes]:
 
 
 def _above(name: bytes) -> Iterator[bytes]:
-    """`refs/heads/a/b` -> `refs/heads/a`, `refs/heads`, `refs`."""
+    """Yields a ref's parent names: `refs/heads/a`, `refs/heads`, `refs` for `refs/heads/a/b`."""
     while (slash := name.rfind(b"/")) > 0:
         name = name[:slash]
         yield name

@@ -117,7 +117,7 @@ class _Early:
 
 
 def _is_stale(result: log_pb2.TransactionResult) -> bool:
-    """Another writer changed the ref first."""
+    """Whether the update failed because another writer changed the ref first."""
     return result.refs[0].status == log_pb2.REF_STATUS_STALE
 
 
@@ -275,8 +275,10 @@ class Operations:
     async def _recorded(
         self, origin: Origin, attempt: int, view: RepositoryView, again: bool
     ) -> tuple[int, log_pb2.TransactionResult | None]:
-        """Looks at this request's earlier attempts, through any node. Returns (the next attempt,
-        None), or (the attempt that settled the request, its result)."""
+        """Looks up the stored results of this request's earlier attempts, made through any node.
+
+        Returns (the next attempt, None), or (the attempt that settled the request, its result).
+        """
         while True:
             result = await self._kept(origin.attempt(attempt), view)
             if result is None or not (again and _is_stale(result)):
