@@ -222,12 +222,14 @@ def _apply(objects: NewObjects, root: _Folder, action: Action) -> bytes | None:
         raise Rejected(
             f"path {shown(source)} is a submodule",
             next_step="mode 160000 with a commit id as the content sets its commit",
+            needs_field="mode",
         )
     if mode == _LINK and action.content is not None and not action.mode:
         raise Rejected(
             f"path {shown(source)} is a symbolic link, and the content would become its target",
             next_step="write to the file that it points to, or give a mode: 100644 (--mode file) "
             "replaces the link, and 120000 (--mode link) sets its target",
+            needs_field="mode",
         )
     if action.mode == _GITLINK:
         oid = submodule_commit(objects, action.path, action.content or b"")

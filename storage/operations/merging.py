@@ -235,7 +235,11 @@ def _pick(merger: _Merger, spec: Pick) -> _Made:
     before, after = (tree, parent) if spec.revert else (parent, tree)
     made = merger.applied(before, old_tree, after, commit, spec.resolved)
     if made == old_tree and not spec.allow_empty:
-        raise Rejected("the commit would change nothing", next_step="set allow_empty to allow that")
+        raise Rejected(
+            "the commit would change nothing",
+            next_step="set allow_empty to allow that",
+            needs_field="allow_empty",
+        )
     author, message, encoding = _author_and_message(merger.objects.get(commit)[1])
     if spec.revert:
         subject = message.split(b"\n", 1)[0]

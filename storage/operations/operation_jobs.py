@@ -91,7 +91,9 @@ class CommitFiles(Struct, tag=True):
         )
         if tree == old_tree and not (self.allow_empty or self.other_parents):
             raise Rejected(
-                "the commit would change nothing", next_step="set allow_empty to allow that"
+                "the commit would change nothing",
+                next_step="set allow_empty to allow that",
+                needs_field="allow_empty",
             )
         parents = [self.base, *self.other_parents] if self.base else []
         commit = objects.add_commit(tree, parents, self.author, self.committer, self.message)

@@ -20,6 +20,7 @@ from quorepo.storage.errors import InvalidArgument, LimitExceeded, Rejected
 from quorepo.storage.history.history_source import mode_number
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.operations.clones import check_checkout, dirty_files
+from quorepo.storage.operations.conflicts import first_warnings
 from quorepo.storage.operations.files import check_path, submodule_commit
 from quorepo.storage.operations.merging import Answer
 from quorepo.storage.operations.new_objects import NewObjects
@@ -33,7 +34,6 @@ _FOLDER, _GITLINK, _TYPE = 0o040000, 0o160000, 0o170000
 _SUBMODULE = re.compile(rb"Subproject commit (.*?)(?:-dirty)?\n")
 _LINE = re.compile(rb".*\n|.+")
 _COMPARED_LINES_MAX = 100_000_000  # in the search for hunks that have moved: some seconds
-_WARNINGS_MAX = 10
 _REMAKE = "make the patch again, on the commit that it is applied to"
 
 
@@ -70,9 +70,7 @@ class ApplyPatch(Struct, tag=True):
             self._commit_mails(patcher, text)
         (tip,) = patcher.parents
         answer: Answer = {"commit": tip.hex(), "tree": patcher.tree.hex()}
-        moved = patcher.warnings
-        if (more := len(moved) - _WARNINGS_MAX) > 0:
-            moved[_WARNINGS_MAX:] = [f"{more} more of the hunks moved or fit twice"]
+        moved = first_warnings(patcher.warnings)
         if warnings := moved + dirty_files(objects.history, patcher.tree, patcher.changed):
             answer["warnings"] = warnings
         objects.keep_only(tip)
@@ -129,7 +127,9 @@ class _Patcher:
             raise Rejected(f"path {shown(in_the_way[0])} would be both a file and a folder")
         if tree == self.tree and len(self.parents) < 2 and not spec.allow_empty:
             raise Rejected(
-                "the commit would change nothing", next_step="set allow_empty to allow that"
+                "the commit would change nothing",
+                next_step="set allow_empty to allow that",
+                needs_field="allow_empty",
             )
         check_checkout(objects, changed)
         self.changed |= changed

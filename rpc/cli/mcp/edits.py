@@ -35,17 +35,24 @@ def _listed(value: object) -> object:
     """Accepts also a map from each path to its text, or to None for a deletion."""
     if not isinstance(value, dict):
         return value
-    if "path" in value and len(value) > 1:
-        try:
-            Change.model_validate(value)
-        except ValueError:
-            pass  # a map in which one file is named "path"
-        else:
-            raise ValueError("this may be one change or a map of files; send a list of changes")
+    if not all(isinstance(text, str | None) for text in value.values()):
+        raise ValueError("this is no map from paths to texts; send a list of changes")
     return [{"path": path, "text": text, "delete": text is None} for path, text in value.items()]
 
 
 Changes = Annotated[list[Change], BeforeValidator(_listed)]
+
+
+def misread_warnings(changes: list[Change]) -> list[str]:
+    """Returns a warning if the paths are the fields of one change that was sent without a list."""
+    if len(changes) < 2:
+        return []
+    try:
+        Change.model_validate({change.path: change.text for change in changes})
+    except ValueError:
+        return []
+    names = ", ".join(repr(change.path) for change in changes)
+    return [f"{names} were taken as file names; if you meant one change, undo this and send a list"]
 
 
 def new_contents(changes: list[Change], read: Callable[[str], bytes]) -> dict[str, bytes | None]:

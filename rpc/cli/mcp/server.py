@@ -21,6 +21,11 @@ The argument paths takes files and folders, not globs.
 An answer with next_page or next_offset has more: repeat the call with it as page or offset.
 A write with expected_oid fails unless the branch is at that commit.
 Pass request_id only when an error asks for it."""
+# What replaces the node's advice to set a field that no tool has.
+_NEXT_STEPS = {
+    "mode": "edit the files behind it, or use apply_patch to replace it or to set its target",
+    "allow_empty": "the files have this content already",
+}
 
 
 class _StrictServer(MCPServer):
@@ -72,6 +77,8 @@ def _as_text(tool: Callable[..., Answer]) -> Callable[..., str]:
             return json.dumps(tool(**arguments), ensure_ascii=False, default=_text)
         except ApiError as error:
             message = f"{error.reason}: {error}"
+            if step := _NEXT_STEPS.get(error.metadata.get("needs_field", "")):
+                message = message.removesuffix(error.next_step) + step
             if isinstance(error, MergeConflict):
                 paths = [_text(conflict.path) for conflict in error.conflicts]
                 message += (

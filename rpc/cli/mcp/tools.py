@@ -14,7 +14,7 @@ from pydantic import Field, NonNegativeInt
 
 from quorepo import Client
 from quorepo.errors import ApiError, MergeConflict, NotFound
-from quorepo.rpc.cli.mcp.edits import Changes, new_contents
+from quorepo.rpc.cli.mcp.edits import Changes, misread_warnings, new_contents
 from quorepo.rpc.cli.mcp.reports import Answer, changed_files, committed, conflict_lines, merged
 from quorepo.rpc.client.codecs import blob_oid
 from quorepo.rpc.client.literals import MergeMode
@@ -251,7 +251,7 @@ class Writes:
             )
             for path, data in contents.items()
         ]
-        return committed(client, repository, send(actions))
+        return committed(client, repository, send(actions), *misread_warnings(files))
 
     def apply_patch(
         self,
@@ -281,11 +281,8 @@ class Writes:
         try:
             return committed(self.client, repository, send(unambiguous=True))
         except ApiError as error:
-            # Both an older node and a cluster that is not yet upgraded refuse with these words.
-            if (
-                not str(error).startswith("the option unambiguous needs")
-                or error.conclusion == "unknown"
-            ):
+            is_too_old = error.reason == "NODE_TOO_OLD" or "needs_level" in error.metadata
+            if not is_too_old or error.conclusion == "unknown":
                 raise
         warning = "the cluster is too old to refuse an ambiguous hunk; check the result with diff"
         return committed(self.client, repository, send(), warning)

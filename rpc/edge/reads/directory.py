@@ -143,7 +143,7 @@ class Directory:
         if self.level < level:
             await self.confirm()  # it may have risen a moment ago
         if self.level < level:
-            raise MembersTooOld(refusal, next_step=FINISH_UPGRADE)
+            raise MembersTooOld(refusal, next_step=FINISH_UPGRADE, needs_level=str(level))
 
     @property
     def timeline(self) -> int:

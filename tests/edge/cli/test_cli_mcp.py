@@ -99,6 +99,9 @@ async def test_an_agent_handles_modes_long_lines_and_conflicts(client, endpoint,
         )
         await call("apply_patch", branch="main", message="Modes", patch=patch)
         assert {"path": "link", "type": "symlink"} in (await call("list_files"))["items"]
+        refusal = await call("commit", branch="main", message="M", files={"link": ""}, fails=True)
+        assert "use apply_patch" in refusal
+        assert "--mode" not in refusal
 
         theirs = await commit("side", run="theirs", wide=None)
         ours = await commit("main", run="ours", wide="ours")
@@ -227,9 +230,16 @@ async def test_arguments_are_understood_or_explained(client, app):
         assert "refs/" in await call("list_refs", prefix="main", fails=True)
         assert "8000 lines" in await call("read_file", path="big", start_line=8001, fails=True)
         commit, one = {"branch": "main", "message": "M"}, {"path": "new", "content": "{}"}
-        assert "send a list" in await call("commit", files=one, fails=True, **commit)
+        for name in ("text", "content"):
+            made = await call("commit", files={"path": name, name: "{}"}, **commit)
+            assert {file["path"] for file in made["files"]} == {"path", name}
+            assert "taken as file names" in made["warnings"][0]
+        assert "content already" in await call("commit", files={"text": "{}"}, fails=True, **commit)
+        deletion = {"path": "big", "delete": True}
+        assert "send a list" in await call("commit", files=deletion, fails=True, **commit)
         for files in ([one], {"new": None}):
-            assert (await call("commit", files=json.dumps(files), **commit))["file_count"] == 1
+            made = await call("commit", files=json.dumps(files), **commit)
+            assert (made["file_count"], made["warnings"]) == (1, [])
 
 
 class TestDuringAnUpgrade:
