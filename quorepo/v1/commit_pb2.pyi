@@ -584,7 +584,10 @@ class ListCommitsRequest(_message.Message):
     parents_max: _builtins.int
     """1: no merges; 0: any number"""
     follow: _builtins.bool
-    """follows the file through its renames; needs exactly one path"""
+    """Follows the file through its renames; needs exactly one path. The history is simplified as by
+    `git log -- PATH`. Unlike `git log --follow`, it has the merges that changed the file, and lacks
+    a branch whose merge left the file as it was.
+    """
     @_builtins.property
     def revisions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """where the walk begins; empty: HEAD"""

@@ -169,6 +169,10 @@ def test_a_log_follows_a_renamed_file_on_each_line_of_history(api, client, path,
     work.git("mv", "old", "new")
     work.commit("move", {"new": "top\n" + text})
     work.git("merge", "--quiet", "--message=merge", "side")
+    work.git("switch", "--quiet", "side")
+    work.commit("discarded", {"old": text + "less\n"})
+    work.git("switch", "--quiet", "main")
+    work.git("merge", "--quiet", "--strategy=ours", "--message=discard", "side")
     work.commit("another file", {"old": "other"})
     work.git("push", "--quiet", api.under_test.url(path), "main")
 
