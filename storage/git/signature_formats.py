@@ -204,8 +204,7 @@ def verifies(payload: bytes, signature: bytes, certificates: Sequence[bytes]) ->
             # Sequoia judges a key at the time in the signature, which the signer can choose.
             key_id = signer_of(signature)
             alive = [one for one in certificates if expiry_of(one, key_id) > time.time()]
-            alive = [one for one in alive if key_id not in _revocations(one)]
-            usable = [one for one in map(pgp.Cert.from_bytes, alive) if not one.is_revoked]
+            usable = [pgp.Cert.from_bytes(one) for one in alive if key_id not in revoked_keys(one)]
             return bool(pgp.verify(payload, lambda _ids: usable, signature=parsed).valid_sigs)
         import asyncssh
 

@@ -46,7 +46,7 @@ class RefRule:
     pushers: frozenset[str] = frozenset()
     set_from: str = ""  # the folder or repository whose admins may change a stored rule
 
-    def vouches_for(self, other: RefRule) -> bool:
+    def satisfies(self, other: RefRule) -> bool:
         """Whether history under this rule satisfies the signature rule `other`.
 
         It must be set from at least as high, and accept API commits of no further pushers.

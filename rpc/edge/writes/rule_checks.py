@@ -210,13 +210,13 @@ class RuleChecks:
                     rule, [rule], changes, before, "file_bytes", self._large_files
                 )
             if rule.require_signatures and changes:
-                vouchers = [other for other, _ in self._matched if other.vouches_for(rule)]
+                trusted = [other for other, _ in self._matched if other.satisfies(rule)]
                 held: set[bytes] = set()
                 if is_restore and view:
-                    for voucher in vouchers:
-                        held |= await held_under(self._checker.states, view, voucher, rule, changes)
+                    for other in trusted:
+                        held |= await held_under(self._checker.states, view, other, rule, changes)
                 left = [change for change in changes if change.name not in held]
-                await self._check_history(rule, vouchers, left, before, "signature", self._unsigned)
+                await self._check_history(rule, trusted, left, before, "signature", self._unsigned)
         return self.refused
 
     async def _check_ancestry(self) -> None:
@@ -236,7 +236,7 @@ class RuleChecks:
     async def _check_history(
         self,
         rule: RefRule,
-        vouchers: Sequence[RefRule],
+        trusted: Sequence[RefRule],
         changes: Sequence[RefChange],
         view: RepositoryView | None,
         check: str,
@@ -244,7 +244,7 @@ class RuleChecks:
     ) -> None:
         """Refuses the changes in whose new commits `find` reports a fault.
 
-        History that any ref under one of `vouchers` has is accepted. There may be very many such
+        History that any ref under a `trusted` rule has is accepted. There may be very many such
         refs, so the old values and the default branch are tried first.
         """
         changes = [c for c in changes if c.new and c.new != c.expected]
@@ -254,12 +254,12 @@ class RuleChecks:
         refs, head = (view.refs, view.head) if view else ({}, b"")
         tips = [change.new or b"" for change in changes]
         near = {change.expected for change in changes if change.expected}
-        if head in refs and any(one.matches(head) for one in vouchers):
+        if head in refs and any(one.matches(head) for one in trusted):
             near.add(refs[head])
         faults = await find(rule, tips, [*near]) if near else []
         if not near or any(faults):
             every = await self._checker.states.in_thread(
-                lambda: {oid for one in vouchers for name, oid in refs.items() if one.matches(name)}
+                lambda: {oid for one in trusted for name, oid in refs.items() if one.matches(name)}
             )
             if not near or every != near:
                 faults = await find(rule, tips, [*every])

@@ -22,15 +22,15 @@ from quorepo.v1.rule_pb2 import Rule
 async def held_under(
     states: States,
     view: RepositoryView,
-    voucher: RefRule,
+    trusted: RefRule,
     rule: RefRule,
     changes: Sequence[RefChange],
 ) -> set[bytes]:
-    """The names of the refs that had their new value while `voucher` vouched for `rule`."""
-    since_ms = await states.in_group(GROUP_DIRECTORY, lambda c: _since_ms(c, view, voucher, rule))
+    """The names of the refs that had their new value while `trusted` satisfied `rule`."""
+    since_ms = await states.in_group(GROUP_DIRECTORY, lambda c: _since_ms(c, view, trusted, rule))
 
     def read(connection: Connection) -> set[bytes]:
-        wanted = {(c.name, c.new) for c in changes if c.new and voucher.matches(c.name)}
+        wanted = {(c.name, c.new) for c in changes if c.new and trusted.matches(c.name)}
         held: set[bytes] = set()
         rows = undo_lookups.changes_before(connection, view.repository_id, view.row.counter + 1, 0)
         with contextlib.closing(rows):
@@ -44,24 +44,24 @@ async def held_under(
     return await states.in_group(view.group, read)
 
 
-def _since_ms(directory: Connection, view: RepositoryView, voucher: RefRule, rule: RefRule) -> int:
-    """The log time since which the history proves that `voucher` has held for the repository."""
+def _since_ms(directory: Connection, view: RepositoryView, trusted: RefRule, rule: RefRule) -> int:
+    """The log time since which the history proves that `trusted` has held for the repository."""
     since_ms = group_cut(directory)[1]
     # The history does not say from where an earlier version was set, so the lowest place counts.
-    path = voucher.scope if voucher.scope.endswith("/") else view.path
-    versions = access_lookups.rule_versions(directory, voucher.scope, voucher.pattern)
+    path = trusted.scope if trusted.scope.endswith("/") else view.path
+    versions = access_lookups.rule_versions(directory, trusted.scope, trusted.pattern)
     for age, (time_ms, summary) in enumerate(versions):
         then = text_format.Parse(summary, Rule(), allow_unknown_field=True)
         version = dataclasses.replace(
-            voucher,
+            trusted,
             require_signatures=then.require_signatures,
             pushers=frozenset(then.pushers),
             set_from=path,
         )
-        if age and not version.vouches_for(rule):
+        if age and not version.satisfies(rule):
             break
         since_ms = time_ms
     for time_ms, former in access_lookups.former_paths(directory, view.repository_id):
-        if voucher.scope not in Resource(former, view.repository_id).scopes:
+        if trusted.scope not in Resource(former, view.repository_id).scopes:
             since_ms = max(since_ms, time_ms)
     return since_ms
