@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import hashlib
+import math
 import time
 from functools import partial
 
@@ -37,7 +38,7 @@ from quorepo.storage.errors import (
     NotFound,
     Rejected,
 )
-from quorepo.storage.git.signature_formats import merged, read_certificate, revoked_keys
+from quorepo.storage.git.signature_formats import expiry_of, merged, read_certificate, revoked_keys
 from quorepo.v1 import access_pb2, user_pb2, user_pb2_grpc
 
 _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
@@ -92,7 +93,8 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         for row in self._directory.rows(access_lookups.user, request.user):
             user = self._user(row)
             for found in await self._directory.many_rows(access_lookups.credentials_of, row.name):
-                (user.keys if found.kind == "key" else user.tokens).append(_credential(found))
+                credential = _credential(found._replace(expires_ms=await self._expiry_ms(found)))
+                (user.keys if found.kind == "key" else user.tokens).append(credential)
             owned = await self._integrations.of_user(row.name)
             user.integrations.extend(map(self._integrations.message, owned[:_PAGE_SIZE_MAX]))
             user.integration_count = len(owned)
@@ -103,6 +105,19 @@ class UserService(user_pb2_grpc.UserServiceServicer):
                 next_step="look for its name in the lists of callbacks, webhooks and mirrors",
             )
         raise NotFound(f"user {request.user!r} does not exist", next_step="see quorepo user list")
+
+    async def _expiry_ms(self, row: CredentialRow) -> int:
+        """Returns the earlier of a credential's expiry and its OpenPGP key's own; 0 for never."""
+        if len(row.digest) != OPENPGP_DIGEST_BYTES:
+            return row.expires_ms
+        end_ms = row.expires_ms or math.inf
+        rows = await self._directory.many_rows(access_lookups.certificate_of, row.user, row.digest)
+        for stored, _ in rows:
+            # A node that lacks Sequoia or cannot read the key must still list it for removal.
+            with contextlib.suppress(Rejected, RuntimeError):
+                own_s = await self._states.in_thread(partial(expiry_of, stored))
+                end_ms = min(end_ms, own_s * 1000)
+        return 0 if end_ms == math.inf else int(end_ms)
 
     async def ListUsers(
         self, request: user_pb2.ListUsersRequest, context: Context

@@ -284,7 +284,7 @@ def test_a_restore_brings_nothing_from_before_the_move_under_a_rule(admin, app, 
         admin.refs.restore(moved, ["stable"], before=deleted)
 
 
-def test_only_a_rule_as_high_and_as_strict_vouches_for_history(admin, app, team, push):
+def test_history_is_trusted_only_under_a_rule_as_high_and_as_strict(admin, app, team, push):
     def refusal(name, path, **more):
         admin.rules.set(path, name, require_signatures=True, **more)
         return push(f"main:refs/heads/{name}").get(name, "")
@@ -421,9 +421,12 @@ def test_an_expired_subkey_counts_only_after_it_is_extended(gpg, user, endpoint,
     old = then("--export-secret-keys")
     assert "its key is expired" in problem(then)
     *_, subkey, _ = pysequoia.packet.PacketPile.from_bytes(gpg("--export").encode())
+    expired = f"{subkey.key_created + timedelta(days=1):%Y-%m-%d}"
+    assert expired in run("user", "key", "list", user.user).stdout
     gpg("--quick-set-expire", fingerprint, "2y")
     gpg("--quick-set-expire", fingerprint, "1y", subkey.fingerprint)
     assert "date in the OpenPGP key" in run("user", "key", "add", user.user, gpg("--export")).stdout
+    assert expired not in run("user", "key", "list", user.user).stdout
     assert "text mode" in problem(gpg, "--textmode")
     assert "clock" in problem(gpg, f"--faked-system-time={int(time.time()) + 7200}")
     go_back(gpg, fingerprint, old)
