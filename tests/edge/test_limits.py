@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.configured_keys import configured_keys
 from support.edge import EdgeUnderTest, edge_config, running_edge
 from support.raw_http import FETCH_TYPE, ZERO, Answer, commands, packet, push, request
 from support.repositories.packing import PackWriter, copy, delta, insert, object_id
@@ -29,34 +30,27 @@ NARROW: dict[str, Any] = {
     "delta_depth_max": 3,
     "refs_per_push_max": 2,
     "ref_name_bytes_max": 64,
+    "ref_name_levels_max": 4,
     "push_options_max": 2,
     "push_options_bytes_max": 50,
     "filters_combined_max": 3,
     "negotiation_lines_max": 100,
     "fetch_request_bytes_max": 8192,
 }
-# Kept by other parts, whose own tests show it: where, and by what word.
+# The other limits, each with a file whose tests set it.
 ELSEWHERE = {
-    "lfs_file_bytes_max": ("edge/lfs/test_lfs_transfers.py", "lfs_file_bytes_max"),
-    "worker_memory_bytes_max": (
-        "unit/storage/workers/test_worker_pool.py",
-        "worker_memory_bytes_max",
-    ),
-    "worker_timeout_s": ("unit/storage/workers/test_worker_pool.py", "worker_timeout_s"),
-    "worker_cache_bytes_max": (
-        "unit/storage/workers/test_worker_pool.py",
-        "worker_cache_bytes_max",
-    ),
-    "batch_requests_max": ("edge/grpc/test_grpc_batch_refs.py", "batch_requests_max"),
-    "session_commands_max": ("edge/http/test_smart_http.py", "session_commands_max"),
-    "request_idle_s": ("edge/http/test_early_refusals.py", "request_idle_s"),
-    "request_bytes_per_s_min": ("edge/http/test_slow_clients.py", "request_bytes_per_s_min"),
-    "refs_per_transaction_max": ("edge/writes/test_push_in_parts.py", "refs_per_transaction_max"),
-    "ref_name_levels_max": ("unit/rpc/edge/writes/test_push_checks.py", "ref_name_levels_max"),
-    "open_packs_max": ("unit/storage/packs/test_packs.py", "max_open_packs"),
-    "bundle_url_s": ("edge/fetch/test_bundles.py", "bundle_url_s"),
-    "fetch_replies_bytes_max": ("edge/fetch/test_small_replies.py", "fetch_replies_bytes_max"),
-    "fetch_cache_bytes_max": ("edge/fetch/test_fetch_cache.py", "fetch_cache_bytes_max"),
+    "lfs_file_bytes_max": "edge/lfs/test_lfs_transfers.py",
+    "worker_memory_bytes_max": "unit/storage/workers/test_worker_pool.py",
+    "worker_cache_bytes_max": "unit/storage/verify/test_ingest.py",
+    "batch_requests_max": "edge/grpc/test_grpc_limits.py",
+    "session_commands_max": "edge/http/test_smart_http.py",
+    "request_idle_s": "edge/http/test_early_refusals.py",
+    "request_bytes_per_s_min": "edge/http/test_slow_clients.py",
+    "refs_per_transaction_max": "edge/writes/test_push_in_parts.py",
+    "open_packs_max": "edge/reads/test_views.py",
+    "bundle_url_s": "edge/fetch/test_bundles.py",
+    "fetch_replies_bytes_max": "edge/fetch/test_small_replies.py",
+    "fetch_cache_bytes_max": "edge/fetch/test_fetch_cache.py",
 }
 
 
@@ -125,7 +119,7 @@ def test_a_pack_at_its_limits_is_taken(server: EdgeUnderTest, path: str) -> None
         assert answer.report() == ["unpack ok", f"ok {name}"]
 
 
-def test_a_pack_beyond_the_inline_limit_is_copied_before_its_log_entry(
+def test_inline_pack_bytes_max_decides_whether_a_pack_is_copied_before_its_log_entry(
     server: EdgeUnderTest, path: str
 ) -> None:
     """The one limit that refuses nothing: it chooses the way of a pack, its index counted."""
@@ -145,21 +139,21 @@ def test_a_pack_beyond_the_inline_limit_is_copied_before_its_log_entry(
         assert (inline, copied) == ((True, False), (False, True))[number]
 
 
-def test_bytes_on_the_wire(server: EdgeUnderTest, path: str) -> None:
+def test_push_bytes_max_counts_the_bytes_on_the_wire(server: EdgeUnderTest, path: str) -> None:
     body = commands(f"{ZERO} {'ab' * 20} refs/tags/x") + bytes(30_000)
     answer = push(server, path, (body[i : i + 1000] for i in range(0, len(body), 1000)))
     assert "limits.push_bytes_max" in answer.report()[0]
 
 
-@pytest.mark.parametrize(
-    ("key", "names", "options"),
-    [
-        ("refs_per_push_max", ["refs/tags/a", "refs/tags/b", "refs/tags/c"], []),
-        ("ref_name_bytes_max", ["refs/tags/" + "n" * 60], []),
-        ("push_options_max", ["refs/tags/a"], ["a", "b", "c"]),
-        ("push_options_bytes_max", ["refs/tags/a"], ["a" * 60]),
-    ],
-)
+COMMAND_LISTS = [
+    ("refs_per_push_max", ["refs/tags/a", "refs/tags/b", "refs/tags/c"], []),
+    ("ref_name_bytes_max", ["refs/tags/" + "n" * 60], []),
+    ("push_options_max", ["refs/tags/a"], ["a", "b", "c"]),
+    ("push_options_bytes_max", ["refs/tags/a"], ["a" * 60]),
+]
+
+
+@pytest.mark.parametrize(("key", "names", "options"), COMMAND_LISTS)
 def test_a_command_list_beyond_a_limit_is_refused_by_its_name(
     server: EdgeUnderTest, path: str, key: str, names: list[str], options: list[str]
 ) -> None:
@@ -189,16 +183,16 @@ def advertised(server: EdgeUnderTest, path: str) -> bytes:
     return request(server, "GET", f"/{path}/info/refs?service=git-receive-pack").body
 
 
+FETCHES = [
+    ("negotiation_lines_max", [f"have {number:040x}" for number in range(1, 102)]),
+    ("fetch_request_bytes_max", ["deepen-not " + "x" * 9000]),
+    ("filters_combined_max", ["filter combine:tree:1+tree:2+tree:3+tree:4"]),
+    ("filters_combined_max", ["filter combine:combine:combine:combine:tree:1"]),
+]
+
+
 @pytest.mark.parametrize("version", [0, 2])
-@pytest.mark.parametrize(
-    ("key", "lines"),
-    [
-        ("negotiation_lines_max", [f"have {number:040x}" for number in range(1, 102)]),
-        ("fetch_request_bytes_max", ["deepen-not " + "x" * 9000]),
-        ("filters_combined_max", ["filter combine:tree:1+tree:2+tree:3+tree:4"]),
-        ("filters_combined_max", ["filter combine:combine:combine:combine:tree:1"]),
-    ],
-)
+@pytest.mark.parametrize(("key", "lines"), FETCHES)
 def test_a_fetch_beyond_a_limit_is_refused_by_its_name(
     server: EdgeUnderTest, path: str, key: str, lines: list[str], version: int
 ) -> None:
@@ -260,7 +254,27 @@ def test_more_builds_than_slots_wait_until_their_queue_is_full(
     assert b"try again later, or try another node" in third
 
 
+def test_ref_name_levels_max_refuses_only_the_deeper_name(server: EdgeUnderTest, path: str) -> None:
+    pack, oid = blobs(b"content")
+    lines = (f"{ZERO} {oid.hex()} refs/tags/{name}" for name in ("a/b", "c/d/e"))
+    _, taken, refused = push(server, path, commands(*lines) + pack).report()
+    assert taken == "ok refs/tags/a/b"
+    assert "limits.ref_name_levels_max is 4" in refused
+    assert b"refs/tags/c" not in advertised(server, path)
+
+
+def test_worker_timeout_s_ends_a_push(tmp_path: Path, path: str) -> None:
+    pack, oid = chain(3)
+    with running_edge(edge_config(tmp_path / "data", limits={"worker_timeout_s": 1e-9})) as server:
+        answer = push(server, path, commands(f"{ZERO} {oid.hex()} refs/tags/x") + pack)
+        assert "took longer than 1e-09 s" in answer.report()[0]
+        assert b"refs/tags" not in advertised(server, path)
+
+
 def test_every_limit_has_a_test() -> None:
-    assert NARROW.keys() | ELSEWHERE.keys() == vars(StorageLimits()).keys()
-    for file, word in ELSEWHERE.values():
-        assert word in (Path(__file__).parents[1] / file).read_text()
+    """Each has a case in a table above, a test of its name, or another file that sets it."""
+    limits = vars(StorageLimits()).keys()
+    cases = {*PACKS, *(key for key, *_ in COMMAND_LISTS + FETCHES)}
+    named = {key for key in limits for name in globals() if name.startswith(f"test_{key}_")}
+    elsewhere = {key for key, file in ELSEWHERE.items() if key in configured_keys(file)}
+    assert cases | named | elsewhere == limits

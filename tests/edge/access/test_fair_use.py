@@ -129,9 +129,10 @@ def test_users_take_turns_at_a_branch_even_when_its_line_is_full(api):
     assert "".join(served) == "abaaa"
 
 
-@pytest.mark.parametrize("limit", ["calls_max", "watchers_max"])
-def test_another_user_is_served_while_a_flood_holds_all_calls(tmp_path, limit):
-    with serving_api(tmp_path / "data", api={limit: 3}) as api:
+@pytest.mark.parametrize("limits", [{"calls_max": 3}, {"watchers_max": 3}], ids=min)
+def test_another_user_is_served_while_a_flood_holds_all_calls(tmp_path, limits):
+    [limit] = limits
+    with serving_api(tmp_path / "data", api=limits) as api:
         flood, other = add_user(api, "read"), add_user(api, "read")
         create(api, "app")
 

@@ -20,7 +20,9 @@ COMMITS = 200  # with their trees and files more objects than the least that is 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeUnderTest]:
     config = edge_config(
-        tmp_path_factory.mktemp("bundles") / "data", git={"hidden_refs": ["refs/internal"]}
+        tmp_path_factory.mktemp("bundles") / "data",
+        git={"hidden_refs": ["refs/internal"]},
+        limits={"bundle_url_s": 1800},
     )
     with running_edge(config) as server:
         yield server

@@ -42,6 +42,22 @@ def test_small_replies_are_kept_within_their_limit() -> None:
     assert (replies.get(large), replies.bytes_held) == (None, held)
 
 
+@pytest.mark.parametrize("bytes_max", [0, 100_000])
+def test_a_node_keeps_replies_only_as_configured(
+    work: WorkTree, tmp_path: Path, bytes_max: int
+) -> None:
+    limits = {"fetch_replies_bytes_max": bytes_max}
+    with running_edge(edge_config(tmp_path / "node" / "data", limits=limits)) as server:
+        want = packet(f"want {work.commit('first')} side-band-64k ofs-delta".encode())
+        work.git("push", server.url("team/app"), "main")
+        body = want + b"0000" + packet(b"done")
+        ask = ("POST", "/team/app/git-upload-pack", body, {"Content-Type": FETCH_TYPE})
+        for _ in range(2):  # the first one opens the packs
+            assert b"PACK" in request(server, *ask).body
+            server.settle()
+        assert bool(server.edge.small_replies.bytes_held) == bool(bytes_max)
+
+
 def test_an_answer_whose_beginning_was_sent_before_is_not_kept(
     work: WorkTree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 import grpc
 import pytest
+from support.configured_keys import configured_keys
 from support.edge import TOKEN
 from support.git import WorkTree, refs_of
 from support.grpc_api import Api, Refused, push_history, serving_api
@@ -36,7 +37,6 @@ PB = operation_pb2
 REQUEST = PB.CommitFilesRequest
 ADA = commit_pb2.Signature(name=b"Ada", email=b"ada@example.org")
 MIB = 1024 * 1024
-TESTS = Path(__file__).parent
 
 
 @pytest.fixture(scope="module")
@@ -54,7 +54,8 @@ def api(tmp_path_factory: pytest.TempPathFactory, work: WorkTree) -> Iterator[Ap
         "unary_bytes_max": 5,
         "watch_heartbeat_s": 0.01,
     }
-    with serving_api(tmp_path_factory.mktemp("node") / "data", api=limits) as api:
+    folder = tmp_path_factory.mktemp("node") / "data"
+    with serving_api(folder, api=limits, limits={"batch_requests_max": 2}) as api:
         push_history(api, work, PATH)
         yield api
 
@@ -112,6 +113,12 @@ def test_commit_with_too_many_files_or_bytes_is_refused(api: Api) -> None:
     assert refs_of(api.under_test.url(PATH)) == before
     assert api.under_test.uploads() == []
     assert commit(api, write(b"a", b"x" * 5), write(b"b", b"x" * 5)).commit_oid
+
+
+def test_batch_of_too_many_transactions_is_refused(api: Api) -> None:
+    batch = ref_pb2.BatchUpdateRefsRequest(requests=[{"repository": PATH}] * 3)
+    limit = limit_of(lambda: api.call(api.refs.BatchUpdateRefs, batch))
+    assert limit == "limits.batch_requests_max"
 
 
 def test_chunk_above_its_size_is_refused(api: Api) -> None:
@@ -286,6 +293,6 @@ def test_call_whose_deadline_is_over_goes_on_and_is_done_once(api: Api) -> None:
 
 
 def test_every_limit_of_the_api_has_a_test() -> None:
-    """A new key of [api] fails here until a test exceeds it."""
-    tests = "".join(path.read_text() for path in TESTS.glob("test_grpc_*.py"))
-    assert [name for name in ApiSection.model_fields if name not in tests] == []
+    """A new key of [api] fails here until a test sets it."""
+    files = "edge/grpc/test_grpc_*.py", "edge/access/test_fair_use.py"
+    assert set(ApiSection.model_fields).difference(*map(configured_keys, files)) == set()

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 from prometheus_client import CollectorRegistry
+from support.configured_keys import configured_keys
 from support.edge import edge_config
 from support.raft.raft_cluster import Cluster, voter
 
@@ -32,7 +33,7 @@ from quorepo.storage.objectformat import ObjectFormat
 
 GROUP = 1
 OTHER = 0  # shares the journal in some tests
-# Kept by other tests: where, and by what word.
+# The other keys, each with a file whose tests set it.
 ELSEWHERE = {
     "append_batch_bytes_max": "unit/cluster/raft/test_group_replication.py",
     "append_inflight_max": "unit/cluster/raft/test_group_replication.py",
@@ -417,7 +418,7 @@ def test_every_key_of_raft_has_a_test() -> None:
     } | {"trailing_entries"}
     assert here | ELSEWHERE.keys() == RaftConfig.model_fields.keys()
     for key, file in ELSEWHERE.items():
-        assert key in (Path(__file__).parents[2] / file).read_text()
+        assert key in configured_keys(file)
 
 
 @pytest.mark.parametrize("other_bytes", [10, 400_000], ids=["short", "too long to copy"])
