@@ -54,7 +54,7 @@ class Pending:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class GroupLook:
+class GroupSummary:
     """A summary of one Raft group's log and voters on a surviving node's disk."""
 
     group: int
@@ -74,7 +74,7 @@ class Survivor:
     node: str
     replica_id: str
     cluster_id: str
-    groups: tuple[GroupLook, ...]
+    groups: tuple[GroupSummary, ...]
     repositories: tuple[tuple[str, int], ...]  # (path, revision counter)
     timeline: int
     others: tuple[tuple[str, str], ...]  # (replica id, peer address) of the other members
@@ -205,7 +205,7 @@ def _path(directory: StateReader, repository_id: str) -> str:
 
 def _look_at(
     disk: NodeDisk, identity: NodeIdentity, group: int, directory: StateReader
-) -> GroupLook:
+) -> GroupSummary:
     store, journal = disk.stores[group], disk.journal
     last_index = journal.last_index(group)
     pending, last_time_ms = [], store.log_time_ms
@@ -219,7 +219,7 @@ def _look_at(
         elif entry.kind == "configuration":
             pending.append(Pending(index, term, entry.time_ms, "change of the members"))
     configuration = _in_force(disk, identity, group)
-    return GroupLook(
+    return GroupSummary(
         group,
         store.applied_index,
         last_index,
@@ -317,7 +317,7 @@ class Recovering:
 def _stored_survivor(stored: dict[str, Any], data_dir: Path) -> Survivor:
     for group in stored["groups"]:
         group["pending"] = tuple(Pending(**one) for one in group["pending"])
-    stored.update(data_dir=data_dir, groups=tuple(GroupLook(**one) for one in stored["groups"]))
+    stored.update(data_dir=data_dir, groups=tuple(GroupSummary(**one) for one in stored["groups"]))
     return Survivor(**stored)
 
 

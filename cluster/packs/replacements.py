@@ -31,7 +31,7 @@ from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.state.commands import check_command
 from quorepo.cluster.state.effects import object_format_of
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.rows import PruneNews
+from quorepo.cluster.state.rows import PruneChanges
 from quorepo.cluster.state.tier_lookups import tier_of
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
@@ -330,14 +330,14 @@ class ReplacementChecks:
         counter = body.computed_from
         try:
             if proof is not None:
-                news = await self._news(group, body, proof.counter)
+                news = await self._changes_since(group, body, proof.counter)
                 counter = news.counter
                 if news.deleted or (counter > body.computed_from and not ahead):
                     return "stale"
                 await self._check_again(group, body, proof, news)
                 packs = proof.packs | frozenset(news.packs)
             else:
-                counter = (await self._news(group, body, body.computed_from)).counter
+                counter = (await self._changes_since(group, body, body.computed_from)).counter
                 if counter > body.computed_from and not ahead:
                     return "stale"
                 roots = await asyncio.to_thread(
@@ -369,7 +369,7 @@ class ReplacementChecks:
         return "passed"
 
     async def _check_again(
-        self, group: int, body: log_pb2.Prune, proof: _Proof, news: PruneNews
+        self, group: int, body: log_pb2.Prune, proof: _Proof, news: PruneChanges
     ) -> None:
         """Raises CorruptPack if refs or packs newer than `proof` need what the prune drops."""
         new = [digest for digest in news.packs if digest not in proof.packs]
@@ -382,13 +382,13 @@ class ReplacementChecks:
         )
         await self._short_checks.run(job, repository, self._limits.worker_timeout_s)
 
-    async def _news(self, group: int, body: log_pb2.Prune, since: int) -> PruneNews:
+    async def _changes_since(self, group: int, body: log_pb2.Prune, since: int) -> PruneChanges:
         """Returns the changes after revision `since`, once this node has the revision that the
         prune was computed from. Raises Unavailable if that takes too long."""
         deadline = time.monotonic() + _REVISION_WAIT_S
         while True:
             news = await asyncio.to_thread(
-                self._readers[group].prune_news, body.repository_id, since
+                self._readers[group].prune_changes, body.repository_id, since
             )
             if news is not None and news.counter >= body.computed_from:
                 return news

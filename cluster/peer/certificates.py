@@ -283,7 +283,7 @@ def read_private(path: Path, key: str, section: str = "cluster.tls") -> bytes:
     if status.st_uid == os.geteuid() and _is_opened_by_volume(path, status):
         with contextlib.suppress(OSError):  # a read-only mount
             path.chmod(0o600)
-    if (step := way_to_privacy(path, status)) is not None:
+    if (step := chmod_advice(path, status)) is not None:
         mode = stat.S_IMODE(status.st_mode)
         raise ConfigError(
             f"{section}.{key} {str(path)!r} is open to other users (mode {mode:04o})",
@@ -292,7 +292,7 @@ def read_private(path: Path, key: str, section: str = "cluster.tls") -> bytes:
     return content
 
 
-def way_to_privacy(path: Path, status: os.stat_result) -> str | None:
+def chmod_advice(path: Path, status: os.stat_result) -> str | None:
     """Returns the command that makes a secret file private; None if it is private already.
 
     A file is private if only its owner may read it, or if root hands it out with mode 0440:

@@ -61,7 +61,7 @@ class LogIndex:
         self._cached_bytes = 0
 
     @classmethod
-    def located_nowhere(cls, bounds: LogBounds) -> LogIndex:
+    def without_locations(cls, bounds: LogBounds) -> LogIndex:
         """Creates the index of a log whose segments are gone.
 
         Later records must copy or drop its entries.

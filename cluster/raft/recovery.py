@@ -130,7 +130,7 @@ def recover(directory: Path) -> Recovered:
         header, header_bytes = _read_header(path, number, data)
         _check_follows(path, header, logs, previous_bytes)
         if previous_bytes is None:
-            logs = {g: LogIndex.located_nowhere(bounds) for g, bounds in header.logs.items()}
+            logs = {g: LogIndex.without_locations(bounds) for g, bounds in header.logs.items()}
         segments[number] = Segment(path, header)
         tail = _replay(segments[number], data, header_bytes, logs, is_last=number == numbers[-1])
         previous_bytes = len(data)

@@ -41,7 +41,7 @@ from quorepo.cluster.state.rows import (
     NodeRow,
     PackRow,
     PathRow,
-    PruneNews,
+    PruneChanges,
     PruneRoots,
     RefChangeRow,
     RefRow,
@@ -368,7 +368,7 @@ class StateReader:
                 packs=tuple(packs_in(connection, repository_id)),
             )
 
-    def prune_news(self, repository_id: str, after_counter: int) -> PruneNews | None:
+    def prune_changes(self, repository_id: str, after_counter: int) -> PruneChanges | None:
         """Returns the current packs, and the ref values set after revision `after_counter`.
 
         Since then, every ref and a detached HEAD has pointed only to its value of that revision or
@@ -383,7 +383,7 @@ class StateReader:
                 " AND new_oid IS NOT NULL ORDER BY new_oid",
                 (repository_id, after_counter),
             ).fetchall()
-            return PruneNews(
+            return PruneChanges(
                 counter=row.counter,
                 prune_epoch=row.prune_epoch,
                 deleted=row.deleted,

@@ -55,7 +55,7 @@ class PruneRoots:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class PruneNews:
+class PruneChanges:
     """The ref targets and packs that a repository gained since a revision.
 
     They may need objects that a prune would drop.

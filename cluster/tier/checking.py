@@ -20,7 +20,7 @@ from quorepo.cluster.backup.archiver.archiver_node import OwnNode
 from quorepo.cluster.state.machine import load_position
 from quorepo.cluster.state.tier_lookups import Tier, holders_of, stored_after, stored_among
 from quorepo.cluster.tier.cached_disk import StoreFails
-from quorepo.cluster.tier.stores import TierAndArchive, for_everybody, require_timeline
+from quorepo.cluster.tier.stores import TierAndArchive, redacting_errors, require_timeline
 from quorepo.cluster.tier.storing import places
 from quorepo.internal.v1 import archiver_pb2, log_pb2
 from quorepo.storage.disk.layout import GroupLayout
@@ -68,7 +68,7 @@ class Check:
         """
         page = self._node.read(self._layout.group, lambda state: stored_after(state, self._after))
         self._stores.check(self._tier.tier_id, self._cluster_id)  # an empty mount has lost nothing
-        with for_everybody():
+        with redacting_errors():
             suspects = list(self._unlisted(page) if page else self._damaged())
         self._heal_all([file.digest for file in suspects])
         if not page:
@@ -119,7 +119,7 @@ class Check:
         loaded: set[str | bytes] = set()
 
         def heal(item: tuple[_File, list[str]]) -> tuple[_File, list[str], bool] | None:
-            with for_everybody():
+            with redacting_errors():
                 if self._is_sound(item[0]):
                     return None
             return *item, self._heal(item[0], item[1][0], loaded)
@@ -144,11 +144,11 @@ class Check:
         """Tries to repair the tier's copy from this disk, a marked copy, the archive or a peer."""
         tier, blob = self._stores.tier, Blob.of_pack(file)
         on_disk, failure = places(self._layout, holder, file), None
-        with for_everybody():
+        with redacting_errors():
             if tier.put(blob, on_disk) or tier.put_from(tier, blob):
                 return True
         try:
-            with for_everybody("backup"):
+            with redacting_errors("backup"):
                 if archive := self._stores.archive:
                     if tier.put_from(archive, blob):
                         return True
@@ -160,7 +160,7 @@ class Check:
             if unit not in loaded:
                 self._node.load(self._layout.group, holder, file.digest)
                 loaded.add(unit)
-        with for_everybody():
+        with redacting_errors():
             is_healed = tier.put(blob, on_disk)
         if failure and not is_healed:
             raise failure  # the archive may have it

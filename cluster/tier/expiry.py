@@ -14,7 +14,7 @@ from quorepo.cluster.backup.archive.bucket import INCOMING, RETAINED, Listed
 from quorepo.cluster.backup.archive.faults import ArchiveRefused
 from quorepo.cluster.backup.archive.tier_store import CLUSTERS, Position, TierStore, copy_of
 from quorepo.cluster.backup.archive.upkeep.marked_objects import delete_pieces, listed_copies
-from quorepo.cluster.backup.archive.vault import MARKS, side_by_side
+from quorepo.cluster.backup.archive.vault import MARKS, parallel_map
 from quorepo.cluster.tier.roll_call import ANSWERS, CALLS, WAIT_S, call_roll
 from quorepo.storage.disk.lfs_files import lfs_name
 from quorepo.storage.errors import NotFound, Rejected
@@ -107,12 +107,12 @@ class Expiry:
             batch = names[start : start + _FILES_AT_ONCE]
             self._refuse_company()  # the operator may have taken long to confirm
             copies = (copy for name in batch for copy in plan.files[name])
-            list(side_by_side(lambda copy: store.mark(copy, "expired"), copies))  # D1
+            list(parallel_map(lambda copy: store.mark(copy, "expired"), copies))  # D1
             released = sorted(set(release(batch)).intersection(batch))  # D2
             self._refuse_company()  # D3
-            list(side_by_side(delete, released))  # D4
+            list(parallel_map(delete, released))  # D4
             deleted += (name for name in released if name not in self.retained)
-        list(side_by_side(lambda name: _unless_retained(store.bucket.delete, name), plan.leftovers))
+        list(parallel_map(lambda name: _unless_retained(store.bucket.delete, name), plan.leftovers))
         return deleted
 
     def check_forgettable(self, other: str, *, is_forced: bool = False) -> None:

@@ -22,7 +22,7 @@ WAIT_S = 45.0  # each node looks twice
 _POLL_S = 1.0
 
 
-class Stranger(NamedTuple):
+class UnknownNode(NamedTuple):
     """A running node that uses the tier's store, but that the calling cluster does not know."""
 
     cluster_id: str
@@ -50,7 +50,7 @@ class Responder:
 
 def call_roll(
     store: TierStore, own_processes: Callable[[], Set[str]], wait_s: float, only: str = ""
-) -> Stranger | None:
+) -> UnknownNode | None:
     """Asks all nodes that use the store to answer, and returns the first unknown one that does.
     `only` limits that to one cluster.
 
@@ -70,7 +70,7 @@ def call_roll(
                     own |= own_processes()  # a node may have started meanwhile
                     if process_id not in own:
                         host = (store.read(name) or b"").decode(errors="replace")
-                        return Stranger(cluster_id, host)
+                        return UnknownNode(cluster_id, host)
             if waited_s >= wait_s and (answers or not own):  # nodes of 0.6.0 do not answer
                 return None
             if waited_s >= wait_s + WAIT_S:

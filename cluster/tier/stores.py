@@ -81,7 +81,7 @@ class TierAndArchive:
             raise StoreFails(error.message, next_step=error.next_step) from error
 
     def store(self, files: Sequence[Unstored], cluster_id: str) -> list[bytes]:
-        with for_everybody("backup"):
+        with redacting_errors("backup"):
             archive = self.archive
             is_foreign = archive and not _is_written_by(archive, cluster_id)
             purged = archive.purged() if archive else set()
@@ -109,13 +109,13 @@ class TierAndArchive:
 
     def _store(self, item: Unstored, archive: Archive | None) -> bool:
         blob = Blob.of_pack(item.file)
-        with for_everybody():
+        with redacting_errors():
             if not self.tier.put(blob, item.places):
                 return False
         failpoint("tier.store.before_archive")
         if archive is None:
             return True
-        with for_everybody("backup"):
+        with redacting_errors("backup"):
             if not (upload(archive, blob, item.places) or carry_over(self.tier, archive, blob)):
                 return False
             if lacking_pieces(archive, blob)[1]:
@@ -123,7 +123,7 @@ class TierAndArchive:
         return True
 
     def check(self, tier_id: bytes, cluster_id: str) -> None:
-        with for_everybody():
+        with redacting_errors():
             self._tier.check_id(tier_id)
             self._tier.register(cluster_id)
             self._check_keys()
@@ -141,22 +141,22 @@ class TierAndArchive:
                 )
 
     def note_position(self, cluster_id: str, tier: Tier) -> None:
-        with for_everybody():
+        with redacting_errors():
             self._tier.note_position(cluster_id, position_of(tier))
 
     def has_copy(self, file: log_pb2.PackAddition, *, read: bool) -> bool:
-        with for_everybody():
+        with redacting_errors():
             return self._tier.has_copy(Blob.of_pack(file), read=read)
 
     def heal(self, file: log_pb2.PackAddition, paths: Sequence[Path]) -> bool:
-        with for_everybody():
+        with redacting_errors():
             is_healed = self.tier.put(Blob.of_pack(file), [paths])
         if is_healed:
             log.warning("repaired a file in the tier", extra=fields(file=file.digest))
         return is_healed
 
     def download(self, tier_id: bytes, file: log_pb2.PackAddition, targets: Sequence[Path]) -> None:
-        with for_everybody():
+        with redacting_errors():
             try:
                 _download(self._tier, file, targets)
             except ArchiveDamaged:
@@ -166,7 +166,7 @@ class TierAndArchive:
     def download_backup(self, file: log_pb2.PackAddition, targets: Sequence[Path]) -> None:
         if not self._backup_section.url:
             raise BadCopy("there is no backup")
-        with for_everybody("backup"):
+        with redacting_errors("backup"):
             try:
                 _download(self._archive, file, targets)
             except ArchiveDamaged:
@@ -198,7 +198,7 @@ def _is_written_by(archive: Archive, cluster_id: str) -> bool:
 
 
 @contextlib.contextmanager
-def for_everybody(section: str = "tier") -> Iterator[None]:
+def redacting_errors(section: str = "tier") -> Iterator[None]:
     """Logs a store's error in the block, and raises one without URL or path, which any user may
     see."""
     store = "the store" if section == "tier" else "the backup's store"

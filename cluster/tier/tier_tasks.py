@@ -19,7 +19,7 @@ from quorepo.cluster.state.tier_lookups import Tier, tier_of
 from quorepo.cluster.tier.cached_disk import StoreFails
 from quorepo.cluster.tier.checking import Check, Lost, follow_holders
 from quorepo.cluster.tier.roll_call import ANSWER_INTERVAL_S, Responder
-from quorepo.cluster.tier.stores import TierAndArchive, for_everybody, position_of
+from quorepo.cluster.tier.stores import TierAndArchive, position_of, redacting_errors
 from quorepo.cluster.tier.tier_state import OUTDATED
 from quorepo.cluster.tier.uploader import Uploader
 from quorepo.internal.v1 import archiver_pb2
@@ -109,7 +109,7 @@ class TierTasks:
     def answer(self) -> bool:
         """Answers roll calls (rule D6), even without a majority or an answer from the archive."""
         if (cluster_id := self._answers_for) and time.monotonic() >= self._answer_due_at:
-            with for_everybody():
+            with redacting_errors():
                 self._responder.answer(self._stores.tier, cluster_id)
             self._answer_due_at = time.monotonic() + ANSWER_INTERVAL_S
         return False
@@ -131,17 +131,17 @@ class TierTasks:
     def _compare_positions(self, role: _Role) -> None:
         """Records this cluster's position; a later one reveals a copy with its id (rule D5)."""
         store, group, twin = self._stores.tier, self._layout.group, copy_of(role.cluster_id)
-        with for_everybody():
+        with redacting_errors():
             later = store.positions(role.cluster_id, after=position_of(role.tier))
         if later:
             self._node.read_index(group)  # this node may only lag
             if (own := self._node.read(group, tier_of)) and later[-1] > position_of(own):
                 self._outdated.touch()  # this cluster's own uploads may soon hide it
                 fsync_dir(self._outdated.parent)
-                with for_everybody():
+                with redacting_errors():
                     store.register(twin)
         self._stores.note_position(role.cluster_id, role.tier)
-        with for_everybody():
+        with redacting_errors():
             self._has_copied_cluster = store.bucket.exists(f"{CLUSTERS}/{twin}")
         if not self._has_copied_cluster:  # `tier forget` has settled which cluster stays
             self._outdated.unlink(missing_ok=True)

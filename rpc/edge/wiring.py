@@ -3,8 +3,8 @@
 Each part gets the parts that it calls, and the sections of the configuration that it reads, as
 arguments of its constructor. So it can call only parts that `Edge` makes before it. The protocols
 (`http/`, `ssh/`, `grpc/`, `web/`) call these parts, and no part calls a protocol. A few calls go
-the other way: a visit asks the guard (`Judge` in `request/visits.py`), `reads` asks `past` for a
-moment, `reads` and `loads` tell `derivation` of new packs, `refused_logins` tells `auditor`, and
+the other way: a visit asks the guard (`Authorizer` in `request/visits.py`), `reads` asks `past` for
+a moment, `reads` and `loads` tell `derivation` of new packs, `refused_logins` tells `auditor`, and
 `sender` asks `owners` whether a callback is stopped.
 
 Each value that changes while the node runs has one owner: `users_file` the users of the file,
@@ -169,10 +169,10 @@ from quorepo.rpc.edge.web.search_page import SearchPage
 from quorepo.rpc.edge.web.sign_in import SignIn
 from quorepo.rpc.edge.web.site import Site
 from quorepo.rpc.edge.web.spots import Spots
-from quorepo.rpc.edge.webhooks.courier import Courier
+from quorepo.rpc.edge.webhooks.deliverer import Deliverer
 from quorepo.rpc.edge.webhooks.dispatch import Dispatch
 from quorepo.rpc.edge.webhooks.github_events import GithubEvents
-from quorepo.rpc.edge.webhooks.mistakes import Mistakes
+from quorepo.rpc.edge.webhooks.mistakes import WebhookWarnings
 from quorepo.rpc.edge.webhooks.pages import AllPaths, Pages
 from quorepo.rpc.edge.writes.backlog_limit import BacklogLimit
 from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
@@ -453,13 +453,13 @@ class Edge:
             AllPaths(self.directory, self.guard, self.visible_repositories), self.reads,
             self.visible_refs, self.visible_repositories, config.git.hidden_prefixes,
         )
-        self.courier = Courier(
+        self.deliverer = Deliverer(
             GithubEvents(self.history, config.advertise, config.git.hidden_prefixes),
             self.directory, self.guard, self.owners, self.webhook_pages, self.reads,
             self.webhook_sender, self.outbound_policy, self.clock, self.metrics,
         )
         self.dispatch = Dispatch(
-            self.access_changes, self.core, self.courier, self.directory, self.webhook_pages,
+            self.access_changes, self.core, self.deliverer, self.directory, self.webhook_pages,
             self.states, self.outbound_policy, self.origins, config.node,
         )
         self.mirror_runner = MirrorRunner(
@@ -645,8 +645,8 @@ class Edge:
                 access_calls, self.directory, self.guard, self.owners, config.callbacks
             ),
             WebhookService(
-                access_calls, self.courier, self.directory, self.guard,
-                Mistakes(self.states, config.advertise, config.git.hidden_prefixes),
+                access_calls, self.deliverer, self.directory, self.guard,
+                WebhookWarnings(self.states, config.advertise, config.git.hidden_prefixes),
                 self.owners, self.webhook_pages, config.callbacks,
             ),
             MirrorService(

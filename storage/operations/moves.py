@@ -41,7 +41,7 @@ class Move:
     is_certain: bool
 
 
-class Effort:
+class RenameBudget:
     """The work budget for rename detection in one operation; a rebase's many merges share it."""
 
     def __init__(self) -> None:
@@ -59,7 +59,7 @@ def find_moves(
     tree: bytes,
     changes: Sequence[Change],
     others: Mapping[bytes, Change],
-    effort: Effort,
+    budget: RenameBudget,
 ) -> dict[bytes, Move]:
     """Returns the moves, by old path, of the files that `changes` remove on the way to `tree` and
     that are among `others`, the changes of the other side. What is not in the answer was not
@@ -69,7 +69,7 @@ def find_moves(
     targets = [c.new for c in changes if c.old is None and c.new and c.new.oid != empty]
     if not targets or not any(source.path in others for source in sources):
         return {}
-    search = _Search(history, tree, others, effort)
+    search = _Search(history, tree, others, budget)
     search.run(sources, targets)
     return {path: move for path, move in search.moves.items() if path in others}
 
@@ -95,13 +95,13 @@ def left_behind(
 
 class _Search:
     def __init__(
-        self, history: History, tree: bytes, others: Mapping[bytes, Change], effort: Effort
+        self, history: History, tree: bytes, others: Mapping[bytes, Change], budget: RenameBudget
     ) -> None:
         self.moves: dict[bytes, Move] = {}
         self._history = history
         self._tree = tree
         self._others = others
-        self._effort = effort
+        self._budget = budget
         self._similarity = Similarity(history, _BLOB_BYTES_MAX)
         self._contested: set[bytes] = set()  # targets that an equal file may have gone to
         self._claimed: set[tuple[bytes, bytes]] = set()  # pairs that git may find by name
@@ -257,7 +257,7 @@ class _Search:
         """Returns the similarity of two files, and charges the budget. Raises TooMuchWork."""
         before = self._similarity.compared_bytes
         score = self._similarity.score(old, new, least)
-        self._effort.spend(self._similarity.compared_bytes - before + _PAIR_BYTES)
+        self._budget.spend(self._similarity.compared_bytes - before + _PAIR_BYTES)
         return score
 
     def _choose(self, pairs: list[_Pair], rivals: list[_Pair]) -> None:

@@ -28,7 +28,7 @@ from quorepo.storage.operations.conflicts import (
 )
 from quorepo.storage.operations.content_merges import Contents
 from quorepo.storage.operations.line_merges import merge_lines
-from quorepo.storage.operations.moves import Effort, Move, find_moves, left_behind
+from quorepo.storage.operations.moves import Move, RenameBudget, find_moves, left_behind
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.rewriting import Entry, rewritten
 from quorepo.storage.packs.packfile import BLOB
@@ -50,7 +50,7 @@ class ThreeWay:
         self.warnings: list[str] = []  # of all calls of `merge`
         self._objects = objects
         self._contents = contents
-        self._effort = Effort()
+        self._budget = RenameBudget()
 
     def merge(
         self,
@@ -66,7 +66,7 @@ class ThreeWay:
         Raises InvalidArgument or Rejected if `resolved` does not settle the conflicts.
         """
         merge = _Merge(self._objects, self._contents, ours, ours, is_base=False)
-        tree = merge.run(ancestor, theirs, self._effort)
+        tree = merge.run(ancestor, theirs, self._budget)
         self.warnings += merge.warnings
         if resolved is not None:
             return merge.completed(resolved)
@@ -82,7 +82,7 @@ class ThreeWay:
         """Merges two merge bases into the ancestor tree of an outer merge. As in git, a conflict
         gets content that neither side of the outer merge has. `work_tree` is ours of that merge."""
         merge = _Merge(self._objects, self._contents, ours, work_tree, is_base=True)
-        return merge.run(ancestor, theirs, self._effort)
+        return merge.run(ancestor, theirs, self._budget)
 
 
 class _Merge:
@@ -106,7 +106,7 @@ class _Merge:
         self._moved_alike: dict[tuple[int, int], bool] = {}
         self._results: dict[bytes, Entry | None] = {}
 
-    def run(self, ancestor: bytes, theirs: bytes, effort: Effort) -> bytes:
+    def run(self, ancestor: bytes, theirs: bytes, budget: RenameBudget) -> bytes:
         """Merges the trees and returns the result's id. With conflicts, the tree is incomplete."""
         trees = (self._ours, theirs)
         lists = [changed_paths(self._history, ancestor, tree) for tree in trees]
@@ -117,7 +117,7 @@ class _Merge:
                 sides[side] = _entry(change.new)
         self._before = {path: sides[_OURS] for path, sides in self._paths.items()}
         mine, others = (
-            find_moves(self._history, tree, found, other, effort)
+            find_moves(self._history, tree, found, other, budget)
             for tree, found, other in zip(trees, lists, reversed(changes), strict=True)
         )
         self._moves = [*mine.items(), *others.items()]

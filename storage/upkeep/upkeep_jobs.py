@@ -21,7 +21,7 @@ from quorepo.storage.upkeep.delta_search import SearchOptions
 from quorepo.storage.upkeep.replacement import NewPack, check_replacement, new_pack_file
 from quorepo.storage.upkeep.retention import dead_bytes, needed_again, pointers_to, retained_objects
 from quorepo.storage.upkeep.search_marks import searched_bytes
-from quorepo.storage.upkeep.upkeep_plan import PackSize, deadest
+from quorepo.storage.upkeep.upkeep_plan import PackSize, most_unreachable
 from quorepo.storage.verify.ingest import IngestResult, index_in_progress
 from quorepo.storage.workers.jobs import Job, JobContext
 
@@ -127,7 +127,7 @@ class Prune(Job[Pruned]):
         if not dead or total < self.dead_bytes_min:
             return Pruned(total, files=files_without((), ()))
         bytes_max = self.bytes_max or sum(size.pack_bytes for size, _ in dead)
-        removed = frozenset(size.digest for size in deadest(dead, bytes_max))
+        removed = frozenset(size.digest for size in most_unreachable(dead, bytes_max))
         if len(removed) < len(dead):  # dead objects that stay may lead to others
             retained.clear()  # two such sets may not fit
             retained = retained_without(removed)

@@ -152,7 +152,9 @@ def smallest(packs: Sequence[PackSize]) -> list[PackSize]:
     return sorted(packs, key=_by_bytes)[:RUN_PACKS_MAX]
 
 
-def of_one_age(packs: Sequence[PackSize], log_time_ms: int, grace_ms: int) -> list[list[PackSize]]:
+def grouped_by_age(
+    packs: Sequence[PackSize], log_time_ms: int, grace_ms: int
+) -> list[list[PackSize]]:
     """Groups packs by age, the largest group first.
 
     Packs older than a prune's grace time form one group, and each quarter of that time forms
@@ -166,7 +168,7 @@ def of_one_age(packs: Sequence[PackSize], log_time_ms: int, grace_ms: int) -> li
     return [ages[age] for age in sorted(ages, key=lambda age: (-len(ages[age]), age))]
 
 
-def deadest(packs: Sequence[tuple[PackSize, int]], bytes_max: int) -> list[PackSize]:
+def most_unreachable(packs: Sequence[tuple[PackSize, int]], bytes_max: int) -> list[PackSize]:
     """Chooses the packs to rewrite, given each pack's dead bytes. Packs with the largest dead part
     come first, up to `bytes_max` in total.
     """

@@ -59,7 +59,7 @@ def settings(folder):
 
 
 class Run:
-    """One cluster, and all that befalls it."""
+    """One cluster, and the faults injected into it."""
 
     def __init__(self, demo, folder, seed):
         self._demo, self._folder, self._chance = demo, folder, random.Random(seed)

@@ -54,7 +54,7 @@ _MAY_DELETE = {"AWS_ACCESS_KEY_ID": "operator", "AWS_SECRET_ACCESS_KEY": "secret
 
 
 class Run:
-    """The load on one cluster, and all that befalls it."""
+    """The load on one cluster, and the faults injected into it."""
 
     def __init__(
         self, demo: SmallDisks, store: BadFolder | BadGateway, seed: int, disk_bytes: int

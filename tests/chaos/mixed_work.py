@@ -1,4 +1,4 @@
-"""Everything that users do to repositories, while everything befalls the nodes.
+"""Everything that users do to repositories, while all kinds of faults hit the nodes.
 
     PYTHONPATH=tests python -m chaos.mixed_work [--seed N] [--seconds 120] [--owners 3] [--backup]
 

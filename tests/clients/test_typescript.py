@@ -1,6 +1,6 @@
 """The TypeScript package, packed from this checkout and installed as docs/typescript.md says.
 
-The programs are in typescript/cases.js. Whatever befalls a node befalls n3.
+The programs are in typescript/cases.js. All faults are injected into n3.
 """
 
 import os

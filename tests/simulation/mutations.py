@@ -440,7 +440,10 @@ MUTATIONS |= {
         cached_disk.Leases, "is_valid", " and granted_in == generation", ""
     ),
     "tier L3: a failed load tells of damage": source(
-        stores, "for_everybody", 'BadCopy(f"{store} has no sound copy of it") from error', "error"
+        stores,
+        "redacting_errors",
+        'BadCopy(f"{store} has no sound copy of it") from error',
+        "error",
     ),
     "tier D1: deletes without marks": source(_Expiry, "run", 'store.mark(copy, "expired")', "None"),
     "tier D2: Release keeps the epoch": source(

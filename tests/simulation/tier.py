@@ -279,5 +279,5 @@ def _install(world: Cluster) -> None:
     for module in (cached_disk, eviction, loading, uploader):
         vars(module)["time"] = clock
     for module in (blob_copies, expiry):
-        vars(module)["side_by_side"] = lambda work, items, width=0: map(work, items)
+        vars(module)["parallel_map"] = lambda work, items, width=0: map(work, items)
     vars(eviction)["prepare_listings"] = lambda *_: None  # these packs are no git packs

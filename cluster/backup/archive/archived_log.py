@@ -11,7 +11,7 @@ from collections.abc import Generator, Iterable, Iterator
 from typing import NamedTuple, cast
 
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
-from quorepo.cluster.backup.archive.vault import Archive, side_by_side
+from quorepo.cluster.backup.archive.vault import Archive, parallel_map
 from quorepo.cluster.raft.interface import Entry, EntryKind
 from quorepo.cluster.state.effects import next_checksum
 from quorepo.internal.v1 import archive_pb2
@@ -180,7 +180,7 @@ class ArchivedLog:
     ) -> Iterator[tuple[int, archive_pb2.Segment | ArchiveDamaged]]:
         """The listed segments, each followed by its successors that the listing lacks."""
         asked, firsts, later = itertools.tee(listed, 3)
-        answers = side_by_side(self._segment_or_fault, asked)
+        answers = parallel_map(self._segment_or_fault, asked)
         followers = itertools.chain(itertools.islice(later, 1, None), [None])
         for first, following, found in zip(firsts, followers, answers, strict=True):
             while found is not None:

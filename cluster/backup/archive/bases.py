@@ -62,7 +62,7 @@ class WrittenBase(NamedTuple):
     lost: list[tuple[str, bytes]]
 
 
-class Stock:
+class ArchiveListing:
     """One listing of the archive, which shows the packs that a new base need not upload again."""
 
     def __init__(self, log: ArchivedLog) -> None:
@@ -108,7 +108,7 @@ def write_base(
                 started = time.monotonic()
                 catalog.unlink(missing_ok=True)
                 with contextlib.closing(Catalog(catalog)) as own:
-                    lacking = _fill(own, known, Stock(log), connection, parts_max)
+                    lacking = _fill(own, known, ArchiveListing(log), connection, parts_max)
                 rest = _upload_stored(log.archive, connection, lacking, places, open_tier)
                 lost = upload_packs(log.archive, rest, places)
                 for _, pack in lacking:
@@ -170,7 +170,7 @@ def _fetch_newest_catalog(
 
 
 def _fill(
-    own: Catalog, known: Catalog, stock: Stock, state: sqlite3.Connection, parts_max: int
+    own: Catalog, known: Catalog, listing: ArchiveListing, state: sqlite3.Connection, parts_max: int
 ) -> list[_Held]:
     """Adds the state's packs to the catalog `own`.
 
@@ -178,14 +178,14 @@ def _fill(
     """
     lacking = []
     # The cluster may still have a repository that was purged only from the archive.
-    wanted = {digest for holder, digest in holdings(state) if holder not in stock.purged}
+    wanted = {digest for holder, digest in holdings(state) if holder not in listing.purged}
     for repository_id, pack in needed_files(state):
         if pack.digest not in wanted:
             continue
         # Parts have other digests, so only the pack itself can heal the tier (its rule S3).
         is_stored = bool(stored_among(state, [pack.digest]))
         sources = [Source(pack)] if is_stored else known.sources(pack.digest)
-        if not 0 < len(sources) <= parts_max or not all(map(stock.has, sources)):
+        if not 0 < len(sources) <= parts_max or not all(map(listing.has, sources)):
             sources = [Source(pack)]
             lacking.append((repository_id, pack))
         for source in sources:

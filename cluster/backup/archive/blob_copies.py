@@ -19,7 +19,7 @@ from typing import BinaryIO
 
 from quorepo.cluster.backup.archive.derived_piece import upload_derived
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
-from quorepo.cluster.backup.archive.vault import A, Archive, B, side_by_side
+from quorepo.cluster.backup.archive.vault import A, Archive, B, parallel_map
 from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.disk.lfs_files import lfs_oid
 
@@ -80,7 +80,7 @@ def lacking_pieces(archive: Archive, blob: Blob) -> tuple[str, list[int]]:
     # The mark comes first here, and goes last in an expiry. So a copy that is being deleted never
     # looks both whole and unmarked.
     copy = next(name for name in blob.copy_names() if not archive.is_marked(name))
-    present = side_by_side(archive.bucket.exists, blob.pieces(copy))
+    present = parallel_map(archive.bucket.exists, blob.pieces(copy))
     return copy, [number for number, exists in enumerate(present) if not exists]
 
 
@@ -104,7 +104,7 @@ def upload(archive: Archive, blob: Blob, places: Iterable[Sequence[Path]]) -> bo
             piece = _read_piece(blob, files, number * PIECE_BYTES)
             return archive.create(pieces[number], piece, compress=blob.kind == STATES)
 
-        list(side_by_side(send, lacking, _PIECES_AT_ONCE))
+        list(parallel_map(send, lacking, _PIECES_AT_ONCE))
     return True
 
 
@@ -132,7 +132,7 @@ def carry_over(source: Archive, target: Archive, blob: Blob) -> bool:
             target.create(f"{copy}.{number}", piece, compress=False)
         return piece is not None
 
-    sent = list(side_by_side(send, lacking, _PIECES_AT_ONCE))
+    sent = list(parallel_map(send, lacking, _PIECES_AT_ONCE))
     return all(sent)
 
 
@@ -152,8 +152,8 @@ def by_size(
     work: Callable[[A], B], items: Sequence[A], pack_of: Callable[[A], log_pb2.PackAddition]
 ) -> Iterator[B]:
     """Maps `work` over packs in parallel: many small ones at a time, then a few large ones."""
-    yield from side_by_side(work, (i for i in items if pack_of(i).pack_bytes <= _SMALL_BYTES))
-    yield from side_by_side(work, (i for i in items if pack_of(i).pack_bytes > _SMALL_BYTES), 4)
+    yield from parallel_map(work, (i for i in items if pack_of(i).pack_bytes <= _SMALL_BYTES))
+    yield from parallel_map(work, (i for i in items if pack_of(i).pack_bytes > _SMALL_BYTES), 4)
 
 
 def has_content(blob: Blob, paths: Sequence[Path]) -> bool:
@@ -204,7 +204,7 @@ def download(archive: Archive, blob: Blob, targets: Sequence[Path]) -> str:
     faults = []
     for copy in stored_copies(archive, blob):
         try:
-            write_checked(blob, side_by_side(read, blob.pieces(copy), _PIECES_AT_ONCE), targets)
+            write_checked(blob, parallel_map(read, blob.pieces(copy), _PIECES_AT_ONCE), targets)
         except ArchiveDamaged as fault:
             faults.append(fault)
         else:
@@ -214,7 +214,7 @@ def download(archive: Archive, blob: Blob, targets: Sequence[Path]) -> str:
 
 def is_sound(archive: Archive, blob: Blob, copy: str) -> bool:
     """Reads a copy, and compares it with the blob's digests."""
-    pieces = side_by_side(archive.view, blob.pieces(copy), _PIECES_AT_ONCE)
+    pieces = parallel_map(archive.view, blob.pieces(copy), _PIECES_AT_ONCE)
     coming, rest = (piece or b"" for piece in pieces), memoryview(b"")
     try:
         for expected, left in blob.files:

@@ -22,7 +22,7 @@ from quorepo.cluster.backup.archive.derived_piece import fetch_derived
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.needed_files import needed_files
 from quorepo.cluster.backup.archive.replay import Rebuilt
-from quorepo.cluster.backup.archive.vault import side_by_side
+from quorepo.cluster.backup.archive.vault import parallel_map
 from quorepo.cluster.state.machine_packs import add_packs
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.lfs_files import lfs_oid
@@ -86,7 +86,7 @@ def fetch_packs(log: ArchivedLog, sources: Iterable[Source], folder: Path) -> It
     large = [one for one in batches.values() if _has_many_pieces(one[0])]
     small = [one for one in batches.values() if not _has_many_pieces(one[0])]
     fetch = functools.partial(_fetch, log, folder)
-    for fetched in chain(side_by_side(fetch, large, _LARGE_AT_ONCE), side_by_side(fetch, small)):
+    for fetched in chain(parallel_map(fetch, large, _LARGE_AT_ONCE), parallel_map(fetch, small)):
         yield from fetched
 
 

@@ -116,7 +116,7 @@ class Archive:
         return {one.name.rpartition("/")[2]: one.modified_ms for one in listed}
 
 
-def side_by_side(work: Callable[[A], B], items: Iterable[A], width: int = 32) -> Iterator[B]:
+def parallel_map(work: Callable[[A], B], items: Iterable[A], width: int = 32) -> Iterator[B]:
     """Maps `work` over `items` in `width` threads, in order, to hide a store's latency.
 
     Each call may hold an object of several MiB, so work on several objects takes a smaller width.

@@ -16,7 +16,7 @@ from quorepo.cluster.backup.archive.blob_copies import LFS, PACKS, Blob, downloa
 from quorepo.cluster.backup.archive.catalog import Catalog
 from quorepo.cluster.backup.archive.chain import is_blob
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
-from quorepo.cluster.backup.archive.vault import MARKS, side_by_side
+from quorepo.cluster.backup.archive.vault import MARKS, parallel_map
 
 _SINGLE_LOOKS_MAX = 200  # for more names, listings are cheaper
 # The pause after a look at all objects grows with its price. Meanwhile a few objects stand for all.
@@ -88,7 +88,7 @@ class NeededObjects:
                         unlisted.discard(one.name)
                         listed += 1
         purged = ""
-        for name, exists in zip(unlisted, side_by_side(bucket.exists, unlisted), strict=True):
+        for name, exists in zip(unlisted, parallel_map(bucket.exists, unlisted), strict=True):
             if not exists:
                 if not self._is_purged(name):
                     kind = ObjectLost if name in self._seen else ArchiveDamaged

@@ -22,7 +22,7 @@ from quorepo.cluster.backup.archive.unpacking import (
     fetch_packs,
     fetched_paths,
 )
-from quorepo.cluster.backup.archive.vault import Archive, side_by_side
+from quorepo.cluster.backup.archive.vault import Archive, parallel_map
 from quorepo.cluster.backup.restore.restore_plan import Plan
 from quorepo.storage.errors import QuorepoError, Rejected
 from quorepo.storage.failpoints import failpoint
@@ -138,7 +138,7 @@ class OwnTier:
         folder.mkdir(mode=0o700, exist_ok=True)
         try:
             fetched = list(fetch_packs(log, batch, folder))
-            return set(filter(None, side_by_side(failure, fetched, _FILES_AT_ONCE)))
+            return set(filter(None, parallel_map(failure, fetched, _FILES_AT_ONCE)))
         finally:
             shutil.rmtree(folder)
 

@@ -19,11 +19,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from quorepo.cluster.backup.archive.bases import Stock
+from quorepo.cluster.backup.archive.bases import ArchiveListing
 from quorepo.cluster.backup.archive.blob_copies import Blob
 from quorepo.cluster.backup.archive.replay import LATEST, Moment, time_text
 from quorepo.cluster.backup.archive.unpacking import disk_bytes, fetch_packs, fetched_paths
-from quorepo.cluster.backup.archive.vault import side_by_side
+from quorepo.cluster.backup.archive.vault import parallel_map
 from quorepo.cluster.backup.restore.installing import install_packs, install_state
 from quorepo.cluster.backup.restore.own_archive import OwnArchive
 from quorepo.cluster.backup.restore.own_tier import OwnTier, TierOrder
@@ -311,8 +311,8 @@ def absent_packs(plan: Plan, folder: Path) -> dict[bytes, str]:
     lost = {}
     for group in plan.draft.storage:
         log = plan.groups[group].log
-        stock = Stock(log)
-        doubtful = [source for source in plan.sources[group] if not stock.has(source)]
+        listing = ArchiveListing(log)
+        doubtful = [source for source in plan.sources[group] if not listing.has(source)]
         for source, fault in fetch_packs(log, doubtful, folder):
             for path in fetched_paths(folder, source.pack.digest):
                 path.unlink(missing_ok=True)
@@ -336,6 +336,6 @@ def fetch_seconds(plan: Plan) -> float:
                 names.update(blob.pieces(next(blob.copy_names())))
         if sample := sorted(names)[:: len(names) // _SAMPLE_OBJECTS + 1]:
             started = time.monotonic()
-            read = sum(1 for _ in side_by_side(log.archive.bucket.get, sample))
+            read = sum(1 for _ in parallel_map(log.archive.bucket.get, sample))
             seconds += (time.monotonic() - started) * len(names) / read
     return seconds

@@ -28,7 +28,7 @@ from quorepo.rpc.cli.common.platforms import require_linux
 
 if TYPE_CHECKING:
     from quorepo.cluster.backup.site.takeover import Report
-    from quorepo.cluster.members.lost_majority import GroupLook, Survivor
+    from quorepo.cluster.members.lost_majority import GroupSummary, Survivor
     from quorepo.rpc.config.node_config import NodeConfig
 
 
@@ -175,7 +175,7 @@ def _preview(best: Survivor, survivors: Sequence[Survivor]) -> list[str]:
     return lines
 
 
-def _group_lines(group: GroupLook, node: str) -> list[str]:
+def _group_lines(group: GroupSummary, node: str) -> list[str]:
     others = [name for name in group.voters if name != node]
     lines = [
         f"group {group.group}: {len(group.voters)} voters ({', '.join(group.voters)}); "

@@ -8,7 +8,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from quorepo.cluster.peer.certificates import EXPIRY_WARNING, node_dns_name, way_to_privacy
+from quorepo.cluster.peer.certificates import EXPIRY_WARNING, chmod_advice, node_dns_name
 from quorepo.rpc.cli.doctor.findings import Finding, Machine
 from quorepo.rpc.config.node_config import load_peer_credentials
 from quorepo.rpc.edge.access.tls import listener_certificates
@@ -36,7 +36,7 @@ def check_secret_files(machine: Machine) -> Iterator[Finding]:
             )
             continue
         seen += 1
-        if (step := way_to_privacy(path, status)) is not None:
+        if (step := chmod_advice(path, status)) is not None:
             exposed.add(path)
             mode = stat.S_IMODE(status.st_mode)
             yield Finding(

@@ -21,7 +21,7 @@ from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.needed_files import is_lfs
 from quorepo.cluster.backup.archive.replay import time_text
 from quorepo.cluster.backup.archive.unpacking import Fetched, batches_of, fetch_packs, fetched_paths
-from quorepo.cluster.backup.archive.vault import side_by_side
+from quorepo.cluster.backup.archive.vault import parallel_map
 from quorepo.cluster.state.lfs_lookups import lfs_files_among
 from quorepo.rpc.cli.restore.archived_state import ArchivedRepository
 from quorepo.rpc.cli.restore.live_repository import in_batches, live_repository
@@ -138,7 +138,7 @@ class Restorer:
         for batch in batches_of(plan.lfs_files):
             if lost := [f for f in fetch_packs(plan.former.group.log, batch, folder) if f.fault]:
                 raise _damage(plan.former, lost)
-            list(side_by_side(send, batch, _UPLOADS_AT_ONCE))
+            list(parallel_map(send, batch, _UPLOADS_AT_ONCE))
             self.on_bytes(sum(one.pack.pack_bytes for one in batch))
 
     def _drop(self, path: str) -> None:

@@ -24,7 +24,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Identity, Resource
 
 
-class Whereabouts(NamedTuple):
+class CurrentLocation(NamedTuple):
     """The current path and deletion state of the repository that an event is about."""
 
     resource: Resource  # of a deleted repository: with its last path
@@ -44,9 +44,9 @@ class Paths(NamedTuple):
     new_path: str = ""
 
 
-def whereabouts(
+def current_location(
     change: TransactionRow | PathChange, storage: Connection, directory: Connection
-) -> Whereabouts:
+) -> CurrentLocation:
     """Looks up where a change's repository is now, and from when its events are shown.
 
     Reads the directory first, which a repository enters first and leaves last.
@@ -68,7 +68,7 @@ def whereabouts(
     release = None
     if isinstance(change, TransactionRow) and change.kind == "delete":
         release = release_after(directory, key, change.counter)
-    return Whereabouts(resource, tombstone, shown_from, is_filled_here, release)
+    return CurrentLocation(resource, tombstone, shown_from, is_filled_here, release)
 
 
 class EventPaths:
@@ -82,7 +82,7 @@ class EventPaths:
         self._visible_repositories = visible_repositories
 
     def shown(
-        self, identity: Identity, change: TransactionRow | PathChange, now: Whereabouts
+        self, identity: Identity, change: TransactionRow | PathChange, now: CurrentLocation
     ) -> Paths | None:
         """Returns the paths that the caller may see; None if it may not see the event at all."""
         key = change.repository_id

@@ -27,7 +27,7 @@ from quorepo.rpc.edge.events.event_cursors import (
     start_of,
 )
 from quorepo.rpc.edge.events.event_history import PAGE, creates, filled_with, in_order
-from quorepo.rpc.edge.events.event_paths import EventPaths, Paths, whereabouts
+from quorepo.rpc.edge.events.event_paths import EventPaths, Paths, current_location
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.request.rights import Identity
@@ -152,7 +152,7 @@ class EventStream:
     async def _tell(
         self, change: TransactionRow | PathChange
     ) -> AsyncIterator[event_pb2.WatchResponse]:
-        now = await self.read(partial(whereabouts, change))
+        now = await self.read(partial(current_location, change))
         if isinstance(change, TransactionRow) and change.counter < now.shown_from:
             return
         paths = self._event_paths.shown(self._who(), change, now)

@@ -134,7 +134,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
                 and upload.size_bytes == _PACK_HEADER_BYTES + content.object_format.hash_bytes
             ):
                 return await self._new.make_empty(path, content, origin)
-            return await self._new.make(path, content, upload.path, origin, _nobody_listens)
+            return await self._new.make(path, content, upload.path, origin, _no_progress)
 
     async def ImportRepository(
         self, request: PB.ImportRepositoryRequest, context: Context
@@ -275,5 +275,5 @@ def _revision(operation: Operation) -> common_pb2.Revision | None:
     return None if operation.revision is None else revision_of(operation.revision)
 
 
-def _nobody_listens(_text: str) -> None:
+def _no_progress(_text: str) -> None:
     """Discards progress, which a unary answer cannot carry."""

@@ -22,8 +22,8 @@ from quorepo.rpc.edge.imports.fetching import check_url
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.webhooks import records
-from quorepo.rpc.edge.webhooks.courier import Courier, delivery_of
-from quorepo.rpc.edge.webhooks.mistakes import Mistakes
+from quorepo.rpc.edge.webhooks.deliverer import Deliverer, delivery_of
+from quorepo.rpc.edge.webhooks.mistakes import WebhookWarnings
 from quorepo.rpc.edge.webhooks.pages import Due, Pages
 from quorepo.rpc.edge.webhooks.signatures import signing_key
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound, Unavailable
@@ -42,16 +42,16 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
     def __init__(
         self,
         access_calls: AccessCalls,
-        courier: Courier,
+        deliverer: Deliverer,
         directory: Directory,
         guard: Guard,
-        mistakes: Mistakes,
+        mistakes: WebhookWarnings,
         owners: Owners,
         pages: Pages,
         callbacks_config: CallbacksSection,
     ) -> None:
         self._access_calls = access_calls
-        self._courier = courier
+        self._deliverer = deliverer
         self._directory = directory
         self._guard = guard
         self._mistakes = mistakes
@@ -85,7 +85,10 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         )
         _check(stored, self._callbacks_config)
         webhook = records.Webhook(scope, name, stored)
-        shown, record = _shown(self._courier.path_of(webhook), webhook), stored.SerializeToString()
+        shown, record = (
+            _shown(self._deliverer.path_of(webhook), webhook),
+            stored.SerializeToString(),
+        )
         keys = [(resource.scopes[0], other) for other in self._ids(resource) if other != name]
         others = [row[0] for row in await self._directory.many_rows(records.saved, keys)]
         shown.warnings.extend(await self._mistakes.of(resource, stored, others))
@@ -145,8 +148,8 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         delivery.state, delivery.attempts = "delivered", 1
         try:
             if due is None:
-                await self._courier.ping(webhook, ping.id)
-            elif not await self._courier.send(webhook, due):
+                await self._deliverer.ping(webhook, ping.id)
+            elif not await self._deliverer.send(webhook, due):
                 raise NotFound("the webhook's owner may not read that repository any more")
         except Unavailable as error:
             delivery.state, delivery.error = "failing", error.message
@@ -219,7 +222,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         return [
             entry
             for entry in (*state.failing, *state.finished)
-            if self._courier.may_read(
+            if self._deliverer.may_read(
                 caller(), Resource(entry.delivery.repository or "/", entry.repository_id)
             )
         ]

@@ -17,7 +17,7 @@ _WAIT_S = 10.0  # pip gives up after 15 s of silence
 _PATIENCE_S = 0.5
 
 
-class TooManyStrangers(Unavailable):
+class AnonymousSlotsFull(Unavailable):
     """Raised when all download slots for anonymous callers are taken."""
 
 
@@ -51,7 +51,7 @@ class DownloadSlots:
             async with asyncio.timeout(_WAIT_S):
                 await stack.enter_async_context(self._strangers.slot(address))
         except (Unavailable, TimeoutError):
-            raise TooManyStrangers(
+            raise AnonymousSlotsFull(
                 f"busy: too many visitors without a sign-in download {self._what}",
                 next_step="sign in, or try again in a few seconds",
             ) from None

@@ -22,7 +22,7 @@ _TRY_LATER = "try again later, or try another node"
 _T = TypeVar("_T")
 
 
-class TakesNothing(Unavailable):
+class NotAcceptingWork(Unavailable):
     """Raised when this node refuses new work, because it is drained or is stopping."""
 
 
@@ -110,7 +110,7 @@ class RequestSlots:
     def check_open(self) -> None:
         """Raises Unavailable when this node takes no such request, even if a slot is free."""
         if self._stopping.is_set():
-            raise TakesNothing("this node is shutting down", next_step="try again")
+            raise NotAcceptingWork("this node is shutting down", next_step="try again")
 
     def check_room(self) -> None:
         """Raises Unavailable when a request of the current user could neither run nor wait."""
@@ -181,7 +181,7 @@ class PushSlots(RequestSlots):
     def check_open(self) -> None:
         super().check_open()
         if self.drained:
-            raise TakesNothing(
+            raise NotAcceptingWork(
                 "this node is drained and takes no pushes; nothing was changed",
                 next_step="use another node",
             )

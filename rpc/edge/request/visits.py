@@ -144,7 +144,7 @@ def note_repository(path: str, repository_id: str, counter: int | None = None) -
                 visit.allowed[path][action] = repository_id
 
 
-class Judge(Protocol):
+class Authorizer(Protocol):
     """The interface through which a running request asks `Guard` to check its rights again.
 
     Lower layers call into `access/` only through this interface.
@@ -185,7 +185,7 @@ class Visit:
     )
 
     def __init__(
-        self, guard: Judge, identity: Identity, close: Callable[[], None] | None = None
+        self, guard: Authorizer, identity: Identity, close: Callable[[], None] | None = None
     ) -> None:
         """`close` ends a connection, which has no block; add such a visit to `guard.visits`."""
         self._guard = guard

@@ -30,7 +30,7 @@ async def serve_stateful(client: Client, reply: Reply, answer: _Answer) -> None:
     deepens = any(line.startswith(b"deepen") for line in lines)
     sent_acks: set[bytes] = set()
     if deepens:  # the client waits to hear where its history will be cut off
-        news = _News(reply, sent_acks, skips_section=False)
+        news = _NewAcksReply(reply, sent_acks, skips_section=False)
         await answer(wants, news)
         if news.is_refusal:
             return
@@ -39,13 +39,13 @@ async def serve_stateful(client: Client, reply: Reply, answer: _Answer) -> None:
         is_done = request.endswith(DONE)
         haves += request[: -len(DONE if is_done else FLUSH)]
         body = wants + haves + (DONE if is_done else FLUSH)
-        news = _News(reply, sent_acks, skips_section=deepens)
+        news = _NewAcksReply(reply, sent_acks, skips_section=deepens)
         await answer(body, news)
         if is_done or news.is_refusal:
             return
 
 
-class _News:
+class _NewAcksReply:
     """A `Reply` that drops the leading ACK lines that the client got in an earlier round."""
 
     def __init__(self, reply: Reply, sent_acks: set[bytes], *, skips_section: bool) -> None:

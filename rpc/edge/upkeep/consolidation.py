@@ -59,8 +59,8 @@ from quorepo.storage.upkeep.upkeep_plan import (
     Choose,
     PackSize,
     geometric,
+    grouped_by_age,
     keeping_shared,
-    of_one_age,
     own_packs,
     smallest,
     sparing,
@@ -260,7 +260,7 @@ class Upkeep:
             await self._repeat(path, origin, choose, silent, "short")
             self._due.to_repack.setdefault(repository_id, False)  # it may have made no deltas
 
-        await self._look_after(repository_id, "short", merge)
+        await self._run_with_backoff(repository_id, "short", merge)
 
     async def _merge_long(self) -> None:
         """Runs the merges that were too large for short merges."""
@@ -278,7 +278,7 @@ class Upkeep:
             repository_id = next(iter(self._long_wanted))
             del self._long_wanted[repository_id]
             if await self._leads():
-                await self._look_after(repository_id, "long", merge)
+                await self._run_with_backoff(repository_id, "long", merge)
 
     async def _repack_next(self) -> None:
         """Runs the first repack that is due."""
@@ -290,7 +290,7 @@ class Upkeep:
             if await self._repacks.due(repository_id, has_turn=has_turn):
                 repack = functools.partial(self._repack, repository_id, has_turn)
                 with self._repack_pace.timed():
-                    await self._look_after(repository_id, "repack", repack)
+                    await self._run_with_backoff(repository_id, "repack", repack)
                 return
 
     async def _repack(self, repository_id: str, has_turn: bool, path: str, origin: Origin) -> None:
@@ -320,8 +320,8 @@ class Upkeep:
             if not await self._pack_switch.is_here(use.repository_id):
                 self._pruning.leave_out(use)
             elif await self._leads():
-                prune = functools.partial(self._pruning.look_after, use)
-                await self._look_after(use.repository_id, "prune", prune)
+                prune = functools.partial(self._pruning.prune_if_worthwhile, use)
+                await self._run_with_backoff(use.repository_id, "prune", prune)
         for repository_id in list(due.to_merge):
             if (found := due.to_merge.get(repository_id)) is None:
                 continue
@@ -329,7 +329,7 @@ class Upkeep:
                 due.to_merge.pop(repository_id, None)  # the next round finds it again
             elif await self._leads():
                 merge = functools.partial(self._merge_due, found)
-                await self._look_after(repository_id, "long", merge)
+                await self._run_with_backoff(repository_id, "long", merge)
 
     async def _merge_due(self, use: PackUse, path: str, origin: Origin) -> None:
         """Merges the packs of a repository that has too many, or too many repeated objects."""
@@ -346,7 +346,7 @@ class Upkeep:
     def _pauses(self, repository_id: str, kind: _Kind) -> bool:
         return time.monotonic() < self._failed.get((repository_id, kind), (0.0,))[0]
 
-    async def _look_after(
+    async def _run_with_backoff(
         self, repository_id: str, kind: _Kind, run: Callable[[str, Origin], Awaitable[None]]
     ) -> None:
         """Calls `run` with the repository's path, unless such a run failed a short time ago."""
@@ -385,7 +385,7 @@ class Upkeep:
 
         def plan(packs: Sequence[PackSize], bound: Bound) -> list[PackSize]:
             bound = Bound(min(bound.pack_bytes, room), bound.object_count)
-            for age in of_one_age(packs, log_time_ms, int(settings.prune_grace_s * 1000)):
+            for age in grouped_by_age(packs, log_time_ms, int(settings.prune_grace_s * 1000)):
                 if found := within(age, bound, choose):
                     return found
             return within(packs, bound, choose) if len(packs) > settings.packs_max else []

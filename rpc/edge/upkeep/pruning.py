@@ -163,7 +163,7 @@ class Pruning:
             use.repository_id, last_s, interval_s
         )
 
-    async def look_after(self, use: PackUse, path: str, origin: Origin) -> None:
+    async def prune_if_worthwhile(self, use: PackUse, path: str, origin: Origin) -> None:
         """Prunes a repository if enough of it is unreachable. Raises as `prune`."""
         settings = self._storage_config
         started_s = self._now_s()

@@ -19,8 +19,8 @@ from quorepo.storage.upkeep.upkeep_plan import (
     REPACK_BYTES_MIN,
     Bound,
     PackSize,
+    grouped_by_age,
     keeping_shared,
-    of_one_age,
     own_packs,
     smallest,
     within,
@@ -53,7 +53,9 @@ class Repacks:
         bound = Bound(min(settings.consolidation_bytes_max, room, backlog_room))
 
         def choose() -> list[PackSize]:
-            for age in of_one_age(packs, reader.log_time_ms(), int(settings.prune_grace_s * 1000)):
+            for age in grouped_by_age(
+                packs, reader.log_time_ms(), int(settings.prune_grace_s * 1000)
+            ):
                 chosen = within(age, bound, list) or keeping_shared(smallest(age))
                 if bound.holds(chosen) and self._has_grown(repository_id, chosen, has_turn):
                     return chosen

@@ -32,7 +32,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.question_workers import slots_of_strangers
 from quorepo.rpc.edge.reads.sources import Sources
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
-from quorepo.rpc.edge.request.download_slots import TooManyStrangers
+from quorepo.rpc.edge.request.download_slots import AnonymousSlotsFull
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Resource
@@ -172,7 +172,7 @@ class Site:
                 error = QuorepoError(self._failures.report(log, "page failed", request.path, error))
             else:
                 self._metrics.errors.labels(error.reason).inc()
-            if isinstance(error, TooManyStrangers):
+            if isinstance(error, AnonymousSlotsFull):
                 self._metrics.busy_refusals.labels("pages").inc()
             if request.writer.output_size and request.transport is not None:
                 request.transport.abort()  # the error would pass for a part of the file
@@ -210,7 +210,7 @@ class Site:
                         with Phase("wait"):
                             await stack.enter_async_context(slot)
                 except (Unavailable, TimeoutError):
-                    raise TooManyStrangers(
+                    raise AnonymousSlotsFull(
                         "busy: too many visitors without a sign-in ask for pages",
                         next_step="sign in, or try again in a few seconds",
                     ) from None

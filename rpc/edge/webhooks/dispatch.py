@@ -25,7 +25,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
 from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.webhooks import records
-from quorepo.rpc.edge.webhooks.courier import Courier
+from quorepo.rpc.edge.webhooks.deliverer import Deliverer
 from quorepo.rpc.edge.webhooks.outbox import Outbox
 from quorepo.rpc.edge.webhooks.pages import Item, Page, Pages
 from quorepo.rpc.edge.webhooks.slots import DeliverySlots
@@ -52,7 +52,7 @@ class Dispatch:
         self,
         access_changes: AccessChanges,
         core: Core,
-        courier: Courier,
+        deliverer: Deliverer,
         directory: Directory,
         pages: Pages,
         states: States,
@@ -62,7 +62,7 @@ class Dispatch:
     ) -> None:
         self._access_changes = access_changes
         self._core = core
-        self._courier = courier
+        self._deliverer = deliverer
         self._directory = directory
         self._pages = pages
         self._states = states
@@ -159,7 +159,13 @@ class Dispatch:
         new = {row[:2]: row for row in rows - outboxes.keys()}
         for webhook, cursor, state in await directory.many_rows(records.saved, list(new)):
             box = Outbox(
-                self._courier, self._slots, tasks, self._skips, webhook, parsed(cursor), state
+                self._deliverer,
+                self._slots,
+                tasks,
+                self._skips,
+                webhook,
+                parsed(cursor),
+                state,
             )
             await self._continue(stream, box)
             outboxes[new[webhook.scope, webhook.id]] = box
@@ -210,7 +216,7 @@ class Dispatch:
         If the log entry fails, all outboxes begin again from the directory.
         """
         try:
-            self._courier.owner(box.webhook)
+            self._deliverer.owner(box.webhook)
             box.stopped = ""
         except PermissionDenied as error:
             box.stopped = error.message

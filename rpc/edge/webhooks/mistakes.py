@@ -17,7 +17,7 @@ from quorepo.rpc.edge.webhooks.records import Webhook
 _COUNTING_S = 1.0  # then no further pattern is counted
 
 
-class Mistakes:
+class WebhookWarnings:
     """Warns of likely mistakes in a new webhook, such as a pattern that matches no ref.
 
     Lives in the edge's event loop.

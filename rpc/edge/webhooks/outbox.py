@@ -16,7 +16,7 @@ from collections.abc import Container
 from quorepo.internal.v1.webhook_pb2 import WebhookState
 from quorepo.rpc.edge.callbacks.callback_sender import NotDelivered
 from quorepo.rpc.edge.events.event_cursors import Cursor
-from quorepo.rpc.edge.webhooks.courier import Courier, Purged, delivery_of
+from quorepo.rpc.edge.webhooks.deliverer import Deliverer, Purged, delivery_of
 from quorepo.rpc.edge.webhooks.pages import Due
 from quorepo.rpc.edge.webhooks.records import Webhook
 from quorepo.rpc.edge.webhooks.slots import DeliverySlots
@@ -38,7 +38,7 @@ class Outbox:
 
     def __init__(
         self,
-        courier: Courier,
+        deliverer: Deliverer,
         slots: DeliverySlots,
         tasks: asyncio.TaskGroup,
         skips: Container[str],
@@ -46,7 +46,7 @@ class Outbox:
         cursor: Cursor,
         state: WebhookState,
     ) -> None:
-        self._courier = courier
+        self._deliverer = deliverer
         self._slots = slots
         self._tasks = tasks
         self._skips = skips
@@ -136,7 +136,7 @@ class Outbox:
             asked_s = 0.0
             try:
                 async with self._slots.take(self.webhook, due.event.path):
-                    was_sent = await self._courier.send(self.webhook, due)
+                    was_sent = await self._deliverer.send(self.webhook, due)
                 delivery.state, delivery.error = "delivered", ""
                 return was_sent
             except FatalError:

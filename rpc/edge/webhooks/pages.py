@@ -18,7 +18,7 @@ from quorepo.rpc.edge.access.ref_patterns import compile_patterns
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.events.event_cursors import Cursor, continued, parsed
-from quorepo.rpc.edge.events.event_paths import EventPaths, Paths, Whereabouts
+from quorepo.rpc.edge.events.event_paths import CurrentLocation, EventPaths, Paths
 from quorepo.rpc.edge.events.event_stream import EventStream
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
@@ -74,7 +74,7 @@ class AllPaths(EventPaths):
     """
 
     def shown(
-        self, identity: Identity, change: TransactionRow | PathChange, now: Whereabouts
+        self, identity: Identity, change: TransactionRow | PathChange, now: CurrentLocation
     ) -> Paths | None:
         """Returns the event's paths, and never None."""
         paths = [now.resource.path]

@@ -319,7 +319,7 @@ class _Push:
             await self._handle(target, denied or problem)
             self._explain()
             self._tell_record()
-            result = self._outcome.in_a_word(self._error)
+            result = self._outcome.result_label(self._error)
             await self._finish(self._outcome.report(self._asked, self._capabilities))
         except QuorepoError as error:
             result = "failed" if is_fault(error) else "rejected"

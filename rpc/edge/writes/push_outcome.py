@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from quorepo.rpc.edge.callbacks.callback_sender import CallbackFailed
 from quorepo.rpc.edge.request.record import RefChange
-from quorepo.rpc.edge.request.slots import TakesNothing
+from quorepo.rpc.edge.request.slots import NotAcceptingWork
 from quorepo.storage.errors import DamagedPack, QuorepoError, StorageFull, Unavailable
 from quorepo.storage.git.receive_pack import (
     Ok,
@@ -25,7 +25,9 @@ from quorepo.storage.git.receive_pack import (
 
 def is_fault(error: QuorepoError) -> bool:
     """Whether a node or the cluster is to blame, and not the push: it breaks no rule."""
-    is_expected = isinstance(error, TakesNothing | CallbackFailed)  # the latter has its own alert
+    is_expected = isinstance(
+        error, NotAcceptingWork | CallbackFailed
+    )  # the latter has its own alert
     return isinstance(error, Unavailable | StorageFull | DamagedPack) and not is_expected
 
 
@@ -47,7 +49,7 @@ class Outcome:
         for position in self.open():
             self.statuses[position] = status
 
-    def in_a_word(self, error: QuorepoError | None) -> str:
+    def result_label(self, error: QuorepoError | None) -> str:
         """Returns the result's label for metrics and the log.
 
         `error`: what ended the push, if anything did.

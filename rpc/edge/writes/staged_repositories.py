@@ -96,7 +96,7 @@ class StagedRepositories:
             for number, part in enumerate(parts, 1):
                 is_last = number == len(parts)
                 if series.is_begun:
-                    verification = self._verifier.begin(part, _nobody_listens)
+                    verification = self._verifier.begin(part, _no_progress)
                 result = await self._transactions.commit(
                     verified,
                     part,
@@ -185,5 +185,5 @@ class StagedRepositories:
         ]
 
 
-def _nobody_listens(_text: str) -> None:
+def _no_progress(_text: str) -> None:
     """Discards progress: a part is verified again only if objects were pruned meanwhile."""

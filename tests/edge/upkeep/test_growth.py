@@ -195,7 +195,7 @@ def test_an_automatic_prune_copies_no_pack_that_a_fork_shares(repos, path):
     def size_after_a_prune():
         repos.maintain()
         use = mock.Mock(repository_id=repos.view(fork).repository_id)
-        repos.server.do(edge.pruning.look_after(use, fork, edge.origins.new("node:n1")))
+        repos.server.do(edge.pruning.prune_if_worthwhile(use, fork, edge.origins.new("node:n1")))
         return repos.size(fork)
 
     assert size_after_a_prune() == repos.size(path, fork) > 2 * SIZE

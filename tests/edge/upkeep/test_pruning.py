@@ -217,7 +217,7 @@ def test_forks_with_the_same_refs_and_packs_share_one_walk(work: WorkTree, tmp_p
         with mock.patch.object(edge.pack_switch, "build", wraps=edge.pack_switch.build) as walks:
             for fork in forks:
                 use = mock.Mock(repository_id=view_of(api, fork).repository_id)
-                server.do(edge.pruning.look_after(use, fork, edge.origins.new("node:n1")))
+                server.do(edge.pruning.prune_if_worthwhile(use, fork, edge.origins.new("node:n1")))
         assert walks.call_count == 2
         kept = [bytes.fromhex(large) in view_of(api, fork).packs for fork in forks]
         assert kept == [True, True, False]

@@ -32,7 +32,7 @@ from quorepo.rpc.cli.access.callback import read_secret
 from quorepo.rpc.cli.repo import import_export
 from quorepo.rpc.edge.grpc.webhook_service import WebhookService
 from quorepo.rpc.edge.health.judgement import judge
-from quorepo.rpc.edge.webhooks import courier, dispatch, outbox, records, slots
+from quorepo.rpc.edge.webhooks import deliverer, dispatch, outbox, records, slots
 from quorepo.types import RefUpdate
 from quorepo.v1.cluster_pb2 import GetStatusRequest, GetStatusResponse
 from quorepo.v1.cluster_pb2_grpc import ClusterServiceStub
@@ -68,7 +68,7 @@ def receiver(api, client, monkeypatch):
     # A timeout makes the node send again, and the tests expect each delivery once.
     states, confirm = api.under_test.edge.states, api.under_test.edge.states.confirm
     monkeypatch.setattr(states, "confirm", lambda *_, **__: confirm(PATIENCE_S))
-    monkeypatch.setattr(courier, "_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr(deliverer, "_TIMEOUT_S", PATIENCE_S)
     for name in ("_SAVE_S", "_LEAD_S", "_HEALTH_S"):
         monkeypatch.setattr(dispatch, name, 0.1)
     monkeypatch.setattr(outbox, "_PAUSE_S", 0.05)

@@ -1,1 +1,1 @@
-"""Real nodes: their machines, their disks, and what befalls them."""
+"""Real nodes: their machines, their disks, and their injected faults."""

@@ -1,4 +1,4 @@
-"""What befalls the nodes of a demo: processes that are killed or restarted, leaders that hand over,
+"""Faults for the nodes of a demo: processes that are killed or restarted, leaders that hand over,
 disks that are lost."""
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Mishaps:
     """One after the other, by chance; `happen` returns while the nodes may still recover."""
 
     def __init__(self, demo: Demo, seed: int, *, disks: bool = True, spared: str = "") -> None:
-        """`disks`: may a node lose its disk, or a part of it? Nothing befalls the node `spared`."""
+        """`disks`: may a node lose its disk, or a part of it? No fault hits the node `spared`."""
         self._demo = demo
         self._names = [name for name in demo.nodes if name != spared]
         self._chance = random.Random(seed)

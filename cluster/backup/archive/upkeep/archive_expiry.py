@@ -31,7 +31,7 @@ from quorepo.cluster.backup.archive.rivals import refuse_rivals
 from quorepo.cluster.backup.archive.upkeep.base_intervals import all_logs, segments_between
 from quorepo.cluster.backup.archive.upkeep.marked_objects import COPY, delete_pieces, listed_copies
 from quorepo.cluster.backup.archive.upkeep.trial_report import verification_times
-from quorepo.cluster.backup.archive.vault import MARKS, Archive, side_by_side
+from quorepo.cluster.backup.archive.vault import MARKS, Archive, parallel_map
 from quorepo.cluster.state.database import connect_writer
 from quorepo.storage.disk.lfs_files import described
 
@@ -107,9 +107,9 @@ def expire(archive: Archive, plan: Expiry) -> None:
         archive.bucket.delete(log.base_name(stamp))
     for name in plan.cuts:
         archive.create(name)
-    list(side_by_side(delete, plan.to_delete))
-    list(side_by_side(lambda name: archive.mark(name, "expired"), plan.to_mark))
-    list(side_by_side(archive.bucket.delete, plan.records))
+    list(parallel_map(delete, plan.to_delete))
+    list(parallel_map(lambda name: archive.mark(name, "expired"), plan.to_mark))
+    list(parallel_map(archive.bucket.delete, plan.records))
 
 
 class _Planner:

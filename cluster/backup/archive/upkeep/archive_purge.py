@@ -19,7 +19,7 @@ from quorepo.cluster.backup.archive.rivals import refuse_rivals
 from quorepo.cluster.backup.archive.upkeep.base_intervals import all_logs
 from quorepo.cluster.backup.archive.upkeep.marked_objects import delete_pieces, listed_copies
 from quorepo.cluster.backup.archive.upkeep.read_once import ReadOnce, read_once
-from quorepo.cluster.backup.archive.vault import Archive, side_by_side
+from quorepo.cluster.backup.archive.vault import Archive, parallel_map
 from quorepo.cluster.state.machine import load_position
 from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
@@ -136,10 +136,10 @@ def purge(archive: Archive, repository_id: str, scratch: Path) -> Purge:
     # Until the mark, another repository's push of the same pack counts on the stored pack.
     with read_once(archive, scratch) as once:
         while new := (plan := _plan(once, repository_id)).names() - marked:
-            list(side_by_side(lambda name: archive.mark(name, "purged"), new))
+            list(parallel_map(lambda name: archive.mark(name, "purged"), new))
             marked |= new
-    list(side_by_side(lambda copy: delete_pieces(archive, *copy), plan.copies.items()))
-    list(side_by_side(lambda place: _rewrite(once.whole, *place, plan.digests), plan.segments))
+    list(parallel_map(lambda copy: delete_pieces(archive, *copy), plan.copies.items()))
+    list(parallel_map(lambda place: _rewrite(once.whole, *place, plan.digests), plan.segments))
     return plan
 
 
@@ -148,7 +148,7 @@ def _copies_of(archive: Archive, digests: set[bytes]) -> dict[str, list[Listed]]
     listed = listed_copies(archive, PACKS, LFS)
     copies = {copy: pieces for copy, pieces in listed.items() if copy.partition(".")[0] in blobs}
     unlisted = [f"{blob}.0" for blob in blobs if f"{blob}.0" not in copies]
-    found = side_by_side(lambda copy: archive.bucket.exists(f"{copy}.0"), unlisted)
+    found = parallel_map(lambda copy: archive.bucket.exists(f"{copy}.0"), unlisted)
     return copies | {copy: [] for copy, exists in zip(unlisted, found, strict=True) if exists}
 
 

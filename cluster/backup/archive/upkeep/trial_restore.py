@@ -43,7 +43,7 @@ from quorepo.cluster.backup.archive.upkeep.base_intervals import (
 )
 from quorepo.cluster.backup.archive.upkeep.marked_objects import listed_copies
 from quorepo.cluster.backup.archive.upkeep.trial_report import VERIFICATIONS, Finding, Report
-from quorepo.cluster.backup.archive.vault import MARKS, Archive, side_by_side
+from quorepo.cluster.backup.archive.vault import MARKS, Archive, parallel_map
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.errors import CorruptPack, DamagedPack, NotFound
 from quorepo.storage.objectformat import ObjectFormat
@@ -276,7 +276,7 @@ class _Trial:
             marked_as |= {name: name for name in map(log.segment_name, log.segment_indexes())}
         known = self.report.damaged.union(archive.marks())
         names = [name for name, mark in marked_as.items() if mark not in known]
-        faults = side_by_side(self._fault_of, names, _PIECES_AT_ONCE)
+        faults = parallel_map(self._fault_of, names, _PIECES_AT_ONCE)
         for name, fault in zip(names, faults, strict=True):
             if fault and archive.bucket.exists(name):  # else it has just expired
                 self._add(Finding(fault, True))
@@ -293,7 +293,7 @@ class _Trial:
             stamps = (f"{log.folder}/{kind}" for log in logs for kind in ("receipts", "floors"))
             for folder in (*stamps, MARKS, VERIFICATIONS, "purges", "leases"):
                 names += [one.name for one in archive.bucket.listing(folder)]
-        for name, fault in zip(names, side_by_side(self._fault_of, names), strict=True):
+        for name, fault in zip(names, parallel_map(self._fault_of, names), strict=True):
             # An outdated listing names objects that have expired.
             if fault and (name.startswith("timelines/") or archive.bucket.exists(name)):
                 self._add(Finding(fault, not archive.is_marked(name)))

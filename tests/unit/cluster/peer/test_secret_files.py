@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from quorepo.cluster.peer.certificates import read_private, way_to_privacy
+from quorepo.cluster.peer.certificates import chmod_advice, read_private
 from quorepo.storage.errors import ConfigError
 
 NODE, ROOT = 10001, 0
@@ -35,7 +35,7 @@ def test_what_root_lends_to_the_group_of_the_node_is_private(
     mode: int, owner: int, step: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: NODE)
-    told = way_to_privacy(Path("f"), status(mode, owner))
+    told = chmod_advice(Path("f"), status(mode, owner))
     assert told is None if step is None else step in str(told)
 
 

@@ -410,13 +410,13 @@ def test_roots_of_a_prune_are_those_of_one_moment(writer: Writer, reader: StateR
 def test_news_for_a_prune_are_all_that_refs_were_made_to_point_to_since(
     writer: Writer, reader: StateReader
 ) -> None:
-    assert reader.prune_news(REPOSITORY, 0) is None
+    assert reader.prune_changes(REPOSITORY, 0) is None
     writer.apply(transaction(update(MAIN, 1), packs=[pack(1)]))
     writer.apply(transaction(update(MAIN, 2, 1), update("refs/heads/b", 4), packs=[pack(2)]))
     writer.apply(transaction(update(MAIN, 3, 2), update("refs/heads/b", 0, 4)))
     writer.apply(log_pb2.SetHead(repository_id=REPOSITORY, detached_oid=oid(5), any_old=True))
     for since, roots in ((4, ()), (3, (5,)), (2, (3, 5)), (1, (2, 3, 4, 5))):
-        news = reader.prune_news(REPOSITORY, since)
+        news = reader.prune_changes(REPOSITORY, since)
         assert news is not None
         assert (news.counter, news.prune_epoch, news.deleted) == (4, 0, False)
         assert news.roots == tuple(oid(number) for number in roots)

@@ -12,9 +12,9 @@ from quorepo.storage.upkeep.upkeep_plan import (
     RUN_PACKS_MAX,
     Bound,
     PackSize,
-    deadest,
     geometric,
-    of_one_age,
+    grouped_by_age,
+    most_unreachable,
     sparing,
     turn_of,
     within,
@@ -135,7 +135,7 @@ def test_what_is_pushed_to_every_hour_grows_old_all_the_same() -> None:
         now_ms = hour * HOUR_MS
         packs.append(PackSize(b"%d" % hour, chance.randint(3, 30), 1, now_ms))
         if len(packs) > 50:
-            ages = (geometric(age) for age in of_one_age(packs, now_ms, GRACE_MS))
+            ages = (geometric(age) for age in grouped_by_age(packs, now_ms, GRACE_MS))
             merged = next(found for found in ages if found)
             arrived_ms = max(pack.arrived_ms for pack in merged)
             total = sum(counts(merged))
@@ -151,7 +151,7 @@ def test_what_is_pushed_to_every_hour_grows_old_all_the_same() -> None:
 @given(st.lists(st.integers(0, 30 * 24), max_size=40), st.integers(0, 10**9))
 def test_ages_leave_no_pack_out(hours: list[int], grace_ms: int) -> None:
     packs = [PackSize(b"%d" % n, 1, 1, hour * HOUR_MS) for n, hour in enumerate(hours)]
-    ages = of_one_age(packs, 30 * 24 * HOUR_MS, grace_ms)
+    ages = grouped_by_age(packs, 30 * 24 * HOUR_MS, grace_ms)
     assert sorted(itertools.chain(*ages)) == sorted(packs)
     assert [len(age) for age in ages] == sorted(map(len, ages), reverse=True)
     for age in ages:
@@ -163,9 +163,9 @@ def test_ages_leave_no_pack_out(hours: list[int], grace_ms: int) -> None:
 def test_the_deadest_packs_are_rewritten_first() -> None:
     small, large, other = PackSize(b"s", 1, 10), PackSize(b"l", 1, 100), PackSize(b"o", 1, 50)
     dead = [(large, 60), (small, 9), (other, 10)]
-    assert deadest(dead, 1000) == [small, large, other]
-    assert deadest(dead, 100) == [small, other]
-    assert deadest(dead, 9) == []
+    assert most_unreachable(dead, 1000) == [small, large, other]
+    assert most_unreachable(dead, 100) == [small, other]
+    assert most_unreachable(dead, 9) == []
 
 
 @given(st.uuids(), st.floats(1e9, 2e9), st.floats(0.1, 1e6))

@@ -15,7 +15,7 @@ from support.cli import runner
 from quorepo.cluster.backup.archive.bucket import Bucket, store_error
 from quorepo.cluster.backup.archive.faults import ArchiveRefused
 from quorepo.cluster.backup.archive.upkeep.archive_expiry import expire, plan_expiry
-from quorepo.cluster.backup.archive.vault import Archive, side_by_side
+from quorepo.cluster.backup.archive.vault import Archive, parallel_map
 from quorepo.cluster.backup.archiver.archiver_tasks import _problem_of
 from quorepo.rpc.cli.common.failures import EXIT_FAILED
 
@@ -76,8 +76,8 @@ def test_large_objects_pass_a_slow_link(store):
     """One object takes half of the timeout, and all together take twice the timeout."""
     bucket, data, names = Bucket(store.url, timeout_s=1), os.urandom(300_000), list("abcd")
     store.bytes_per_s = 2 * len(data)
-    list(side_by_side(lambda name: bucket.create(name, data), names))
-    assert list(side_by_side(bucket.get, names)) == [data] * len(names)
+    list(parallel_map(lambda name: bucket.create(name, data), names))
+    assert list(parallel_map(bucket.get, names)) == [data] * len(names)
 
 
 def test_seconds_of_slow_down_end_no_command(store, archive):

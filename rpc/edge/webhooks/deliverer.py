@@ -39,7 +39,7 @@ def delivery_of(due: Due) -> Delivery:
     )
 
 
-class Courier:
+class Deliverer:
     """Sends one webhook request, after it has checked the rights of the webhook's owner.
 
     Lives in the edge's event loop.
