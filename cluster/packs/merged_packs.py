@@ -58,6 +58,7 @@ class MergedPacks:
         """Waits until so many bytes fit above the reserve, or no more room is likely to come."""
         began = time.monotonic()
         self._waiters += 1
+        self._space.look_again()  # the writer has measured later than this process
         try:
             while self._lacks(size_bytes) and (now := time.monotonic()) < began + _WAIT_S_MAX:
                 may_go = self._are_left and now < began + _NEEDED_WAIT_S

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import sqlite3
 import threading
@@ -208,7 +209,9 @@ class DiskReserve:
         except StorageFull:
             if self.evict is None:
                 raise
-            await self.evict(size_bytes)
+            # The evicting process may never have seen the disk low, and would not free the margin.
+            margin = math.ceil(self._reserve_bytes * (_RECOVERY_MARGIN - 1)) if self.low() else 0
+            await self.evict(max(size_bytes, margin))
             self.look_again()
             self.check_new(size_bytes)
 

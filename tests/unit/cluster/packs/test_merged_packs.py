@@ -45,3 +45,31 @@ async def test_the_slowest_of_edge_follower_and_backup_decides(
     await merged.make_room(1)
     running.cancel()
     assert asked == {expected}
+
+
+@pytest.mark.parametrize(("seen_by_writer", "size"), [(1020, 100), (990, 1)])
+async def test_a_writer_gets_room_although_the_core_has_measured_another_moment(
+    tmp_path, monkeypatch, seen_by_writer, size
+):
+    monkeypatch.setattr(merged_packs, "_LOOK_INTERVAL_S", 0.001)
+    disk = SimpleNamespace(f_bavail=9000, f_blocks=10_000, f_frsize=1, f_files=0, now=0)
+    core, edge = (
+        DiskReserve(tmp_path, 1000, statvfs=lambda _: disk, monotonic=lambda: disk.now)
+        for _ in range(2)
+    )
+
+    async def sweep_merged(*_):
+        disk.f_bavail, disk.now = 9000, 1
+        return 2, True
+
+    host = SimpleNamespace(status=lambda group: SimpleNamespace(role="follower"))
+    sweeper = SimpleNamespace(sweep_merged=sweep_merged)
+    merged = merged_packs.MergedPacks(1, host, sweeper, core, None)
+    edge.evict, running = merged.make_room, asyncio.create_task(merged.run())
+    assert core.free_bytes() == 9000
+    disk.f_bavail = seen_by_writer
+    assert edge.free_bytes() == seen_by_writer
+    disk.f_bavail = 1020
+    await edge.await_room(size)
+    running.cancel()
+    assert edge.free_bytes() == 9000
