@@ -433,9 +433,9 @@ class _Core:
         )
         self._members.serve(host, GROUPS, identity.replica_id)
         self._background.spawn(self._membership.run(), "membership")
-        self._watch_members(host)
+        self._watch_members(host, driver)
 
-    def _watch_members(self, host: RaftHost) -> None:
+    def _watch_members(self, host: RaftHost, driver: ProposalDriver) -> None:
         identity, preferred = self._formation.identity, self._settings.preferred_leaders
         watch = self._view.members = MemberWatch(
             identity.cluster_id,
@@ -445,6 +445,7 @@ class _Core:
             self._metrics.peer_round_trip,
         )
         self._members.round_trip_s = watch.round_trip_s
+        driver.advanced_at = watch.advanced_at
         self._background.spawn(watch.run(), "watch members")
         for group in GROUPS:
             placement = LeaderPlacement(host, group, identity.node, preferred, watch.answers)

@@ -39,6 +39,7 @@ BEHIND = "the leader answers, but this node has not caught up with the latest wr
 MESSAGE_BYTES_MAX: Final = 16 * 1024 * 1024
 # A proposal with a shorter timeout has its client's deadline, and does not wait for transfers.
 PATIENT_S_MIN: Final = 8.0
+CATCH_UP_S_MAX: Final = 1800.0  # how long a request waits for a replica that makes progress
 _EXTEND: Final = 255
 _EXTENSION_S: Final = 6.0
 _HEADER: Final = struct.Struct(">LLB")

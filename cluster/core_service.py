@@ -507,6 +507,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
             status.groups.extend(group_status_message(g, status.replica_id) for g in groups)
             for group in status.groups:
                 self._describe_replica(group)
+                group.fetching = self._driver is not None and self._driver.is_fetching(group.group)
         status.ready = status.phase == "serving" and all(g.leader for g in status.groups)
         return status
 

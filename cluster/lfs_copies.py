@@ -49,7 +49,7 @@ class LfsCopies:
         self._packs = packs
         self._layouts = layouts
         self._uploads: dict[str, _Upload] = {}
-        # git-lfs uploads again after 30 s without an answer. That upload joins these copies.
+        # A client that loses its connection uploads again. That upload joins these copies.
         self._finishing: dict[tuple[int, bytes], Copies] = {}
 
     async def close(self) -> None:

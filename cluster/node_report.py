@@ -112,6 +112,7 @@ class NodeReport:
         )
         if self.members is not None:
             condition.lag_ms = int(self.members.lag_s() * 1000)
+            condition.silent_peers.extend(sorted(self.members.silent))
             for peer, answer in sorted(self.members.answers.items()):
                 narrow = self.narrow_links.bytes_per_s(peer, time.monotonic())
                 condition.links.add(

@@ -11,13 +11,14 @@ import asyncio
 import dataclasses
 import functools
 import logging
+import math
 import sys
 import time
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from quorepo.cluster.client_request import asked_as, requests_in
-from quorepo.cluster.core_calls import PATIENT_S_MIN, extend_call
+from quorepo.cluster.core_calls import CATCH_UP_S_MAX, PATIENT_S_MIN, extend_call
 from quorepo.cluster.packs.copies import Copies, Copying, Send
 from quorepo.cluster.packs.gate import pack_header, pack_needs, packs_inside
 from quorepo.cluster.packs.inline_packs import without_bytes
@@ -38,9 +39,7 @@ _REPLACEMENT_ATTEMPTS = 4
 _REPLACEMENT_RETRY_S = 0.5
 # The longest wait for one attempt. A lost leader is noticed much earlier.
 _ATTEMPT_TIMEOUT_S = 5.0
-# While this node's log waits for files, a write waits too: until they have paused for so long ...
-_FETCH_PAUSE_S = 10.0
-_BEHIND_FETCHES_S_MAX = 1800.0  # ... and at most so long
+_FETCH_PAUSE_S = 10.0  # after this long without progress, a write stops waiting for a replica
 _LOOK_INTERVAL_S = 1.0
 # A leader whose disk is full hands over to another, if there is one with room.
 _DISK_FULL_RETRIED_S = 2.0
@@ -120,6 +119,8 @@ class ProposalDriver:
         self._log_time_ms = log_time_ms
         self._background: set[asyncio.Task[object]] = set()
         self._left: dict[str, set[asyncio.Task[object]]] = {}  # by replica
+        # When another node's replica of a group was last seen catching up (`time.monotonic`).
+        self.advanced_at: Callable[[str, int], float] = lambda node, group: -math.inf
 
     async def propose(
         self, group: int, command: log_pb2.Command, timeout_s: float, payload: bytes = b""
@@ -179,7 +180,7 @@ class ProposalDriver:
         held = None
         reason = "no leader"
         started = time.monotonic()
-        patient_until = started + _BEHIND_FETCHES_S_MAX * (deadline - started >= PATIENT_S_MIN)
+        patient_until = started + CATCH_UP_S_MAX * (deadline - started >= PATIENT_S_MIN)
         while (left := deadline - time.monotonic()) > 0:
             if self._levels is not None and (held := self._levels.held_back(command)):
                 reason = held.reason
@@ -187,8 +188,8 @@ class ProposalDriver:
                     break
                 await asyncio.sleep(_RETRY_INTERVAL_S)
                 continue
-            if self.is_fetching(group) and time.monotonic() < patient_until:
-                attempt = await self._attempt_behind_fetches(group, payload, patient_until)
+            if self._is_catching_up(group) and time.monotonic() < patient_until:
+                attempt = await self._attempt_patiently(group, payload, patient_until)
             else:
                 attempt = await asyncio.wrap_future(
                     self._host.propose(group, payload, min(left, _ATTEMPT_TIMEOUT_S))
@@ -215,13 +216,21 @@ class ProposalDriver:
         """Whether files that this replica lacks are arriving."""
         return time.monotonic() < self._stager.fetched_at(group) + _FETCH_PAUSE_S
 
-    async def _attempt_behind_fetches(self, group: int, payload: bytes, ends: float) -> Proposal:
-        """Makes one attempt, and waits for it while files arrive. This node learns the result only
-        after the earlier entries, and another attempt would only queue behind this one."""
+    def _is_catching_up(self, group: int) -> bool:
+        """Whether there is a leader, and this replica or a voter is behind but makes progress."""
+        status, since = self._host.status(group), time.monotonic() - _FETCH_PAUSE_S
+        voters = (r.node for r in status.replicas if r.votes and r.connected)
+        return status.leader is not None and (
+            self.is_fetching(group) or any(self.advanced_at(one, group) > since for one in voters)
+        )
+
+    async def _attempt_patiently(self, group: int, payload: bytes, ends: float) -> Proposal:
+        """Makes one attempt, and waits for it while a replica catches up. Another attempt would
+        only queue behind this one."""
         began = time.monotonic()
         attempt = asyncio.wrap_future(self._host.propose(group, payload, ends - began))
         while not (await asyncio.wait([attempt], timeout=_LOOK_INTERVAL_S))[0]:
-            goes_on = self.is_fetching(group) and self._host.status(group).leader is not None
+            goes_on = self._is_catching_up(group)
             if time.monotonic() > (ends if goes_on else began + _ATTEMPT_TIMEOUT_S):
                 return Proposal(Outcome.UNKNOWN, reason="timeout")
             extend_call()

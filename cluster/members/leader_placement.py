@@ -53,6 +53,7 @@ class LeaderPlacement:
     async def run(self) -> None:
         while True:
             status = self._host.status(self._group)
+            # A follower ranks too: in a rolling restart it may lead, and stop, within one step.
             if (ranks := self.ranks(status)) != status.successor_ranks:
                 self._host.rank_successors(self._group, ranks)
             if target := self.next_move(status, time.monotonic()):

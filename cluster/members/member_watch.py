@@ -1,11 +1,12 @@
-"""Asks each member for its status every few seconds, which measures round trips and this node's
-lag. Must not judge the figures."""
+"""Asks each member for its status every few seconds, which measures round trips, this node's
+lag, and the progress of others. Must not judge the figures."""
 
 from __future__ import annotations
 
 import asyncio
 import collections
 import dataclasses
+import math
 import time
 from collections.abc import Callable, Sequence
 
@@ -21,6 +22,7 @@ _TIMEOUT_S = 8.0
 # The least of several samples hides a handshake, a lost packet or a busy moment.
 _SAMPLES_MIN = 3
 _SAMPLES_MAX = 5
+_MISSES_MIN = 3  # a node that was paused misses one answer of every member
 _COMMITS_MAX = 10_000
 
 
@@ -45,6 +47,7 @@ class MemberWatch:
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self.answers: dict[str, MemberAnswer] = {}
+        self.silent: set[str] = set()
         self._cluster_id = cluster_id
         self._clients = clients
         self._others = others
@@ -53,6 +56,9 @@ class MemberWatch:
         self._monotonic = monotonic
         # By group: commit indexes that are not applied here yet, and when each was first heard.
         self._commits: dict[int, collections.deque[tuple[int, float]]] = {}
+        # By node and group: its last report, and the index that was applied here at that time.
+        self._reports: dict[tuple[str, int], tuple[core_pb2.CoreGroupStatus, int]] = {}
+        self._advanced_at: dict[tuple[str, int], float] = {}
 
     async def run(self) -> None:
         """Follows each member in a task of its own, so that a slow one delays no other."""
@@ -62,6 +68,7 @@ class MemberWatch:
                 others = set(self._others())
                 for peer in tasks.keys() - others:
                     tasks.pop(peer).cancel()
+                    self.silent.discard(peer.node)
                     self._forget(peer.node)
                 for peer in others - tasks.keys():
                     tasks[peer] = group.create_task(self._follow(peer))
@@ -86,8 +93,26 @@ class MemberWatch:
             if not commits or (commits[-1][0] < group.commit_index and len(commits) < _COMMITS_MAX):
                 commits.append((group.commit_index, self._monotonic()))
 
+    def advanced_at(self, node: str, group: int) -> float:
+        """Returns when a member last reported that it was catching up with progress."""
+        return self._advanced_at.get((node, group), -math.inf)
+
+    def note_progress(self, status: core_pb2.CoreStatus) -> None:
+        """Records whether a member is receiving files, a snapshot, or old entries."""
+        for now in status.groups:
+            key = status.node, now.group
+            before, applied_index = self._reports.get(key, (now, 0))
+            self._reports[key] = now, self._applied_index(now.group)
+            if (
+                now.fetching
+                or before.catch_up.bytes_done < now.catch_up.bytes_done
+                or before.last_index < now.last_index < applied_index
+            ):
+                self._advanced_at[key] = self._monotonic()
+
     async def _follow(self, peer: PeerAddress) -> None:
         samples: collections.deque[float] = collections.deque(maxlen=_SAMPLES_MAX)
+        misses = 0
         while True:
             began = self._monotonic()
             try:
@@ -95,10 +120,15 @@ class MemberWatch:
             except grpc.RpcError:  # health reports a silent member
                 samples.clear()
                 self._forget(peer.node)
+                if (misses := misses + 1) >= _MISSES_MIN:
+                    self.silent.add(peer.node)
             else:
+                misses = 0
+                self.silent.discard(peer.node)
                 samples.append(self._monotonic() - began)
                 if status.cluster_id == self._cluster_id:
                     self.note_commits(status)
+                    self.note_progress(status)
                 if len(samples) >= _SAMPLES_MIN:
                     self.answers[peer.node] = MemberAnswer(status, min(samples))
                     self._round_trips.labels(peer.node).set(min(samples))

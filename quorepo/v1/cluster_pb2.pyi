@@ -590,6 +590,7 @@ class NodeCondition(_message.Message):
     LINKS_FIELD_NUMBER: _builtins.int
     LAG_MS_FIELD_NUMBER: _builtins.int
     PREFERRED_LEADERS_FIELD_NUMBER: _builtins.int
+    SILENT_PEERS_FIELD_NUMBER: _builtins.int
     disk_free_bytes: _builtins.int
     disk_free_inodes: _builtins.int
     """Files that may still be made; not set: the file system makes inodes as it needs them."""
@@ -617,6 +618,10 @@ class NodeCondition(_message.Message):
     def preferred_leaders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """its cluster.preferred_leaders"""
 
+    @_builtins.property
+    def silent_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the members that answered none of its last three calls"""
+
     def __init__(
         self,
         *,
@@ -632,10 +637,11 @@ class NodeCondition(_message.Message):
         links: _abc.Iterable[Global___NodeLink] | None = ...,
         lag_ms: _builtins.int = ...,
         preferred_leaders: _abc.Iterable[_builtins.str] | None = ...,
+        silent_peers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "clock_offset_ms", b"clock_offset_ms", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "preferred_leaders", b"preferred_leaders", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "clock_offset_ms", b"clock_offset_ms", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015

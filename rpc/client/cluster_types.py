@@ -114,6 +114,7 @@ class NodeCondition:
     links: tuple[NodeLink, ...] = added(())
     lag_ms: int = added(0)  # for how long it has known of a commit that it has not applied
     preferred_leaders: tuple[str, ...] = added(())
+    silent_peers: tuple[str, ...] = added(())  # members that do not answer its calls
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

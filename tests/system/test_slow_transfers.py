@@ -96,7 +96,7 @@ class TestOneCluster:
             pytest.param("n1 n2 far | n3", "n3", WorkTree, 50 * MB, 20, marks=slow),
             pytest.param("n1 | n2 n3 far", "n2", WorkTree, 12 * MB, 4, marks=slow),
             pytest.param("n1 | n2 n3 far", "n1", WorkTree, 12 * MB, 4, marks=slow),
-            # That takes longer than git-lfs waits for an answer.
+            # That takes longer than git-lfs accepts silence.
             pytest.param("n1 n2 n3 | far", "far", LfsTree, 15 * MB, 3, marks=slow),
         ],
     )
@@ -144,6 +144,20 @@ class TestOneCluster:
         print(f"the slowest of {len(times)} reads took {max(times):.1f} s")
         assert len(times) > 5
         assert max(times) < 2
+
+    @slow
+    def test_a_write_at_the_leader_outlasts_a_needed_voter_that_catches_up(self, sites, folder):
+        large, other = WorkTree(folder), WorkTree(folder.with_name("patient"))
+        push(sites, "n1", other)
+        sites.link("n1 n2 far | n3", mbit=8)
+        push(sites, "n1", large, 30 * MB)
+        sites.kill("n2")
+        try:
+            assert push(sites, "n1", other) > 15, "it must outlast a proposal's usual timeout"
+        finally:
+            sites.serve("n2")
+            sites.wait_ready("n2")
+        wait_until_served(sites, other)
 
     @slow
     def test_lfs_waits_no_longer_for_a_slow_voter_than_for_a_dead_one(self, sites, folder):

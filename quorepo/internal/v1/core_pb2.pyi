@@ -1017,6 +1017,7 @@ class CoreGroupStatus(_message.Message):
     PACKS_TOTAL_FIELD_NUMBER: _builtins.int
     WAITS_FOR_FIELD_NUMBER: _builtins.int
     ELECTIONS_FIELD_NUMBER: _builtins.int
+    FETCHING_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     leader: _builtins.str
     """node name, empty when unknown"""
@@ -1033,6 +1034,8 @@ class CoreGroupStatus(_message.Message):
     packs_total: _builtins.int
     waits_for: _builtins.str
     """on the leader: why a membership step does not go on; empty: it does"""
+    fetching: _builtins.bool
+    """files that this replica lacks are arriving"""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoreReplicaStatus]: ...
     @_builtins.property
@@ -1069,10 +1072,11 @@ class CoreGroupStatus(_message.Message):
         packs_total: _builtins.int = ...,
         waits_for: _builtins.str = ...,
         elections: _abc.Iterable[Global___CoreElection] | None = ...,
+        fetching: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["catch_up", b"catch_up"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "catch_up", b"catch_up", "commit_index", b"commit_index", "disk_low", b"disk_low", "elections", b"elections", "group", b"group", "last_index", b"last_index", "leader", b"leader", "missing_bytes", b"missing_bytes", "missing_digests", b"missing_digests", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "removed_replica_ids", b"removed_replica_ids", "replicas", b"replicas", "role", b"role", "term", b"term", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "catch_up", b"catch_up", "commit_index", b"commit_index", "disk_low", b"disk_low", "elections", b"elections", "fetching", b"fetching", "group", b"group", "last_index", b"last_index", "leader", b"leader", "missing_bytes", b"missing_bytes", "missing_digests", b"missing_digests", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "removed_replica_ids", b"removed_replica_ids", "replicas", b"replicas", "role", b"role", "term", b"term", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1125,6 +1129,7 @@ class CoreCondition(_message.Message):
     LINKS_FIELD_NUMBER: _builtins.int
     LAG_MS_FIELD_NUMBER: _builtins.int
     PREFERRED_LEADERS_FIELD_NUMBER: _builtins.int
+    SILENT_PEERS_FIELD_NUMBER: _builtins.int
     disk_free_bytes: _builtins.int
     disk_free_inodes: _builtins.int
     """Files that may still be made; not set: the file system makes inodes as it needs them."""
@@ -1152,6 +1157,8 @@ class CoreCondition(_message.Message):
 
     @_builtins.property
     def preferred_leaders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def silent_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -1169,10 +1176,11 @@ class CoreCondition(_message.Message):
         links: _abc.Iterable[Global___CoreLink] | None = ...,
         lag_ms: _builtins.int = ...,
         preferred_leaders: _abc.Iterable[_builtins.str] | None = ...,
+        silent_peers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "preferred_leaders", b"preferred_leaders", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015

@@ -30,6 +30,7 @@ from quorepo.rpc.edge.health.procedures import (
     leave_old_cluster,
 )
 from quorepo.rpc.edge.health.slowness import (
+    dead_links,
     lagging_nodes,
     misplaced_leader,
     round_trips,
@@ -168,6 +169,7 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
         *_of_fences(status),
         *_of_clocks(offsets_s),
         *(problem for node in status.nodes for problem in _of_node(node, status)),
+        *dead_links(status),
         *slow_links(status),
         *lagging_nodes(status),
         *_of_groups(status),

@@ -1,4 +1,4 @@
-"""Finds slow links, lagging nodes and misplaced leaders in a status of the cluster."""
+"""Finds slow and dead links, lagging nodes and misplaced leaders in a status of the cluster."""
 
 from __future__ import annotations
 
@@ -38,6 +38,24 @@ def slow_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
             elif link.round_trip_ms >= _LONG_MS:
                 found.setdefault(tuple(ends), Problem("link_long", "info", what, step))
     yield from found.values()
+
+
+def dead_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    """Yields each link whose ends both answer the asked node, but not each other.
+
+    One end's report is not enough, because the other may have just started.
+    """
+    others = (node for node in status.nodes if node.name != status.answered_by)
+    silent = {(node.name, peer) for node in others for peer in node.condition.silent_peers}
+    for one, other in sorted(silent):
+        if one < other and (other, one) in silent:
+            yield Problem(
+                "disconnected",
+                "warning",
+                f"the link between {one} and {other} is down, though both answer "
+                f"{status.answered_by}",
+                f"check the network between {one} and {other}: is the peer port open both ways?",
+            )
 
 
 def lagging_nodes(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:

@@ -81,6 +81,7 @@ def condition_message(
             )
             for link in own.links
         ],
+        silent_peers=own.silent_peers,
         lag_ms=own.lag_ms,
         preferred_leaders=own.preferred_leaders,
     )

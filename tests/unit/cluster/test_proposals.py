@@ -8,6 +8,7 @@ import math
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,7 +17,7 @@ from quorepo.cluster import proposals
 from quorepo.cluster.core_service import CoreService
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.proposals import ProposalDriver
-from quorepo.cluster.raft.interface import GroupStatus, Outcome, PackNeed, Proposal
+from quorepo.cluster.raft.interface import GroupStatus, Outcome, PackNeed, Proposal, ReplicaStatus
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.errors import InvalidArgument, Rejected, Unavailable
 
@@ -290,3 +291,27 @@ async def test_a_write_waits_only_as_long_as_files_arrive(monkeypatch, outcome):
     else:
         del stager.fetched_at
     assert (await writing).outcome is outcome
+
+
+@pytest.mark.parametrize("end", ["applied", "progress", "leader", "connected", "votes", "bound"])
+async def test_a_write_waits_only_as_long_as_a_voter_catches_up(monkeypatch, end):
+    for name in ("PATIENT_S_MIN", "_ATTEMPT_TIMEOUT_S", "_LOOK_INTERVAL_S"):
+        monkeypatch.setattr(proposals, name, 0.01)
+    host, attempt, ended = FakeHost(), Future(), None
+
+    def status(group):
+        voter = ReplicaStatus(THIRD, "n3", ended != "votes", 0, 0, ended != "connected")
+        leader = None if ended == "leader" else ME
+        return GroupStatus(group, "leader", leader, 1, 1, 1, 1, configuration(), (voter,))
+
+    host.propose, host.status = lambda *_: attempt, status
+    driving = driver(host)
+    driving.advanced_at = lambda *_: -math.inf if ended == "progress" else time.monotonic()
+    writing = asyncio.create_task(driving.propose(1, command(), 0.1))
+    assert not (await asyncio.wait([writing], timeout=0.2))[0]
+    if (ended := end) == "applied":
+        attempt.set_result(APPLIED)
+    elif end == "bound":
+        later = SimpleNamespace(monotonic=lambda: time.monotonic() + proposals.CATCH_UP_S_MAX)
+        monkeypatch.setattr(proposals, "time", later)
+    assert (await writing).outcome is (Outcome.APPLIED if end == "applied" else Outcome.UNKNOWN)

@@ -83,3 +83,11 @@ def test_a_narrow_link_is_named_at_the_leader_and_at_a_follower(tmp_path, far, k
         sites.link(f"{near} n2 | {far}", rtt_s=0.01)
         push.result()
         assert "peer disconnected" not in sites.log(far)
+
+
+def test_a_dead_link_between_two_followers_is_named_at_the_leader(tmp_path):
+    with cluster_at_sites(tmp_path) as sites:
+        sites.silence("n2", "n3")
+        assert "between n2 and n3 is down" in wait_for_problems(sites, "n1", "disconnected")
+        sites.let_speak("n2", "n3")
+        wait_for_problems(sites, "n1")

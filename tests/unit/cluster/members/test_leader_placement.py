@@ -111,3 +111,21 @@ def test_lag_is_the_age_of_the_oldest_commit_that_is_not_applied():
     assert watch.lag_s() == 20
     applied = 3
     assert watch.lag_s() == 0
+
+
+@pytest.mark.parametrize(
+    ("news", "catches_up"),
+    [
+        ({}, False),
+        ({"fetching": True}, True),
+        ({"catch_up": {"bytes_done": 2}}, True),
+        ({"last_index": 6}, True),
+        ({"last_index": 9}, False),
+    ],
+)
+def test_a_member_catches_up_only_if_it_is_behind_and_advances(news, catches_up):
+    watch = MemberWatch("", None, list, lambda _: 9, None, lambda: 7)
+    before = {"group": 1, "last_index": 5, "catch_up": {"bytes_done": 1}}
+    for report in (before, before | news):
+        watch.note_progress(core_pb2.CoreStatus(node="n3", groups=[report]))
+    assert (watch.advanced_at("n3", 1) == 7) == catches_up

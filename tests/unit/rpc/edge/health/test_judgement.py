@@ -433,3 +433,12 @@ def test_a_leader_that_is_not_preferred_is_told(name, severity):
     assert [(p.kind, p.severity) for p in judge(status).problems] == [
         ("leader_misplaced", severity)
     ]
+
+
+def test_a_dead_link_is_named_once_both_ends_report_it():
+    status = picture()
+    status.nodes[1].condition.silent_peers.append("n3")
+    assert not judge(status).problems
+    status.nodes[2].condition.silent_peers.append("n2")
+    (problem,) = judge(status).problems
+    assert problem.what == "the link between n2 and n3 is down, though both answer n1"
