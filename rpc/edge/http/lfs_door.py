@@ -5,6 +5,7 @@ The protocol is that of git-lfs's docs/api. Must not know files or locks.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
 import time
@@ -35,6 +36,8 @@ _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 _JSON_BYTES_MAX = 1024 * 1024  # 10,000 files of a batch
 _RETRY_AFTER_S = "2"
+_KEEPALIVE_S = 20.0  # git-lfs hangs up after 30 s of silence
+_STORED = b'{"message":"the file is stored now; ask again"}'
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -52,19 +55,30 @@ class LfsDoor:
     metrics: EdgeMetrics
     limits: StorageLimits
 
-    def route(self, method: str, below: str, handler: _Handler) -> web.RouteDef:
-        """The route of `PATH/info/lfs/` and `below`, with errors as git-lfs shows them."""
+    def route(
+        self, method: str, below: str, handler: _Handler, early_status: int | None = 200
+    ) -> web.RouteDef:
+        """The route of `PATH/info/lfs/` and `below`, with errors as git-lfs shows them.
+
+        If git-lfs has to wait, the answer begins with `early_status`, and only its JSON tells the
+        outcome. A handler that streams its answer needs None.
+        """
 
         async def serve(request: web.Request) -> web.StreamResponse:
             try:
                 return await handler(request)
             except QuorepoError as error:
                 self.metrics.errors.labels(error.reason).inc()
-                if request.writer.output_size and request.transport is not None:
+                if early_status is None and request.writer.output_size and request.transport:
                     request.transport.abort()  # a second answer would pass for a part of the file
                 return _error_answer(error)
 
-        return web.route(method, f"/{PATH}/info/lfs/{below}", serve)
+        async def serve_patiently(request: web.Request) -> web.StreamResponse:
+            if early_status and request.headers.get("User-Agent", "").startswith("git-lfs/"):
+                return await _with_keepalives(request, serve, early_status)
+            return await serve(request)
+
+        return web.route(method, f"/{PATH}/info/lfs/{below}", serve_patiently)
 
     @contextlib.asynccontextmanager
     async def admitted(
@@ -119,6 +133,37 @@ class LfsDoor:
         except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
             why = f"{str(error)[:200]!a}"
             raise InvalidArgument(f"the body is not the JSON of this LFS request: {why}") from None
+
+
+async def _with_keepalives(
+    request: web.Request, serve: _Handler, status: int
+) -> web.StreamResponse:
+    """Serves a request, and sends spaces ahead of a JSON answer that is late."""
+    early = web.StreamResponse(status=status, headers={**NO_CACHE, "Content-Type": LFS_TYPE})
+
+    async def send_spaces() -> None:
+        await request.content.wait_eof()
+        while True:
+            await asyncio.sleep(_KEEPALIVE_S)
+            await early.prepare(request)
+            await early.write(b" ")
+
+    sending = asyncio.create_task(send_spaces(), name="LFS keepalives")
+    # It fails only with the request's body or connection, which the handler notices too.
+    sending.add_done_callback(lambda task: task.cancelled() or task.exception())
+    try:
+        response = await serve(request)
+    except Exception:
+        if early.prepared and request.transport is not None:
+            request.transport.abort()  # a second answer would pass for a part of the first
+        raise
+    finally:
+        sending.cancel()
+    if not early.prepared:
+        return response
+    assert isinstance(response, web.Response)
+    await early.write_eof(response.body if isinstance(response.body, bytes) else _STORED)
+    return early
 
 
 def answer(body: object, status: int = 200) -> web.Response:

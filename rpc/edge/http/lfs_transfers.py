@@ -76,13 +76,25 @@ class LfsTransfers:
         route = self.door.route
         return [
             route("POST", "objects/batch", self.batch),
-            route("GET", "objects/{oid}", self.download),
-            route("PUT", "objects/{oid}/{size}", self.upload),
+            route("GET", "objects/{oid}", self.download, early_status=None),
+            # git-lfs takes 200 for success whatever follows. After 409 it asks for the file again.
+            route("PUT", "objects/{oid}/{size}", self.upload, early_status=409),
         ]
 
     async def batch(self, request: web.Request) -> web.Response:
         """POST objects/batch: a link for each file that must be transferred."""
         batch = await self.door.json_of(request, _Batch)
+        try:
+            objects = await self._entries(request, batch)
+        except QuorepoError as error:
+            if not request.writer.output_size:
+                raise
+            # Keepalives have begun with 200, and then git-lfs reads only the errors of files.
+            self.metrics.errors.labels(error.reason).inc()
+            objects = [_batch_entry(one, error, batch.operation, "", None) for one in batch.objects]
+        return answer({"transfer": "basic", "objects": objects, "hash_algo": "sha256"})
+
+    async def _entries(self, request: web.Request, batch: _Batch) -> list[dict[str, Any]]:
         operation, is_upload = batch.operation, batch.operation == "upload"
         admitted = self.door.admitted(request, operation, "lfs_batch", is_change=is_upload)
         async with admitted as (path, identity):
@@ -98,13 +110,12 @@ class LfsTransfers:
                 ticket = await self._ticket(request, identity, resource, operation)
         url = f"{lfs_url(base_url(request, self.advertise.public_url), path)}/objects"
         by_file = dict(zip(files, verdicts, strict=True))
-        objects = [
+        return [
             _batch_entry(
                 asked, by_file[file] if isinstance(file, LfsFile) else file, operation, url, ticket
             )
             for asked, file in zip(batch.objects, checked, strict=True)
         ]
-        return answer({"transfer": "basic", "objects": objects, "hash_algo": "sha256"})
 
     async def _ticket(
         self, request: web.Request, identity: Identity, resource: Resource, operation: Operation

@@ -55,7 +55,7 @@ from quorepo.storage.errors import (
     Unauthenticated,
     Unavailable,
 )
-from quorepo.storage.git.pktline import FLUSH, encode
+from quorepo.storage.git.pktline import FLUSH, encode, error_packet
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.moments import normalize_address
 from quorepo.storage.names import normalize_path
@@ -67,6 +67,7 @@ PATH = "{path:(?s:.+)}"  # of any depth, and with any character: normalize_path(
 _LAST_BYTES_MAX = 512 * 1024
 # What aiohttp inflates, and gzip by its old name (RFC 9110, 8.4.1.3), which `Body` does.
 _OLD_GZIP = "x-gzip"
+_EMPTY_BLOCK = b"\0\0\0\xff\xff"  # of deflate (RFC 1951, 3.2.4)
 _PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Proto")
 _ENCODINGS = ("identity", "gzip", "deflate", _OLD_GZIP)
 _INFLATED_BYTES_MAX = 256 * 1024  # at once
@@ -177,27 +178,29 @@ class SmartHttp:
             return _text(403, "the dumb HTTP protocol is not served; use git 1.6.6 or newer")
         if service not in _ACTIONS:
             return _text(403, f"service {service[:64]!r} is not served")
+        reply = HttpReply(request, service, self._metrics.bytes_sent.labels(service).inc)
         with _record(request, service, is_read=True):
-            async with self._admitted(request, service) as (path, _identity):
-                return await self._advertise(request, service, path)
+            async with self._admitted(request, service, reply) as (path, _identity):
+                return await self._advertise(reply, service, path)
 
-    async def _advertise(self, request: web.Request, service: str, path: str) -> web.StreamResponse:
-        preamble = encode(b"# service=" + service.encode() + b"\n") + FLUSH
-        version, headers = _version(request), dict(NO_CACHE)
+    async def _advertise(self, reply: HttpReply, service: str, path: str) -> web.StreamResponse:
+        preamble = _preamble(service)
+        request, version, headers = reply.request, _version(reply.request), reply.headers
         headers["Content-Type"] = f"application/x-{service}-advertisement"
-        on_bytes = self._metrics.bytes_sent.labels(service).inc
         if service == UPLOAD_PACK:
             advertised = await self._fetches.advertise(path, version, preamble, may_be_old=True)
             if (age_ms := self._stale_reads.age_ms) is not None:
                 headers["Age"] = str(age_ms // 1000)  # since it was known to hold (RFC 9111, 5.1)
             if version == 2 and request.method == "GET":
-                reply = HttpReply(request, service, on_bytes, headers)
                 await self._fetches.send_capabilities(path, advertised.body, reply)
                 return await reply.finish()
         else:
             client = push_client(request.headers.get("User-Agent", ""))
             advertised = await self._pushes.advertise(path, version, preamble, client)
-        on_bytes(len(advertised.body))
+        if reply.has_only_keepalives:
+            await reply.write(advertised.body)
+            return await reply.finish()
+        self._metrics.bytes_sent.labels(service).inc(len(advertised.body))
         count_sent(len(advertised.body))
         return web.Response(body=advertised.body, headers=headers)
 
@@ -278,20 +281,21 @@ class SmartHttp:
         service: str,
         serve: Callable[[Identity, str, Incoming, HttpReply], Awaitable[None]],
     ) -> web.StreamResponse:
+        reply = HttpReply(request, service, self._metrics.bytes_sent.labels(service).inc)
         with _record(request, service) as change:
-            async with self._admitted(request, service) as (path, identity):
-                response = await self._answer(request, service, partial(serve, identity, path))
+            async with self._admitted(request, service, reply) as (path, identity):
+                response = await self._answer(reply, service, partial(serve, identity, path))
             if change is not None and response.status >= _BAD_REQUEST:
                 change.settle("refused", f"HTTP_{response.status}", response.reason or "")
             return response
 
     async def _answer(
         self,
-        request: web.Request,
+        reply: HttpReply,
         service: str,
         serve: Callable[[Incoming, HttpReply], Awaitable[None]],
     ) -> web.StreamResponse:
-        expected = f"application/x-{service}-request"
+        request, expected = reply.request, f"application/x-{service}-request"
         if request.content_type != expected:
             return _text(415, f"expected content type {expected!r}, got {request.content_type!r}")
         encoding = request.headers.get("Content-Encoding", "identity").lower()
@@ -303,7 +307,6 @@ class SmartHttp:
         body = Body(request.content, is_old_gzip=encoding == _OLD_GZIP)
         received = metrics.bytes_received.labels(service).inc
         incoming = Incoming(body, idle_s, received, body.at_hand)
-        reply = HttpReply(request, service, metrics.bytes_sent.labels(service).inc)
         if (visit := current_visit()) is not None:
             visit.may_tell_cancel = True
         with metrics.in_flight.labels(service).track_inprogress():
@@ -312,7 +315,7 @@ class SmartHttp:
 
     @contextlib.asynccontextmanager
     async def _admitted(
-        self, request: web.Request, service: str
+        self, request: web.Request, service: str, reply: HttpReply | None = None
     ) -> AsyncIterator[tuple[str, Identity]]:
         """Authenticates and authorizes the caller, and yields path and caller inside a visit.
 
@@ -334,12 +337,19 @@ class SmartHttp:
                     )
                 path = (normalize_address if service == UPLOAD_PACK else normalize_path)(asked)
                 await self._guard.authorize(_ACTIONS[service], path)
-                yield path, identity
+                visit.keep_alive = reply.keep_alive if reply else None
+                try:
+                    yield path, identity
+                finally:  # work that the request has started may outlive it
+                    visit.keep_alive = None
         except QuorepoError as error:
             # Every git begins by asking without a credential.
             if isinstance(error, Unauthenticated) and (header or request.method != "GET"):
                 self._refused_logins.tell("http", client, asked, why_refused(error, bool(header)))
-            if request.writer.output_size and request.transport is not None:
+            if reply and reply.has_only_keepalives:
+                # Without the preamble, an old git takes the error for an empty repository.
+                await reply.refuse(error, _preamble(service) if request.method == "GET" else b"")
+            elif request.writer.output_size and request.transport is not None:
                 request.transport.abort()  # a second answer would pass for a part of the first
             raise
 
@@ -408,18 +418,34 @@ class _Answer(web.StreamResponse):
 class HttpReply(FileReply):
     """A `Reply` that writes git's output into the body of one HTTP response."""
 
-    def __init__(
-        self,
-        request: web.Request,
-        service: str,
-        on_bytes: Callable[[int], None],
-        headers: dict[str, str] | None = None,
-    ) -> None:
+    def __init__(self, request: web.Request, service: str, on_bytes: Callable[[int], None]) -> None:
         self.request = request
         self._on_bytes = on_bytes
-        headers = headers or {**NO_CACHE, "Content-Type": f"application/x-{service}-result"}
+        headers = {**NO_CACHE, "Content-Type": f"application/x-{service}-result"}
         self._response = _Answer(headers=headers)
         self._left = 0  # of what was announced
+        self._gzip: zlib._Compress | None = None
+        self.headers = self._response.headers
+        self.has_only_keepalives = False
+
+    async def keep_alive(self) -> None:
+        """Sends an empty block of gzip, which the client's HTTP library drops. A list of refs has
+        no keepalive of its own. Does nothing if the answer cannot be gzip, or cannot begin yet."""
+        request = self.request
+        with contextlib.suppress(ConnectionError):  # aiohttp cancels the request
+            if not self._response.prepared and _takes_keepalives(request):
+                self._gzip, self.has_only_keepalives = zlib.compressobj(0, wbits=31), True
+                self.headers["Content-Encoding"] = "gzip"
+                self._response.content_length, self._left = None, 0
+                await self._response.prepare(request)
+            if self._gzip is not None:
+                await self._response.write(self._gzip.flush(zlib.Z_SYNC_FLUSH) + _EMPTY_BLOCK)
+
+    async def refuse(self, error: QuorepoError, preamble: bytes) -> None:
+        """Ends keepalives with an error that git shows, and closes the connection."""
+        await self.write(preamble + error_packet(str(error)))
+        await (await self.finish()).write_eof()
+        self.request.protocol.force_close()
 
     def announce(self, size: int) -> None:
         """Sets Content-Length. Without it aiohttp copies all bytes to send them in chunks."""
@@ -433,6 +459,9 @@ class HttpReply(FileReply):
         """
         if not self._response.prepared:
             await self._response.prepare(self.request)
+        if data and self._gzip is not None:
+            data = self._gzip.compress(data) + self._gzip.flush(zlib.Z_SYNC_FLUSH)
+            self.has_only_keepalives = False
         if data:
             await self._response.write(data)
             self._count(len(data))
@@ -442,7 +471,7 @@ class HttpReply(FileReply):
     async def write_last(self, data: Bytes) -> None:
         """Sends the last bytes. A small write leaves in one piece, with its length if it is the
         whole answer."""
-        if len(data) > _LAST_BYTES_MAX:
+        if len(data) > _LAST_BYTES_MAX or self._gzip is not None:
             await self.write(data)
             return
         if not self._response.prepared:
@@ -476,7 +505,8 @@ class HttpReply(FileReply):
 
     async def finish(self) -> web.StreamResponse:
         """The answer as the handler's result; an empty one when nothing was written."""
-        await self.write(b"")
+        gzip, self._gzip = self._gzip, None
+        await self.write(b"" if gzip is None else gzip.flush())
         if self._left > 0:  # it ended early: only the end of the connection tells the client so
             self._response.force_close()
         return self._response
@@ -494,6 +524,17 @@ def error_response(error: QuorepoError) -> web.Response:
 
 def _text(status: int, message: str, headers: dict[str, str] | None = None) -> web.Response:
     return web.Response(status=status, text=f"{message}\n", headers={**NO_CACHE, **(headers or {})})
+
+
+def _preamble(service: str) -> bytes:
+    return encode(b"# service=" + service.encode() + b"\n") + FLUSH
+
+
+def _takes_keepalives(request: web.Request) -> bool:
+    """Whether the answer may begin now, as gzip. In HTTP/1.0 a cut answer would pass for empty."""
+    may_begin = request.content.is_eof() and request.version >= HttpVersion11
+    codings = request.headers.get("Accept-Encoding", "").replace(" ", "").split(",")
+    return may_begin and "gzip" in codings and request.method != "HEAD"
 
 
 def _version(request: web.Request) -> int:

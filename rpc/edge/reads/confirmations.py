@@ -12,7 +12,7 @@ import math
 import time
 from collections.abc import Sequence
 
-from quorepo.cluster.core_calls import BEHIND, NO_MAJORITY_STEP
+from quorepo.cluster.core_calls import BEHIND, CATCH_UP_S_MAX, NO_MAJORITY_STEP
 from quorepo.cluster.raft.interface import EVERY_SCOPE
 from quorepo.rpc.edge.core_client.client import BehindFullDisk, Core, Position
 from quorepo.rpc.edge.request.phases import Phase
@@ -25,7 +25,7 @@ FRESH_S = 0.5  # half of the second in which a revocation must reach this node
 OVERLAP_AFTER_S = 0.02
 
 _FAR_S = 0.01  # a confirmation within one site is quicker
-_COPYING_S_MAX = 1800.0  # how long a request waits for packs that keep arriving
+_KEEPALIVE_S = READ_INDEX_TIMEOUT_S  # no sooner, so that a wait without progress can end in a 503
 _COPYING_KNOWN_S = 3.0  # a learner asks every second
 _PAUSE_S_MIN, _PAUSE_S_MAX = 0.005, 0.25
 
@@ -98,12 +98,16 @@ class Confirmations:
         clock, visit = asyncio.get_running_loop().time, current_visit()
         deadline = limit = clock() + timeout_s
         if visit is not None and timeout_s >= READ_INDEX_TIMEOUT_S:
-            limit = clock() + _COPYING_S_MAX
+            limit = clock() + CATCH_UP_S_MAX
         limit = min(limit, math.inf if visit is None else visit.deadline)
         now, applied_index, pause_s = first, 0, _PAUSE_S_MIN
+        keepalive_at = clock() + _KEEPALIVE_S
         while now.lag and now.lag.applied_index < first.index and lacks(now, repository_id):
             if now.lag.is_copying or now.lag.applied_index > applied_index:
                 deadline, applied_index = clock() + timeout_s, now.lag.applied_index
+                if visit and visit.keep_alive and clock() > keepalive_at:
+                    keepalive_at = clock() + _KEEPALIVE_S
+                    await visit.keep_alive()
             try:
                 async with asyncio.timeout_at(min(deadline, limit)):
                     with Phase("confirm"):

@@ -14,7 +14,7 @@ import hashlib
 import itertools
 import math
 import secrets
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Protocol, Self
 
 from quorepo.cluster.state.commands import is_foreign
@@ -180,7 +180,7 @@ class Visit:
         *("_close", "_guard", "_last_words", "_reset", "_task", "deadline"),
         *("allowed", "ended_by", "identity", "lacked", "messages", "request_digest", "used"),
         *("action", "client", "has_proposed", "number", "repository", "usage", "via"),
-        *("may_tell_cancel", "moment", "pasts", "counters"),
+        *("may_tell_cancel", "moment", "pasts", "counters", "keep_alive"),
         *("_reset_phases", "failure", "phases", "conversation", "relies_on_advertisement"),
     )
 
@@ -194,6 +194,7 @@ class Visit:
         self._last_words: asyncio.TimerHandle | None = None
         self.has_proposed = False
         self.conversation: Conversation | None = None
+        self.keep_alive: Callable[[], Awaitable[None]] | None = None  # sends one keepalive
         self.relies_on_advertisement = False  # a push that got no read index of its own
         self.may_tell_cancel = False  # in the answer, because a cancel cuts none of its frames
         # For the list of running requests, which leaves out a visit without an action.

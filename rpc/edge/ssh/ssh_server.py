@@ -41,7 +41,8 @@ with warnings.catch_warnings():
 
 log = logging.getLogger(__name__)
 
-_KEEPALIVE_S = 60  # an unreachable client is given up after three times that
+_KEEPALIVE_S = 15  # below the idle timeouts of balancers
+_UNANSWERED_MAX = 15  # keepalives; then the client counts as gone
 _FAILED = 128  # as git's own commands end
 _HANG_UP_S = 1.0  # for a client to take the end of its command; `ssh` fails if it is cut off before
 _LOOK_INTERVAL_S = 0.02
@@ -106,6 +107,7 @@ class SshServer:
                 login_timeout=section.login_s,
                 max_startups=None,  # `_Connection` keeps to ssh.logins_max, and counts refusals
                 keepalive_interval=_KEEPALIVE_S,
+                keepalive_count_max=_UNANSWERED_MAX,
                 encoding=None,
                 compression_algs=["none"],  # packs are compressed
                 agent_forwarding=False,

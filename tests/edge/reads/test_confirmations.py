@@ -139,3 +139,20 @@ def test_a_lagging_node_delays_only_the_repositories_that_it_lacks(api, server, 
         finally:
             core.lag = None
         assert (waiting[0].result().returncode, waiting[1].result()) == (0, "OK")
+
+
+@pytest.mark.slow
+@needs_openssh
+def test_a_waiting_ssh_client_gets_keepalives(api, server, client, count, path, tmp_path):
+    client.users.add_key(add_user(api, "write").user, make_key(tmp_path / "key"))
+    environment, log = with_key(tmp_path / "key"), tmp_path / "log"
+    environment["GIT_SSH_COMMAND"] += f" -vvv -E {log}"
+    url = f"ssh://git@{server.edge.config.listen.ssh}/{path}"
+    server.core.lag = core_pb2.GroupLag(repository_ids=["*"], is_copying=True)
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(git, "ls-remote", url, environment=environment)
+        try:
+            eventually(lambda: log.exists() and "keepalive@" in log.read_text(), timeout_s=30)
+        finally:
+            server.core.lag = None
+    assert "refs/heads/main" in waiting.result().stdout

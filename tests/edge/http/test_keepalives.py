@@ -1,0 +1,145 @@
+"""A client that waits for a narrow link gets keepalives, and then the true outcome."""
+
+import asyncio
+import math
+import os
+import time
+
+import pytest
+from support.edge import TOKEN
+from support.git import WorkTree, git
+from support.git_lfs import VERSIONS, LfsTree
+from support.levels import raise_level
+from support.lfs_http import Lfs
+from support.nginx import running_nginx, shipped_server
+from support.other_clients import CLIENTS, Program
+
+from quorepo.internal.v1 import core_pb2
+from quorepo.rpc.edge.http import lfs_door
+from quorepo.rpc.edge.reads import confirmations
+from quorepo.storage.errors import Unavailable
+
+slow = pytest.mark.slow
+
+
+@pytest.fixture
+def lag(server, monkeypatch):
+    """`lag(seconds)` makes every wait for this node last so long, and then raise any `error`."""
+    monkeypatch.setattr(confirmations, "_KEEPALIVE_S", 0)
+    monkeypatch.setattr(lfs_door, "_KEEPALIVE_S", 0.02)
+    raise_level(server)
+    catch_up = confirmations.Confirmations.catch_up
+
+    def lag(seconds, error=None):
+        async def catch_up_slowly(*arguments):
+            ends = time.monotonic() + seconds
+            monkeypatch.setattr(confirmations, "lacks", lambda *_: time.monotonic() < ends)
+            await catch_up(*arguments)
+            if error:
+                raise error
+
+        monkeypatch.setattr(confirmations.Confirmations, "catch_up", catch_up_slowly)
+        behind = core_pb2.GroupLag(repository_ids=["*"], is_copying=True)
+        monkeypatch.setattr(server.core, "lag", behind)
+
+    return lag
+
+
+@pytest.fixture
+def url(server, work, path):
+    work.commit("first")
+    work.git("push", server.url(path), "main")
+    return server.url(path)
+
+
+@pytest.mark.parametrize(
+    "command", ["ls-remote", "-c protocol.version=0 ls-remote", "push --porcelain"]
+)
+def test_git_gets_the_refs_or_the_error_after_keepalives(url, work, lag, command):
+    lag(0.2)
+    done = work.git(*command.split(), url, "main", environment={"GIT_TRACE_CURL": "1"})
+    assert "Recv header: Content-Encoding: gzip" in done.stderr
+    assert "refs/heads/main" in done.stdout
+    lag(0.2, Unavailable("the link broke"))
+    done = work.git(*command.split(), url, "main", check=False)
+    assert "fatal: remote error: the link broke" in done.stderr
+
+
+def test_a_pack_follows_keepalives(url, work, lag, tmp_path, server, monkeypatch):
+    work.commit("large", {"noise": os.urandom(2_000_000)})
+    work.git("push", url, "main")
+    # With fresh rights, the request for the pack is the first that waits.
+    monkeypatch.setattr(server.edge.states.confirmations, "fresh_until", math.inf)
+    lag(0.2)
+    fetch = "fetch", "--no-tags", url, work.head()
+    trace = {"GIT_TRACE_CURL": "1", "GIT_TRACE_CURL_NO_DATA": "1"}
+    done = WorkTree(tmp_path / "empty").git(*fetch, environment=trace)
+    assert "Recv header: Content-Encoding: gzip" in done.stderr.rpartition("POST")[2]
+
+
+@slow
+@pytest.mark.parametrize("client", CLIENTS, ids=lambda client: client.name)
+def test_every_client_clones_and_pushes_after_keepalives(url, work, lag, client, tmp_path):
+    run, clone = Program(client, tmp_path / "home"), tmp_path / "clone"
+    lag(0.2)
+    run("clone", url, clone)
+    run("push", "origin", "refs/heads/main:refs/heads/copy", cwd=clone)
+    assert work.head() in git("ls-remote", url, "copy").stdout
+    lag(0.2, Unavailable("the link broke"))
+    done = run("clone", url, tmp_path / "none", check=False)
+    assert done.returncode or "the link broke" in done.stdout  # dulwich always exits with 0
+
+
+@slow
+@pytest.mark.parametrize("version", VERSIONS)
+def test_waits_outlast_the_idle_timeouts_of_nginx_and_git_lfs(
+    server, url, path, lag, tmp_path, version
+):
+    impatient = shipped_server(server.address).replace("read_timeout 1d", "read_timeout 2s")
+    with running_nginx(tmp_path, impatient) as nginx:
+        proxied = f"https://admin:{TOKEN}@{nginx.address}/{path}.git"
+        trust = {"GIT_SSL_CAINFO": str(nginx.certificate)}
+        tree = LfsTree(tmp_path / "lfs", version, environment=trust)
+        tree.commit("large", {"a.bin": b"content"})
+        lag(3)
+        tree.git(
+            "-c", "lfs.activitytimeout=2", "-c", "lfs.locksverify=true", "push", proxied, "main:lfs"
+        )
+        assert tree.head() in tree.git("ls-remote", proxied).stdout
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+class TestGitLfs:
+    @pytest.fixture
+    def tree(self, url, lag, tmp_path, version):
+        tree = LfsTree(tmp_path / "lfs", version)
+        tree.commit("large", {"a.bin": b"content"})
+        tree.git("remote", "add", "origin", url)
+        tree.git("config", "lfs.transfer.maxretries", "1")
+        return tree
+
+    def test_a_slow_upload_succeeds_only_if_it_is_stored(self, server, tree, path, monkeypatch):
+        replicate, errors, copies = server.core.replicate_lfs, [Unavailable("the link broke")], []
+
+        async def slowly(*arguments):
+            await asyncio.sleep(0.2)
+            if errors:
+                raise errors[0]
+            copies.append(await replicate(*arguments))
+
+        monkeypatch.setattr(server.core, "replicate_lfs", slowly)
+        done = tree.git("push", "origin", "main:lfs", check=False)
+        assert done.returncode
+        assert "the link broke" in done.stdout + done.stderr
+        errors.clear()
+        done = tree.git("push", "origin", "main:lfs", environment={"GIT_TRACE": "1"})
+        assert "the file is stored now" in done.stderr
+        assert len(copies) == 1
+        assert Lfs(server.address, path).download(b"content") == b"content"
+
+    def test_a_late_refusal_fails_a_batch_and_a_lock(self, tree, lag):
+        lag(0.1, Unavailable("the link broke"))
+        for command in ("push origin main", "lock a.bin", "locks"):
+            done = tree.git("-c", "lfs.locksverify=false", "lfs", *command.split(), check=False)
+            assert done.returncode
+            assert "the link broke" in done.stdout + done.stderr
