@@ -1,9 +1,7 @@
 """Calls on large trees, files and lists of refs cost in proportion, and never hold the loop."""
 
 import asyncio
-import contextlib
 import gc
-import os
 import re
 import time
 from datetime import UTC, datetime
@@ -16,15 +14,20 @@ from support.git import WorkTree
 from support.grpc_api import serving_api
 from support.levels import raise_level
 from support.pages import Browser
-from support.repositories.packing import git_bytes
+from support.repositories.large_shapes import (
+    FILE,
+    HELD_S_MAX,
+    SHAPES,
+    SIZES,
+    add_tags,
+    build,
+    cpu_s,
+)
 
 from quorepo.rpc.common.methods import all_services
 from quorepo.rpc.edge import web
 from quorepo.types import DiffOptions, FileAction, RefTransaction, RefUpdate, Signature
 
-SIZES = 1000, 10_000
-HELD_S_MAX = 0.1
-FILE = "new/file"
 PAGES = (
     "tree/main", "tree/main/new", f"blob/main/{FILE}", f"blame/main/{FILE}", f"raw/main/{FILE}",
     "commits/main", f"commits/main/{FILE}", "commit/main", "compare/main~1...main", "tags",
@@ -46,36 +49,8 @@ INDEPENDENT = {
     "UpdateRepository", "ExpireRepository", "ListDeletedRepositories", "CheckRepositoryExists",
     "GetTierStatus", "EnableTier", "ListTierFiles", "ReleaseTierFiles", "/cluster",
 }  # fmt: skip
-# These do depend on them, but the core or the archiver does the work.
-UNMEASURED = {"AddNode", "ReplaceNode", "Verify", "BackupNow", "EvictRepository"}
-
-
-def put(path, text):
-    return f"M 644 inline {path}\ndata {len(text)}\n{text}\n"
-
-
-def tree(folder, size, per_folder=100):
-    return "".join(put(f"{folder}/{n // per_folder}/{n}", f"{n}\n") for n in range(size))
-
-
-def lines(size, changed):
-    return "".join(f"{n}{changed * (n % 10 == 0)}\n" for n in range(5 * size))
-
-
-# What `git fast-import` gets after the heads of two commits.
-SHAPES = {
-    "moved": lambda size: (tree("old", size) + put("old/file", "moved\n"), "D new\nR old new\n"),
-    "vendored": lambda size: ("", tree("new", size, 10)),
-    "flat": lambda size: ("", "".join(put(f"new/{n}", f"{n}\n") for n in range(size))),
-    "long": lambda size: (put(FILE, lines(size, "")), put(FILE, lines(size, "x"))),
-    "tags": lambda size: ("", ""),
-}
-
-
-def build(work, first, second):
-    head = "commit refs/heads/main\ncommitter a <a@b> 1 +0000\ndata 0\n"
-    stream = head + first + head + put(FILE, "text\n") + second
-    git_bytes("fast-import", "--quiet", cwd=work.path, stdin=stream.encode())
+# These need real processes: see tests/system/rpc/node/test_large_shapes_on_nodes.py.
+MEASURED_ON_NODES = {"AddNode", "ReplaceNode", "Verify", "BackupNow", "EvictRepository"}
 
 
 def reads(client, browser, path):
@@ -212,22 +187,12 @@ def steps(client, work, url, path, done):
 
 def test_every_call_and_page_is_measured_or_listed(client):
     names = reads(client, None, "") | steps(client, None, "", "", {})
-    known = {re.match(r"/?[\w-]*", name)[0] for name in names} | INDEPENDENT | UNMEASURED
+    known = {re.match(r"/?[\w-]*", name)[0] for name in names} | INDEPENDENT | MEASURED_ON_NODES
     services = all_services()
     calls = {call.name for s in services if s.name not in known for call in s.methods}
     source = "".join(file.read_text() for file in Path(web.__file__).parent.glob("*.py"))
     pages = {f"/{name}" for name in re.findall(r'Route\(\s*"(.*?)"', source)}
     assert calls | pages == known - {"git", *(service.name for service in services)}
-
-
-def cpu_s(pid="self"):
-    """Returns the CPU time of a process and all its descendants."""
-    ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:15]
-    children = []
-    for file in Path(f"/proc/{pid}/task").glob("*/children"):
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the thread has ended
-            children += file.read_text().split()
-    return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK") + sum(map(cpu_s, children))
 
 
 @pytest.fixture(scope="module")
@@ -277,10 +242,7 @@ def test_calls_grow_linearly_and_leave_the_loop_free(api, client, tmp_path, turn
         build(work, *SHAPES[shape](size))
         measure("git push", work.git, "push", url, "main")
         if shape == "tags":
-            tip = client.commits.get(path, "main").oid
-            for major in range(size // 1000):
-                names = (f"refs/tags/v{major}.{n}" for n in range(1000))
-                client.refs.update(path, [RefUpdate(name, tip, "") for name in names])
+            add_tags(client, path, size)
         for name, read in reads(client, browser, path).items():
             measure(name, read, again=True)
         for name, step in steps(client, work, url, path, done).items():
