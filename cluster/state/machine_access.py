@@ -285,6 +285,9 @@ def _of_mirror(context: Context, command: access_pb2.SetPolicy, path: str) -> Ap
         return _missing(f"the mirror of {path!a} was changed or removed meanwhile")
     if command.kind == MIRROR:
         return None
+    before = hashlib.sha256(_record(context, command.kind, *key)).digest()
+    if command.expected_digest not in (b"", before):
+        return _exists(f"the state of the mirror of {path!a} was changed meanwhile")
     note = b"%d" % context.log_index if command.kind == MIRROR_ASKED else command.record
     _write(context, "INSERT OR REPLACE INTO policies VALUES (?, ?, ?, ?)", command.kind, *key, note)
     return _result(context)

@@ -51,6 +51,12 @@ def mirrors_below(
     return [MirrorRow._make(row) for row in rows]
 
 
+def any_sealed(connection: Connection) -> list[int]:
+    """Returns one row if the record of any mirror has `is_sealed`."""
+    query = "SELECT 1 FROM policies WHERE kind = ? AND instr(record, ?) LIMIT 1"
+    return [row[0] for row in connection.execute(query, (MIRROR, b'"is_sealed":true'))]
+
+
 def other_settings(connection: Connection, repository_id: str, name: str) -> list[str]:
     """The kinds of grants and policies on a repository, apart from the mirror of this name."""
     query = (

@@ -103,6 +103,8 @@ class MirrorFolder(_message.Message):
     WAIT_S_FIELD_NUMBER: _builtins.int
     REFUSE_STALE_FIELD_NUMBER: _builtins.int
     EXPIRE_S_FIELD_NUMBER: _builtins.int
+    ON_DEMAND_FIELD_NUMBER: _builtins.int
+    FORGE_DECIDES_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     """in answers"""
     max_age_s: _builtins.float
@@ -113,6 +115,14 @@ class MirrorFolder(_message.Message):
     """a listing fails without the source's answer; false: it gets the last state"""
     expire_s: _builtins.float
     """a repository that nobody has fetched for so long is deleted; 0: never"""
+    on_demand: _builtins.bool
+    """A cache: it asks the source for the refs, commits and LFS files that a client asks for, and for nothing else.
+    Without `Mirror.refs` it serves all refs. It has no interval.
+    """
+    forge_decides: _builtins.bool
+    """A client reads with its own credential for the source, and grants give no right. Needs `repositories` and an
+    admin of `/`, implies `on_demand` and `refuse_stale`, and excludes a stored credential and `expire_s`.
+    """
     @_builtins.property
     def repositories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """patterns for paths below the folder, where `*` also matches `/`; none: all"""
@@ -126,10 +136,12 @@ class MirrorFolder(_message.Message):
         wait_s: _builtins.float = ...,
         refuse_stale: _builtins.bool = ...,
         expire_s: _builtins.float = ...,
+        on_demand: _builtins.bool = ...,
+        forge_decides: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_s", b"expire_s", "max_age_s", b"max_age_s", "path", b"path", "refuse_stale", b"refuse_stale", "repositories", b"repositories", "wait_s", b"wait_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_s", b"expire_s", "forge_decides", b"forge_decides", "max_age_s", b"max_age_s", "on_demand", b"on_demand", "path", b"path", "refuse_stale", b"refuse_stale", "repositories", b"repositories", "wait_s", b"wait_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1281,6 +1281,7 @@ class GetRepositorySizeResponse(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     LFS_BYTES_FIELD_NUMBER: _builtins.int
     LFS_FILE_COUNT_FIELD_NUMBER: _builtins.int
+    IS_PARTIAL_FIELD_NUMBER: _builtins.int
     pack_bytes: _builtins.int
     """of all packs, without their indexes"""
     objects: _builtins.int
@@ -1290,6 +1291,8 @@ class GetRepositorySizeResponse(_message.Message):
     lfs_bytes: _builtins.int
     """of all files of Git LFS, also those shared with forks"""
     lfs_file_count: _builtins.int
+    is_partial: _builtins.bool
+    """a cache has stored only the refs and LFS files that clients asked for"""
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
     def __init__(
@@ -1302,10 +1305,11 @@ class GetRepositorySizeResponse(_message.Message):
         revision: _common_pb2.Revision | None = ...,
         lfs_bytes: _builtins.int = ...,
         lfs_file_count: _builtins.int = ...,
+        is_partial: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lfs_bytes", b"lfs_bytes", "lfs_file_count", b"lfs_file_count", "objects", b"objects", "pack_bytes", b"pack_bytes", "pack_count", b"pack_count", "ref_count", b"ref_count", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_partial", b"is_partial", "lfs_bytes", b"lfs_bytes", "lfs_file_count", b"lfs_file_count", "objects", b"objects", "pack_bytes", b"pack_bytes", "pack_count", b"pack_count", "ref_count", b"ref_count", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

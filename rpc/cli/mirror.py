@@ -19,10 +19,14 @@ from quorepo.rpc.cli.common.output import note
 from quorepo.rpc.cli.common.unit_options import Duration, Retention
 
 if TYPE_CHECKING:
+    from quorepo import Client
     from quorepo.types import Mirror
 
 _COLUMNS = ("path", "direction", "url", "state", "success_time", "error_time")
-_FOLDER_OPTIONS = ("repositories", "max_age_s", "wait_s", "refuse_stale", "expire_s")
+_FOLDER_OPTIONS = (
+    *("repositories", "max_age_s", "wait_s", "refuse_stale", "expire_s"),
+    *("on_demand", "forge_decides"),
+)
 _authorization_option = click.option(
     "--authorization-file",
     metavar="FILE",
@@ -57,6 +61,16 @@ def command() -> None:
 )
 @click.option("--overwrite", is_flag=True, help="Also overwrite refs that have diverged.")
 @click.option("--every", "interval_s", type=Duration(), help="Time between runs.  [default: 5m]")
+@click.option(
+    "--on-demand",
+    is_flag=True,
+    help="Folder: a cache, which asks the source only for what a client asks for, of all refs.",
+)
+@click.option(
+    "--forge-decides",
+    is_flag=True,
+    help="Folder: a cache whose clients present their own credential for the source. Needs --only.",
+)
 @click.option(
     "--only",
     "repositories",
@@ -93,7 +107,7 @@ def add(
 ) -> None:
     """Adds a mirror, which acts as you and starts at once.
 
-    The source's permissions are not copied: whoever may read PATH reads all that a pull brings.
+    Without --forge-decides, whoever may read PATH reads all that a pull brings.
     A folder such as github/ brings every repository below URL that the credential can read, each at
     its first fetch. Nobody else can push to the refs of a pull mirror.
 
@@ -111,7 +125,7 @@ def add(
         rest["folder"] = MirrorFolder(**{name: value for name, value in options.items() if value})
     with api_client(settings) as client:
         change = client.mirrors.add(path, url, "pull" if pull else "push", **rest)
-    if path.endswith("/"):
+    if path.endswith("/") and not options["forge_decides"]:
         note(f"warning: whoever may read {path} reads all that the mirror can read below {url}")
     emit_change(change, {"path": path, "url": url}, settings.output, f"added a mirror to {path}")
 
@@ -214,8 +228,23 @@ def remove(path: str, url: str, request_id: str | None, settings: Settings) -> N
       quorepo mirror remove team/app
     """
     with api_client(settings) as client:
+        is_partial = _is_partial(client, path)
         change = client.mirrors.remove(path, url, request_id=request_id)
+    if is_partial:
+        note(f"warning: {path} was a cache, and lacks the refs and LFS files that nobody fetched")
     emit_change(change, {"path": path}, settings.output, f"removed the mirror of {path}")
+
+
+def _is_partial(client: Client, path: str) -> bool:
+    from quorepo.errors import NotFound, PermissionDenied
+
+    try:
+        if not path.endswith("/"):
+            return client.repositories.size(path).is_partial
+        first = next(iter(client.mirrors.list(path)), None)
+    except (NotFound, PermissionDenied):  # the removal gives its own answer
+        return False
+    return bool(first and first.folder and first.folder.on_demand)
 
 
 def _authorization(name: str | None) -> str | None:

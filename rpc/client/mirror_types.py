@@ -34,6 +34,7 @@ class MirrorStatus:
     warning: str
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class MirrorFolder:
     """The options of a mirror that pulls a whole folder of repositories from another server.
@@ -47,6 +48,8 @@ class MirrorFolder:
     refuse_stale: bool = False
     expire_s: float = 0
     path: str = ""
+    on_demand: bool = added(False)
+    forge_decides: bool = added(False)
 
 
 @with_added_fields

@@ -228,6 +228,7 @@ class RepositorySize:
     revision: Revision
     lfs_bytes: int = added(0)
     lfs_file_count: int = added(0)
+    is_partial: bool = added(False)  # a cache has stored only what clients asked for
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

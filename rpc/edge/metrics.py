@@ -205,6 +205,13 @@ class EdgeMetrics:
             "Reads in mirrored folders that asked the source, by result (fresh, stale, refused).",
             "result",
         )
+        self.forge_requests = self._counter(
+            "quorepo_forge_requests",
+            "Requests of caches to their forges, by kind (question, download, first download) and"
+            " result (ok, refused, failed).",
+            "kind",
+            "result",
+        )
         self.mirror_runs = self._counter(
             "quorepo_mirror_runs",
             "Runs of mirrors, by direction (pull, push) and result (ok, failed).",

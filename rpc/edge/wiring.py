@@ -116,7 +116,11 @@ from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
 from quorepo.rpc.edge.members.member_changes import Members
 from quorepo.rpc.edge.members.peer_channels import PeerChannels
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.mirrors.cache_filling import CacheFills
+from quorepo.rpc.edge.mirrors.cache_reads import Caches
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
+from quorepo.rpc.edge.mirrors.forge_logins import ForgeLogins
+from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions
 from quorepo.rpc.edge.mirrors.freshness import Freshness
 from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.pulling import PullRuns
@@ -439,9 +443,16 @@ class Edge:
             self.access_changes, self.directory, self.permits, self.pulls, self.reads,
             self.repositories, self.repository_rules, self.clock,
         )
+        sessions = ForgeSessions(
+            self.permits, self.new_repositories.is_visible, self.metrics, config.imports,
+            config.node,
+        )
+        self.logins.ask_forge = ForgeLogins(self.folders, sessions).identify
+        fills = CacheFills(self.auditor, self.folders, self.pulls, self.clock, self.failures)
+        self.caches = Caches(fills, self.folders, self.reads, sessions, self.clock, self.metrics)
         self.reads.sources = Freshness(
-            self.access_changes, self.directory, self.folders, self.permits, self.reads, self.clock,
-            self.stopping, self.metrics, config.imports, config.node,
+            self.access_changes, self.caches, self.directory, self.folders, self.permits,
+            self.reads, self.clock, self.stopping, self.metrics, config.imports, config.node,
         )
 
     def _wire_webhooks(self, config: NodeConfig) -> None:
@@ -463,7 +474,7 @@ class Edge:
             self.states, self.outbound_policy, self.origins, config.node,
         )
         self.mirror_runner = MirrorRunner(
-            self.access_changes, self.auditor, self.core, self.directory, self.folders,
+            self.access_changes, self.auditor, self.caches, self.core, self.directory, self.folders,
             self.permits, self.pulls, self.reads, self.mirror_sender, self.clock, self.failures,
             self.metrics, config.node,
         )

@@ -79,6 +79,11 @@ class RefsView:
         row = None if self.head is None else self.table.find(self.head)
         return None if row is None else row[1]
 
+    def resolve(self, name: bytes) -> bytes | None:
+        """Returns the object id of HEAD, or of a ref by its full name."""
+        row = self.table.find(name)
+        return self.head_oid() if name == b"HEAD" else row[1] if row else None
+
     @cached_property
     def table(self) -> RefTable:
         """The refs in the form in which they are sent."""

@@ -79,6 +79,11 @@ def resolve_wanted_refs(
     )
 
 
+def full_names(name: bytes) -> set[bytes]:
+    """Returns the refs that an abbreviated name may mean."""
+    return {rule % name for rule in _REF_RULES}
+
+
 def _head_line(request: LsRefsRequest, view: RefsView) -> list[bytes]:
     oid = view.head_oid()
     target = b""
@@ -93,7 +98,7 @@ def _head_line(request: LsRefsRequest, view: RefsView) -> list[bytes]:
 
 def _resolve_name(name: bytes, view: RefsView) -> bytes:
     """git's `expand_ref`: the one ref that the abbreviated `name` may mean."""
-    rows = [view.table.find(candidate) for candidate in {rule % name for rule in _REF_RULES}]
+    rows = [view.table.find(candidate) for candidate in full_names(name)]
     found = [row[1] for row in rows if row is not None]
     if name == b"HEAD" and (head := view.head_oid()) is not None:
         found.append(head)

@@ -94,6 +94,17 @@ _IGNORED: Final[tuple[str, ...]] = (
     *("symrefTargetIsNotARef", "trailingRefContent", "badGpgsig", "badHeaderContinuation"),
 )
 
+# Flaws of form in old histories. None changes what a checkout writes or runs.
+HARMLESS: Final[dict[str, Severity]] = dict.fromkeys(
+    (
+        *("badDate", "badDateOverflow", "badEmail", "badName", "badTimezone", "missingAuthor"),
+        *("missingCommitter", "missingEmail", "missingNameBeforeEmail", "missingSpaceBeforeDate"),
+        *("missingSpaceBeforeEmail", "multipleAuthors", "zeroPaddedDate", "zeroPaddedFilemode"),
+        "nulInCommit",
+    ),
+    "warn",
+)
+
 _DEFAULTS: Final[dict[str, Severity]] = {
     **dict.fromkeys((*_ERRORS, *_FATAL), "error"),
     **dict.fromkeys(_INFOS, "warn"),

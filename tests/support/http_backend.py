@@ -46,7 +46,7 @@ class _Handler(BaseHTTPRequestHandler):
         self._serve(self.rfile.read(int(self.headers.get("Content-Length", 0))))
 
     def _serve(self, body: bytes) -> None:
-        given = self.headers.get("Authorization", "")
+        self.body, given = body, self.headers.get("Authorization", "")
         self.backend.seen.append((self.path, given))
         if self.backend.instead is not None and self.backend.instead(self):
             return

@@ -154,9 +154,11 @@ def bundle(path: str, file: str, refs: tuple[str, ...], settings: Settings) -> N
       quorepo repo bundle team/app main.bundle --ref refs/heads/main
     """
     with api_client(settings) as client:
-        count = client.repositories.size(path).lfs_file_count
+        size = client.repositories.size(path)
         _save(client.repositories.bundle(path, refs), file, path, settings)
-    if count:
+    if size.is_partial:
+        note(f"warning: {path} is a cache, and lacks the refs and LFS files that nobody fetched")
+    if count := size.lfs_file_count:
         note(f"warning: the bundle lacks the {count} LFS files; `git lfs fetch --all` gets them")
 
 

@@ -16,9 +16,11 @@ import time
 from quorepo.cluster.state import access_lookups, caller_lookups
 from quorepo.cluster.state.access_schema import (
     BINDING,
+    CACHE_LEVEL,
     FORGE_LEVEL,
     KEY_UPDATE_LEVEL,
     MIRROR,
+    MIRROR_STATE,
     OUTSIDE_LEVEL,
     TENANT_LEVEL,
     WEBHOOK,
@@ -36,6 +38,7 @@ from quorepo.internal.v1.callback_pb2 import StoredCallback
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
+from quorepo.rpc.edge.access.mirror_records import decoded
 from quorepo.rpc.edge.access.path_limits import has_ban
 from quorepo.rpc.edge.access.ref_rules import RULE, has_quota, is_about_signatures
 from quorepo.rpc.edge.background import BackgroundJob
@@ -202,6 +205,9 @@ def _level_of(change: ChangeAccess) -> int:
     if change.add_credential.replaces:
         return KEY_UPDATE_LEVEL
     policy = change.set_policy
+    folder = decoded(policy.record).folder if policy.kind == MIRROR and policy.record else None
+    if (folder and folder.on_demand) or (policy.kind == MIRROR_STATE and policy.expected_digest):
+        return CACHE_LEVEL
     is_for_signatures = policy.kind == RULE and is_about_signatures(Rule.FromString(policy.record))
     if is_for_signatures or change.add_credential.certificate:
         return FORGE_LEVEL

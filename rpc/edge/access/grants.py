@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from quorepo.cluster.state import access_lookups, caller_lookups
 from quorepo.cluster.state.access_lookups import GrantRow
+from quorepo.rpc.edge.access.mirror_records import is_sealed
 from quorepo.rpc.edge.callbacks.previews import PreviewReader
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import (
@@ -58,7 +59,8 @@ def granted_role(directory: Directory, identity: Identity, resource: Resource) -
 def is_public(directory: Directory, resource: Resource) -> bool:
     """Whether the resource is a repository that `@anyone` may read, and so every caller."""
     return (
-        not resource.path.endswith("/") and granted_role(directory, ANONYMOUS, resource) != "none"
+        not (resource.path.endswith("/") or is_sealed(directory, resource))
+        and granted_role(directory, ANONYMOUS, resource) != "none"
     )
 
 
@@ -68,10 +70,16 @@ def may(
     """Whether the caller has a right, by what this node knows now."""
     if action == "create":  # a grant on a former repository at this path does not count
         resource = Resource(resource.path)
+    # Such a credential must never open another repository.
+    is_for_one = identity.by_forge or isinstance(identity.revalidator, PreviewReader)
     if not identity.is_within_limits(action, resource):
-        # A preview's token must never open a real repository.
-        is_preview = isinstance(identity.revalidator, PreviewReader)
-        return action == "read" and not is_preview and is_public(directory, resource)
+        return action == "read" and not is_for_one and is_public(directory, resource)
+    if (
+        action != "admin"
+        and not (is_for_one or identity.reads_all)
+        and is_sealed(directory, resource)
+    ):
+        return may(directory, identity, "admin", resource)
     return (
         action in ALLOWED[identity.role]
         or action in ALLOWED[granted_role(directory, identity, resource)]

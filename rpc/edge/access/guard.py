@@ -15,7 +15,7 @@ from quorepo.cluster.state import access_lookups
 from quorepo.internal.v1.access_pb2 import ChangeAccess
 from quorepo.rpc.edge.access.grants import administers, granted_role, is_public, may
 from quorepo.rpc.edge.access.logins import Logins, no_credential
-from quorepo.rpc.edge.access.mirror_records import folder_of
+from quorepo.rpc.edge.access.mirror_records import folder_of, is_sealed
 from quorepo.rpc.edge.access.open_past import is_past_open, past_change, readable_since_ms
 from quorepo.rpc.edge.access.path_limits import bans_on
 from quorepo.rpc.edge.background import BackgroundJob
@@ -90,7 +90,7 @@ class Guard:
             if AT in path:
                 normalize_path(path)  # refuses every change of the past
         identity = visit.identity
-        if not identity.limits and action in ALLOWED[identity.role]:
+        if identity.reads_all and action in ALLOWED[identity.role]:
             return  # a user of the file, who needs no directory
         path = "/" if path is None else normalize_path(path)
         directory = self._directory
@@ -131,7 +131,7 @@ class Guard:
         visit = current_visit()
         assert visit is not None, "every protocol serves its requests inside a visit"
         identity = visit.identity
-        if "write" in ALLOWED[identity.role] and not identity.limits:
+        if "write" in ALLOWED[identity.role] and identity.reads_all:
             return  # a user of the file, who needs no directory
         if self._directory.is_due or not self._may_read_past(identity, resource):
             await self._directory.confirm()  # another node may have opened it a moment ago
@@ -318,6 +318,9 @@ class Guard:
         return no_credential()
 
     def _absent(self, path: str) -> QuorepoError:
+        if is_sealed(self._directory, Resource(path)):  # whether the repository exists or not
+            advice = "the forge decides here: fetch over HTTP with its credential, and push to it"
+            return RepositoryNotFound(path, next_step=advice)
         if not self._directory.is_cut_off:
             return RepositoryNotFound(path)
         return Unavailable(

@@ -8,6 +8,7 @@ caller may do.
 from __future__ import annotations
 
 import binascii
+import contextlib
 import dataclasses
 import functools
 import hashlib
@@ -21,6 +22,7 @@ from quorepo.rpc.edge.access.bindings import bound_limit
 from quorepo.rpc.edge.access.grants import is_public
 from quorepo.rpc.edge.access.guests import Credential, Guests, NobodyToAsk
 from quorepo.rpc.edge.access.issuer_keys import IssuerKeys, issuers_by_url
+from quorepo.rpc.edge.access.mirror_records import folder_of, has_seals, is_below_seal
 from quorepo.rpc.edge.access.signed_tokens import (
     OWN_ISSUER,
     Issued,
@@ -38,14 +40,24 @@ from quorepo.rpc.edge.callbacks.previews import Previews
 from quorepo.rpc.edge.callbacks.records import authenticating
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Identity, Limit, Proof
-from quorepo.storage.errors import PermissionDenied, Unauthenticated, Unavailable
+from quorepo.storage.errors import InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
 from quorepo.storage.moments import path_of
+from quorepo.storage.names import normalize_path
 from quorepo.v1 import access_pb2
 
 HEADER_CHARACTERS_MAX = 7168  # GitLab lists a user's groups; aiohttp and gRPC take 8 KiB
 _NEXT_STEP = "pass a token as the password (HTTP Basic) or as a bearer token"
 _GRACE_MS = 60_000  # for the clock of an issuer
 _DAY_MS = 86_400_000
+_FORGE_LOGINS = (
+    "",
+    "git",
+    "gitlab-ci-token",
+    "oauth2",
+    "x-access-token",
+    "x-oauth-basic",
+    "x-token-auth",
+)
 
 
 class _Judged(NamedTuple):
@@ -95,6 +107,8 @@ class Logins:
         self._previews = previews
         self._users_file = users_file
         self.used: set[bytes] = set()  # digests whose use today is not yet in the directory
+        # `ForgeLogins.identify`. The wiring sets it, because it writes, and writes need logins.
+        self.ask_forge: Callable[[str, str, str], Awaitable[Identity | None]]
 
     async def by_header(
         self, authorization: str | None, repository: str | Callable[[], Awaitable[str]] = ""
@@ -115,7 +129,7 @@ class Logins:
                 raise
             path = repository if isinstance(repository, str) else await repository()
             token, *login = _tokens(authorization)
-            if not path.strip("/"):
+            if not path.strip("/") or is_below_seal(self._directory, path_of(path)):
                 raise
         credential = Credential(token, *login) if token else Credential(*login)
         return await self._guests.identify(credential, path_of(path))
@@ -130,6 +144,46 @@ class Logins:
             if not is_public(self._directory, self._directory.resource(path_of(repository))):
                 raise
             return ANONYMOUS
+
+    async def for_git(self, authorization: str, repository: str, client: str) -> Identity:
+        """`for_fetch` for git and git-lfs, whose credential may be for a forge that decides.
+
+        Also raises that forge's refusals.
+        """
+        directory, path = self._directory, ""
+        if has_seals(directory):
+            with contextlib.suppress(InvalidArgument):  # the guard refuses it, or it has a moment
+                path = normalize_path(repository)
+        if path and (folder := folder_of(directory, path)) and folder.forge_decides:
+            if directory.is_due:
+                await directory.confirm()
+            is_foreign = not authorization or not any(map(self._is_ours, _tokens(authorization)))
+            if is_foreign and (identity := await self.ask_forge(authorization, path, client)):
+                return identity
+        return await self.for_fetch(authorization, repository)
+
+    def _is_ours(self, token: str) -> bool:
+        """Whether a token was made for this cluster, even if it is not valid now."""
+        digest = token_digest(token := token.strip())
+        if token.startswith(TOKEN_PREFIX) or digest in self._previews.readers:
+            return True
+        with contextlib.suppress(Unauthenticated):  # it is no JWT
+            if (issuer := issuer_of(token.encode(errors="replace"))) == OWN_ISSUER or self._issuer(
+                issuer
+            ):
+                return True
+        in_file = token and self._users_file.users.find(Proof("token", digest))
+        # A user may choose a token such as `x-access-token`, which would capture all jobs.
+        is_stored = token not in _FORGE_LOGINS and self._directory.rows(
+            access_lookups.owner_of, digest
+        )
+        return bool(in_file or is_stored)
+
+    def _in_file(self, proof: Proof) -> Identity | None:
+        identity = self._users_file.users.find(proof)
+        if identity and identity.role != "admin" and has_seals(self._directory):
+            return dataclasses.replace(identity, meets_seals=True)
+        return identity
 
     async def by_key(self, key: bytes) -> Identity:
         """The owner of a public key, in the bytes that SSH sends."""
@@ -163,7 +217,7 @@ class Logins:
         """The same caller by what this node knows now. An expiry counts `overtime_ms` later."""
         if identity.proof is None:
             return identity if identity.revalidator is None else identity.revalidator.now()
-        in_file = self._users_file.users.find(identity.proof)
+        in_file = self._in_file(identity.proof)
         return in_file or self._replicated(identity.proof, overtime_ms)
 
     def as_maker(self, identity: Identity) -> Minted:
@@ -195,7 +249,7 @@ class Logins:
         such as `git` would capture every caller that logs in under that name.
         """
         for proof in proofs:
-            if (identity := self._users_file.users.find(proof)) is not None:
+            if (identity := self._in_file(proof)) is not None:
                 return identity
         directory = self._directory
         if not (is_ours or directory.is_in_use):

@@ -10,6 +10,7 @@ import msgspec
 
 from quorepo.cluster.state.access_lookups import policies_on
 from quorepo.cluster.state.access_schema import MIRROR
+from quorepo.cluster.state.mirror_lookups import any_sealed
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Resource
@@ -22,7 +23,7 @@ _AZURE_SUFFIX = re.compile(r"(/_git/[^/]+)\.git$")
 
 
 class FolderOptions(msgspec.Struct, frozen=True):
-    """The settings of a folder whose repositories are mirrored on demand.
+    """The settings of a folder whose repositories are mirrored at their first read.
 
     See `MirrorFolder` in protos/quorepo/v1/mirror.proto.
     """
@@ -33,6 +34,8 @@ class FolderOptions(msgspec.Struct, frozen=True):
     wait_s: float
     refuse_stale: bool
     expire_s: float
+    on_demand: bool = False
+    forge_decides: bool = False
 
 
 class MirrorRecord(msgspec.Struct, frozen=True):
@@ -50,6 +53,7 @@ class MirrorRecord(msgspec.Struct, frozen=True):
     folder: FolderOptions | None = None
     inherits: bool = False  # a folder created it, and has its owner, credential and options
     continues: str = ""  # the `lineage` of the record before, if only the credential is new
+    is_sealed: bool = False  # it holds what a forge showed only to some; see `is_sealed` below
 
     def __repr__(self) -> str:
         return f"MirrorRecord({self.url!r})"
@@ -69,8 +73,13 @@ class MirrorRecord(msgspec.Struct, frozen=True):
 
     @property
     def patterns(self) -> tuple[str, ...]:
-        """Its patterns, or those of all branches and tags."""
-        return self.refs or _ALL
+        """Its patterns, or those of all branches and tags; for a cache, of all refs."""
+        return self.refs or (("refs/*",) if self.folder and self.folder.on_demand else _ALL)
+
+    @property
+    def forge_decides(self) -> bool:
+        """Whether the source decides who may read."""
+        return self.folder is not None and self.folder.forge_decides
 
     @property
     def matcher(self) -> re.Pattern[bytes]:
@@ -96,6 +105,31 @@ def _folder_of(directory: Directory, path: str) -> MirrorRecord | None:
         nearest = decoded(max(rows, key=lambda row: len(row.scope)).record)
         return nearest if nearest.url_for(path) else None
     return None
+
+
+def has_seals(directory: Directory) -> bool:
+    """Whether any folder or repository is closed to the cluster's own readers."""
+    return directory.is_in_use and bool(directory.rows(any_sealed))
+
+
+def is_sealed(directory: Directory, resource: Resource) -> bool:
+    """Whether only admins, and the clients that a forge admits, have rights on a repository."""
+    return directory.is_in_use and directory.remembered(_is_sealed, directory, resource)
+
+
+def _is_sealed(directory: Directory, resource: Resource) -> bool:
+    rows = directory.rows(policies_on, MIRROR, resource.scopes)
+    if not any(decoded(row.record).is_sealed for row in rows):
+        return False
+    own = [decoded(row.record) for row in rows if row.scope == resource.repository_id]
+    is_free = not resource.repository_id and folder_of(directory, resource.path) is not None
+    return is_free or any(record.inherits for record in own)
+
+
+def is_below_seal(directory: Directory, path: str) -> bool:
+    """Whether clients may present a forge's credential at a normalized path."""
+    rows = directory.rows(policies_on, MIRROR, directory.resource(path).scopes)
+    return any(decoded(row.record).is_sealed for row in rows)
 
 
 def decoded(record: bytes) -> MirrorRecord:

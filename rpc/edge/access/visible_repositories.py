@@ -14,6 +14,7 @@ from quorepo.cluster.state.caller_lookups import Selection
 from quorepo.cluster.state.rows import PathRow, RepositoryRow
 from quorepo.rpc.edge.access.grants import former_role_on, subjects_of
 from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.mirror_records import is_sealed
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -47,6 +48,8 @@ class VisibleRepositories:
 
     def could_read(self, identity: Identity, row: RepositoryRow) -> bool:
         """Whether the caller could read a deleted repository, had its grants not ended with it."""
+        if is_sealed(self._directory, deleted_at(row)):
+            return self._guard.may(identity, "read", deleted_at(row))
         if not identity.is_within_limits("read", deleted_at(row)):
             identity = ANONYMOUS
         return identity.role != "none" or self.former_role(identity.account, row) != "none"

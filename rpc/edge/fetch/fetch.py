@@ -46,6 +46,7 @@ from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK, Advertisement, enc
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.sources import Cache
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.phases import Phase, spent_s
@@ -65,6 +66,7 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.git.advertise import (
     CAPABILITY_KEEPALIVE,
+    RefsView,
     advertise_capabilities_v2,
     advertise_upload_pack_v0,
 )
@@ -157,12 +159,16 @@ class Fetches:
             NotFound, Unavailable
         """
         self.metrics.advertisements.labels(UPLOAD_PACK).inc()
-        await self.reads.sources.refresh(path, "repository" if version == 2 else "refs", tell)
+        if (cache := await self.reads.sources.cache(path)) is None:
+            await self.reads.sources.refresh(path, "repository" if version == 2 else "refs", tell)
         view = await self._unconfirmed(path, version) or await self._opener(may_be_old)(path)
         if version == 2:
-            bundle_uri = self.git.bundle_uri
+            bundle_uri = self.git.bundle_uri and cache is None
             capabilities = advertise_capabilities_v2(view.object_format, bundle_uri=bundle_uri)
             return Advertisement(capabilities, view)
+        if cache:
+            encode = partial(advertise_upload_pack_v0, await _forge_refs(cache, (), tell), version)
+            return Advertisement(preamble + await self.reads.states.in_thread(encode), view)
         body = await encoded_refs(
             self.reads.states,
             view,
@@ -245,6 +251,8 @@ class Fetches:
             ConnectionError, CancelledError: the client is gone.
         """
         incoming.expect(self.limits.request_bytes_per_s_min)
+        if cache := await self.reads.sources.cache(path):
+            return await self._from_cache(cache, path, version, incoming, reply, tell)
         view = await self.reads.find(path_of(path), consistency="local")
         open_current, owes = self._opener(may_be_old), _owes_confirmation()
         if view is None:
@@ -285,6 +293,44 @@ class Fetches:
             return view
         if isinstance(request, FetchRequest):
             return await _Fetch(self, open_current, view, request, reply, asked, warning).run(known)
+        with Phase("send"):
+            await reply.write_last(answer)
+        return view
+
+    async def _from_cache(
+        self,
+        cache: Cache,
+        path: str,
+        version: int,
+        incoming: Incoming,
+        reply: Reply,
+        tell: Tell | None,
+    ) -> RepositoryView:
+        """Serves `upload_pack` with the forge's refs."""
+        view = None if _owes_confirmation() else await self.reads.find(path, consistency="local")
+        view = view or await self.stale_reads.open(path)
+        try:
+            body = await incoming.read_all(
+                self.limits.fetch_request_bytes_max, "limits.fetch_request_bytes_max"
+            )
+            request, answer = await self._parse(view, version, body), bundle_uri_answer(None)
+            if isinstance(request, LsRefsRequest):
+                self.metrics.advertisements.labels("ls-refs").inc()
+                refs = await _forge_refs(cache, request.prefixes, tell)
+                answer = await self.reads.states.in_thread(partial(ls_refs, request, refs))
+            elif isinstance(request, ObjectInfoRequest):
+                selected, _ = await cache.prepare(FetchRequest(version, request.oids))
+                answer = await self._object_info(request, selected)
+            elif isinstance(request, FetchRequest) and request.want_refs:
+                refs = await _forge_refs(cache, request.want_refs, tell)
+                request = resolve_wanted_refs(request, refs.resolve)
+        except Unauthenticated:  # git sends another credential only after a 401
+            raise
+        except (QuorepoError, asyncio.CancelledError) as caught:
+            await self._refuse(error_to_tell(caught), incoming, reply)
+            return view
+        if isinstance(request, FetchRequest):
+            return await _CacheFetch(self, cache, view, request, reply).run(None)
         with Phase("send"):
             await reply.write_last(answer)
         return view
@@ -362,6 +408,13 @@ class _CredentialWanted(Unauthenticated):
 
     The error results in a 401, because git sends its credential only after that status.
     """
+
+
+async def _forge_refs(cache: Cache, prefixes: Sequence[bytes], tell: Tell | None) -> RefsView:
+    refs = await cache.refs(prefixes)
+    if tell and cache.warning:
+        tell(cache.warning)
+    return refs
 
 
 def _no_progress(_text: str) -> None:
@@ -467,6 +520,7 @@ class _Fetch:
             await self._load()
         with self._phase("negotiate"):
             seen, negotiation = await self._negotiate_or_pull()
+        request = self._request  # a cache may have left some of it out
         preamble = await self._off_loop(lambda: fetch_preamble(request, negotiation))
         if not sends_pack(request, negotiation):
             await self._reply.write_last(preamble)
@@ -477,11 +531,13 @@ class _Fetch:
         except DamagedPack:
             # Packs are replaced now and then; what was negotiated holds for their successors. If
             # the packs are unchanged, the cached answer itself may be damaged.
-            view = await self._fetches.reads.open(self._view.address, consistency="local")
-            self._view = view
+            view = self._view = await self._reopened()
             self._fetches.reads.loads.give_up(view.group, view.repository_id)
             seen = await self._fetches.reads.states.in_thread(lambda: view_digest(view))
             return await self._send(seen, negotiation)
+
+    async def _reopened(self) -> RepositoryView:
+        return await self._fetches.reads.open(self._view.address, consistency="local")
 
     async def _load(self) -> None:
         """Loads the packs, with progress. A cached answer names their files, too."""
@@ -760,3 +816,43 @@ class _Fetch:
             return request
         haves = tuple(oid for oid in request.haves if oid not in withheld)
         return dataclasses.replace(request, haves=haves)
+
+
+class _CacheFetch(_Fetch):
+    """A fetch from a cache, which serves only what the forge shows to this client."""
+
+    def __init__(
+        self,
+        fetches: Fetches,
+        cache: Cache,
+        view: RepositoryView,
+        request: FetchRequest,
+        reply: Reply,
+    ) -> None:
+        super().__init__(fetches, fetches.stale_reads.open, view, request, reply, None, "")
+        self._cache = cache
+
+    async def _reopened(self) -> RepositoryView:
+        view, self._request = await self._cache.prepare(self._request)
+        self._warning = self._cache.warning
+        return view
+
+    async def _negotiate_or_pull(self) -> tuple[bytes, Negotiation]:
+        keepalive = EARLY_KEEPALIVE if self._request.sideband_all else b""
+        async with Liveness(self._reply, keepalive) as alive:
+            alive.say(progress_frames(self._request, "Fetching from the forge\n"))
+            with contextlib.suppress(DamagedPack):  # the packs have just been replaced
+                return await self._negotiate()
+            return await self._negotiate()
+
+    async def _negotiate(self) -> tuple[bytes, Negotiation]:
+        self._view = await self._reopened()
+        try:
+            return await self._negotiate_with(self._view)
+        except NotFound as error:
+            if self._warning:  # the forge may well have it
+                raise Unavailable(f"{error.message}; {self._warning.strip()}") from error
+            raise
+
+    async def _tips_for_checkout(self, view: RepositoryView) -> list[bytes]:
+        return []

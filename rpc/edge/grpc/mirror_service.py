@@ -25,13 +25,14 @@ from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, request_uuid, 
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.imports.fetching import Source, check_url
+from quorepo.rpc.edge.mirrors.forge_sessions import VERDICT_S
 from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.pulling import PullRuns
 from quorepo.rpc.edge.mirrors.records import PULL, PUSH, Mirror, inheriting_record, name_of
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Origins
-from quorepo.rpc.edge.request.rights import Resource
+from quorepo.rpc.edge.request.rights import EVERYTHING, Resource
 from quorepo.storage.errors import (
     AlreadyExists,
     InvalidArgument,
@@ -89,6 +90,12 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
         if is_folder:
             url, options = given.url.rstrip("/") + "/", _folder_options(resource, given.folder)
             record = msgspec.structs.replace(record, url=url, overwrite=True, folder=options)
+            record = msgspec.structs.replace(record, is_sealed=options.forge_decides)
+            if options.on_demand and given.interval_s:
+                raise InvalidArgument(
+                    "a folder on demand asks only for readers, and has no --every"
+                )
+            self._check_seal(record)
         elif given.HasField("folder"):
             raise InvalidArgument(
                 "these options are only for a folder", next_step=f"write {resource.path}/"
@@ -133,6 +140,13 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
             request_id=request.request_id,
         )
 
+    def _check_seal(self, record: MirrorRecord) -> None:
+        """Requires an admin of `/` where the forge decides: that URL gets the clients' tokens."""
+        if record.forge_decides:
+            self.guard.require(caller(), "admin", EVERYTHING)
+            if record.authorization:
+                raise InvalidArgument("a folder in which the forge decides stores no credential")
+
     async def RemoveMirror(
         self, request: pb.RemoveMirrorRequest, context: Context
     ) -> access_pb2.AccessChange:
@@ -163,7 +177,9 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
                     "of its folder",
                     next_step="resume the folder, or add it again",
                 )
-            record = inheriting_record(record.url, request.request_id, record.accepted_loss)
+            record = inheriting_record(
+                record.url, request.request_id, record.accepted_loss, is_sealed=mirror.is_sealed
+            )
         if request.HasField("authorization"):
             Source(record.url, request.authorization).check(self.config)
             record = msgspec.structs.replace(record, authorization=request.authorization)
@@ -173,6 +189,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
             record = msgspec.structs.replace(record, overwrite=request.overwrite)
         if request.accept_missing_lfs and mirror.state.loss:
             record = msgspec.structs.replace(record, accepted_loss=mirror.state.loss)
+        self._check_seal(record)
         goes_on = (
             request.HasField("authorization")
             and not (request.accept_missing_lfs or self.permits.waits(mirror))
@@ -191,6 +208,10 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
         _require_repository(resource)
         if not found:
             raise _no_mirror(resource)
+        if found[0].record.forge_decides:
+            raise Rejected(
+                "the cluster has no credential for this forge", next_step="fetch with git"
+            )
         await self.permits.require_outbound()
         request_id, answer = request_uuid(request.request_id), pb.SyncMirrorsResponse()
         origin = self.origins.new(caller().user, request_id.bytes)
@@ -297,9 +318,20 @@ def _folder_options(resource: Resource, given: pb.MirrorFolder) -> FolderOptions
                 f"{pattern[:80]!a} is not a valid repository pattern",
                 next_step="write one path below the folder, without .git: acme/app or 'acme/*'",
             )
+    if (decides := given.forge_decides) and not given.repositories:
+        raise InvalidArgument(
+            "--forge-decides needs --only, or strangers could store all that the forge serves",
+            next_step="name your repositories, such as --only 'acme/*'",
+        )
+    if decides and given.max_age_s > VERDICT_S:
+        raise InvalidArgument(f"with --forge-decides, the maximum age is at most {VERDICT_S:g} s")
+    if decides and given.expire_s:
+        raise InvalidArgument(
+            "--expire needs a stored credential, to ask the forge before a copy is deleted"
+        )
     return FolderOptions(
         resource.path, tuple(given.repositories), given.max_age_s, given.wait_s or _WAIT_S,
-        given.refuse_stale, given.expire_s,
+        given.refuse_stale or decides, given.expire_s, given.on_demand or decides, decides,
     )  # fmt: skip
 
 

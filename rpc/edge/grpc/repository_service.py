@@ -538,6 +538,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         lfs = await self._reads.states.in_group(
             view.group, lambda state: lfs_totals(state, view.repository_id)
         )
+        is_partial = self._reads.sources.is_partial(view.path)
 
         def read() -> repository_pb2.GetRepositorySizeResponse:
             packs = view.pack_rows
@@ -547,6 +548,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                 pack_count=len(packs),
                 lfs_bytes=lfs.bytes,
                 lfs_file_count=lfs.files,
+                is_partial=is_partial,
                 ref_count=len(view.refs),
                 revision=revision_message(view),
             )

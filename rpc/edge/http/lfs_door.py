@@ -98,7 +98,7 @@ class LfsDoor:
             change.path, request[RECORD] = asked.removesuffix(".git"), change
         with change or contextlib.nullcontext():
             try:
-                identity = await self._caller(header, asked, operation)
+                identity = await self._caller(header, asked, operation, client)
                 if change is not None:
                     change.identity = identity
                 with self.auditor.visit(identity, action, "http", client, change) as visit:
@@ -111,11 +111,12 @@ class LfsDoor:
                     self.refused_logins.tell("http", client, asked, why_refused(error))
                 raise
 
-    async def _caller(self, header: str, asked: str, operation: Operation) -> Identity:
+    async def _caller(self, header: str, asked: str, operation: Operation, client: str) -> Identity:
         if header.startswith(SCHEME):
             return await self.tokens.holder(header, path_of(asked), operation)
-        log_in = self.logins.by_header if operation == "upload" else self.logins.for_fetch
-        return await log_in(header, asked)
+        if operation == "upload":
+            return await self.logins.by_header(header, asked)
+        return await self.logins.for_git(header, asked, client)
 
     def incoming(self, request: web.Request, on_bytes: Callable[[int], None]) -> Incoming:
         """A request's body, which must arrive at the pace of a push."""

@@ -105,7 +105,8 @@ class LfsTransfers:
             judge = self.files.to_upload if is_upload else self.files.to_download
             view, verdicts = await judge(path, files)
             ticket = None
-            if view is not None and True in verdicts:
+            # A token would hold the forge's credential, so git-lfs must send that again.
+            if view is not None and True in verdicts and not identity.by_forge:
                 resource = Resource(path, view.repository_id)
                 ticket = await self._ticket(request, identity, resource, operation)
         url = f"{lfs_url(base_url(request, self.advertise.public_url), path)}/objects"

@@ -325,8 +325,10 @@ class SmartHttp:
         header, change = request.headers.get("Authorization"), current_change()
         arrived, client = time.perf_counter(), request.remote or ""
         try:
-            log_in = self._logins.for_fetch if service == UPLOAD_PACK else self._logins.by_header
-            identity = await log_in(header, asked)
+            if service == UPLOAD_PACK:
+                identity = await self._logins.for_git(header or "", asked, client)
+            else:
+                identity = await self._logins.by_header(header, asked)
             if change is not None:
                 change.identity, change.path = identity, asked
             with self._auditor.visit(identity, service, "http", client, change) as visit:

@@ -62,6 +62,16 @@ class SourceFailed(Rejected):
     wait_s = 0.0  # the pause that the server asks for
     serves_no_lfs = False  # and a repeat would not change that
 
+    @property
+    def is_refusal(self) -> bool:
+        """Whether the credential may not read the repository. Forges hide some behind a 404."""
+        return self.status in (401, 403, 404, 410) and not self.wait_s
+
+    @property
+    def is_outage(self) -> bool:
+        """Whether the server is unreachable, too slow or broken."""
+        return not 0 < self.status < 500
+
 
 class SourceNotAllowed(Rejected):
     """Raised when a remote server has, or redirects to, an address that this node may not call."""
@@ -243,7 +253,7 @@ async def source_process(
     try:
         async with asyncio.timeout(config.timeout_s):
             yield lambda request, on_progress: _converse(
-                running, _terms(source, config, proxy_url) | request, on_progress, outcome
+                running, terms_of(source, config, proxy_url) | request, on_progress, outcome
             )
     except _EndedError as error:
         await running.listening  # to the last line, which says why
@@ -271,7 +281,8 @@ async def _listen(process: asyncio.subprocess.Process, said: deque[str]) -> None
             pass_on(log, "import process", said[-1], pid=process.pid)
 
 
-def _terms(source: Source, config: ImportsSection, proxy_url: str) -> dict[str, Any]:
+def terms_of(source: Source, config: ImportsSection, proxy_url: str) -> dict[str, Any]:
+    """Returns the source and the limits in the form that requests to it take."""
     return {
         "url": source.url,
         "authorization": source.authorization,
@@ -303,7 +314,7 @@ async def _converse(
             frame = await _frame(process.stdout)
             if "error" in frame:
                 running.is_idle = frame["error"] != "LimitExceeded" and "files" not in request
-                raise _error(frame, outcome)
+                raise error_of(frame, outcome)
             if "refs" in frame:
                 found = frame
             elif "done" in frame:
@@ -336,7 +347,8 @@ def _fetched(found: dict[str, Any]) -> Fetched:
     )
 
 
-def _error(frame: dict[str, Any], outcome: str) -> QuorepoError:
+def error_of(frame: dict[str, Any], outcome: str = "") -> QuorepoError:
+    """Converts the result of `source_common.report` into an error."""
     message = frame["message"] + outcome
     if frame["error"] == "LimitExceeded":
         return LimitExceeded(message, limit=frame["limit"])

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Literal
 
@@ -21,6 +21,7 @@ from quorepo.rpc.edge.imports.fetching import (
     Source,
     SourceFailed,
     SourceNotAllowed,
+    SpareProcesses,
     source_process,
 )
 from quorepo.rpc.edge.lfs.content import LfsFile
@@ -153,7 +154,15 @@ class LfsImport:
         if await self.parts.states.in_thread(lambda: _names_a_server(view)):
             self.outcome.warning = "; ".join(filter(None, (self.outcome.warning, _ELSEWHERE)))
 
-    async def _bring(self, view: RepositoryView) -> None:
+    async def bring(
+        self, view: RepositoryView, files: Collection[LfsFile], spares: SpareProcesses
+    ) -> dict[LfsFile, str]:
+        """Copies these files. Returns those that did not come, with the first reason."""
+        self._missing = dict.fromkeys(files, b"")
+        await self._bring(view, spares)
+        return dict.fromkeys(self._missing, self._reason or self._lost)
+
+    async def _bring(self, view: RepositoryView, spares: SpareProcesses | None = None) -> None:
         parts = self.parts
         parts.files.check_level()
         wanted = list(self._missing)
@@ -168,7 +177,8 @@ class LfsImport:
         layout = parts.states.layout(view.group)
         # After a failure, files are removed only when the process is gone and can make none.
         with contextlib.ExitStack() as removals:
-            async with source_process(self.source, parts.config, parts.node.proxy_url) as ask:
+            process = source_process(self.source, parts.config, parts.node.proxy_url, "", spares)
+            async with process as ask:
                 for batch in _batches(wanted):
                     if self.is_required and self._reason:
                         return

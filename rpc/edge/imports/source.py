@@ -28,8 +28,8 @@ from quorepo.rpc.edge.imports.source_common import (
     failure_of,
     patient,
     refusal,
+    report,
     short,
-    without_credential,
 )
 from quorepo.rpc.edge.imports.source_lfs import download_files
 from quorepo.rpc.edge.imports.source_push import serve_push
@@ -92,8 +92,7 @@ def _serve(request: dict[str, Any], send: Callable[[dict[str, Any]], None]) -> N
         else:
             send({"done": True, "received": _fetch(request, send)})
     except Failed as error:
-        words = without_credential(request, str(error))
-        send({"error": error.kind, "message": words, "limit": error.limit, **error.facts})
+        send(report(request, error))
     except MemoryError:
         words = (
             "what the source sends before its pack needs more memory than "

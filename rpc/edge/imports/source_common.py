@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import json
 import re
@@ -27,6 +28,7 @@ _PROGRESS_INTERVAL_S = 0.5
 _CHARACTERS_SHOWN, _EXPLANATION_BYTES_MAX = 300, 16 * 1024
 _EXPLAINED = (402, 403, 413, 422, 429, 501, 507, 509)  # statuses with several causes
 _REPEATS = 4
+_SECRET_CHARACTERS_MIN = 8  # a shorter text, such as `git`, is a user's name
 _PAUSE_S = 60.0  # after a 429 that names no time; also the longest pause within an import
 _MIRROR_PAUSE_S_MAX = 2.0  # what a busy quorepo asks for
 
@@ -213,7 +215,16 @@ def without_credential(request: dict[str, Any], text: str) -> str:
     """Masks the credential in a server's message, which is stored and logged."""
     for secret in request["authorization"].split()[-1:]:
         text = text.replace(secret, "***")
+        with contextlib.suppress(ValueError):  # only HTTP Basic decodes
+            for part in base64.b64decode(secret, validate=True).decode().split(":", 1):
+                text = text.replace(part, "***") if len(part) >= _SECRET_CHARACTERS_MIN else text
     return text
+
+
+def report(request: dict[str, Any], error: Failed) -> dict[str, Any]:
+    """Returns the frame that describes a failure."""
+    words = without_credential(request, str(error))
+    return {"error": error.kind, "message": words, "limit": error.limit, **error.facts}
 
 
 def short(error: BaseException) -> str:

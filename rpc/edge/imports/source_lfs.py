@@ -31,7 +31,7 @@ from quorepo.rpc.edge.imports.source_common import (
     refusal,
 )
 
-_TYPE = "application/vnd.git-lfs+json"
+TYPE = "application/vnd.git-lfs+json"
 _THREADS = 4
 _STACK_BYTES = 1024 * 1024  # stacks count for imports.memory_bytes_max
 _ANSWER_BYTES_MAX = 8 * 1024 * 1024
@@ -113,7 +113,7 @@ class _Batch:
         self._request = request
         self._tally = tally
         self._lock = threading.Lock()  # of the tally, which writes frames
-        self._url = request["url"].rstrip("/").removesuffix(".git") + ".git/info/lfs/objects/batch"
+        self._url = batch_url(request["url"])
         self.host = str(parse_url(request["url"]).host)
         self.pause: tuple[str, float] | None = None  # the words and the seconds
 
@@ -121,7 +121,7 @@ class _Batch:
         objects = [{"oid": oid, "size": size} for oid, size, _path in self._request["files"]]
         operation = "upload" if self._request.get("upload") else "download"
         body = {"operation": operation, "transfers": ["basic"], "objects": objects}
-        headers = {"Accept": _TYPE, "Content-Type": _TYPE}
+        headers = {"Accept": TYPE, "Content-Type": TYPE}
         with self._open("POST", self._url, headers, msgspec.json.encode(body)) as response:
             status = response.status
             is_page = status == 200 and "text/html" in response.headers.get("Content-Type", "")
@@ -133,8 +133,7 @@ class _Batch:
                 if not retry_after_s(response.headers):
                     failed.facts["serves_no_lfs"] = is_page or status in _NOT_SERVED
                 raise failed
-            answer = msgspec.json.decode(response.read(_ANSWER_BYTES_MAX), type=_Answer)
-        return {one.oid: one for one in answer.objects}
+            return objects_of(response)
 
     def get(self, found: _Object | None, size: int, path: str) -> _Reason:
         """Downloads one file, unless the server has asked for a pause."""
@@ -172,7 +171,7 @@ class _Batch:
                 self._deliver("PUT", actions.upload, "application/octet-stream", file, size)
             if actions.verify:
                 body = msgspec.json.encode({"oid": found.oid, "size": size})
-                self._deliver("POST", actions.verify, _TYPE, body, len(body))
+                self._deliver("POST", actions.verify, TYPE, body, len(body))
         return _Reason()
 
     def _describe(self, problem: _Problem) -> str:
@@ -182,7 +181,7 @@ class _Batch:
     def _deliver(
         self, method: str, link: _Link, kind: str, body: bytes | BinaryIO, size: int
     ) -> None:
-        headers = {"content-type": kind, "accept": _TYPE}
+        headers = {"content-type": kind, "accept": TYPE}
         headers |= {name.lower(): value for name, value in (link.header or {}).items()}
         headers.pop("transfer-encoding", None)  # Gitea asks for chunks, and takes a length too
         headers["content-length"] = str(size)
@@ -215,6 +214,17 @@ class _Batch:
             method, url, headers=headers, body=body, retries=retries, preload_content=False
         )
         return contextlib.closing(response)
+
+
+def batch_url(url: str) -> str:
+    """Returns the URL of a repository's batch API, as git-lfs derives it."""
+    return url.rstrip("/").removesuffix(".git") + ".git/info/lfs/objects/batch"
+
+
+def objects_of(response: urllib3.BaseHTTPResponse) -> dict[str, _Object]:
+    """Reads the answer to a batch, by file id. Raises MsgspecError."""
+    answer = msgspec.json.decode(response.read(_ANSWER_BYTES_MAX), type=_Answer)
+    return {one.oid: one for one in answer.objects}
 
 
 def origin_of(url: str) -> tuple[str | None, str | None, int]:

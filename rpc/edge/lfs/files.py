@@ -110,13 +110,15 @@ class LfsFiles:
     ) -> tuple[RepositoryView, list[Verdict]]:
         """Judges a batch of downloads. Raises as `readable`."""
         view, oids = await self.readable(path), {file.oid for file in files}
-        sizes = await self.sizes(view, oids)
+        cache = await self.reads.sources.cache(path)
+        refused = await cache.lfs_files(files) if cache else {}
+        sizes = await self.sizes(view, oids - refused.keys())
         if await self.reads.sources.refresh(path, "missing" if oids - set(sizes) else "stored"):
             sizes = await self.sizes(view, oids)
         return view, [
             (sizes[file.oid] == file.size or file.other_size(sizes[file.oid]))
             if file.oid in sizes
-            else _no_such_file(path, file.oid)
+            else refused.get(file.oid) or _no_such_file(path, file.oid)
             for file in files
         ]
 
@@ -218,8 +220,12 @@ class LfsFiles:
             file = file or await self._opened(await self.stale_reads.open(path), oid)
             if file is None:
                 raise _no_such_file(path, oid)
-            with contextlib.closing(file), Phase("send"):
-                yield file
+            with contextlib.closing(file):
+                cache = await self.reads.sources.cache(path)
+                if cache and await cache.lfs_files([(oid, file.size)]):
+                    raise _no_such_file(path, oid)
+                with Phase("send"):
+                    yield file
 
     @contextlib.asynccontextmanager
     async def open_in(self, view: RepositoryView, oid: bytes) -> AsyncIterator[OpenFile]:

@@ -6,16 +6,18 @@ import asyncio
 import collections
 import contextlib
 import dataclasses
+import functools
 import logging
+from collections.abc import Callable
 
 import msgspec
 from cachetools import TTLCache
 
-from quorepo.cluster.state.access_schema import MIRROR
+from quorepo.cluster.state.access_schema import MIRROR, MIRROR_STATE
 from quorepo.cluster.state.mirror_lookups import other_settings
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.edge.access.access_changes import AccessChanges
-from quorepo.rpc.edge.access.mirror_records import PULL, folder_of
+from quorepo.rpc.edge.access.mirror_records import PULL, digest_of, folder_of
 from quorepo.rpc.edge.access.owners import owner_name
 from quorepo.rpc.edge.imports.fetching import TRY_LATER, SourceFailed
 from quorepo.rpc.edge.mirrors.permits import Permits
@@ -28,16 +30,25 @@ from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.visits import user_served
 from quorepo.rpc.edge.shared_calls import SharedCalls
+from quorepo.rpc.edge.writes.new_repositories import Content
 from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
-from quorepo.storage.errors import AlreadyExists, PermissionDenied, RepositoryNotFound, Unavailable
+from quorepo.storage.errors import (
+    AlreadyExists,
+    NotFound,
+    PermissionDenied,
+    Rejected,
+    RepositoryNotFound,
+    Unavailable,
+)
 from quorepo.storage.logs import fields
+from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.workers.shares import user_of
 
 log = logging.getLogger(__name__)
 
 _CREATOR = "node:mirrored folder"  # no user or node can have this name
-_ABSENT = (401, 403, 404, 410)  # forges answer alike for a private and for a missing repository
+_SPELLINGS_MAX = 3
 _TELL_ADMIN = "fetch from the source itself, and tell an admin of this folder"
 _ABSENT_S, _REMEMBERED_MAX = 10.0, 10_000
 _MISSES_MAX, _MISSES_S = 20, 60.0  # of one reader in one folder
@@ -70,23 +81,10 @@ class FolderRepositories:
         found = self.permits.of_repository(self.directory.resource(path).repository_id)
         return next((mirror for mirror in found if mirror.record.inherits), None)
 
-    async def create(self, path: str) -> None:
-        """Creates the empty repository and its mirror, unless another repository has the path.
-
-        Raises: RepositoryNotFound, Unavailable, and what the creation of a repository raises.
-        """
-        view = await self.reads.find(path, consistency="local")
-        if view is None or await self._is_unfinished(view):
-            await self._creations.run(path, lambda _tell: self._create(path), lambda _text: None)
-
-    async def _is_unfinished(self, view: RepositoryView) -> bool:
-        """Whether a node has got, or died, between a folder's repository and its mirror."""
-        return not view.refs and await self.reads.creator(view.repository_id) == _CREATOR
-
-    async def _create(self, path: str) -> None:
-        view = await self.reads.find(path)
-        if self.mirror_at(path) or (folder := folder_of(self.directory, path)) is None:
-            return
+    def _planned(self, path: str) -> Mirror | None:
+        """Returns the mirror that a folder would create. Raises Unavailable if it cannot run."""
+        if (folder := folder_of(self.directory, path)) is None:
+            return None
         record = msgspec.structs.replace(folder, url=folder.url_for(path), inherits=True)
         planned = Mirror(path, "", PULL, record, b"", State(), 0)
         if self.permits.waits(planned):
@@ -94,20 +92,81 @@ class FolderRepositories:
                 f"the mirrored folder of {path!r} waits for an admin",
                 next_step="ask an admin to run `quorepo mirror status`",
             )
-        origin = Origin.new(_CREATOR, clock_ms=self.clock.now_ms)
+        return planned
+
+    async def planned_cache(self, path: str) -> Mirror | None:
+        """Returns a path's settings if a cache follows it, and no other repository has it."""
+        folder = folder_of(self.directory, path)
+        if not (folder and folder.folder and folder.folder.on_demand):
+            return None
+        is_free = self.mirror_at(path) is None and await self._is_free(path)
+        mirror = self.mirror_at(path)
+        return self._planned(path) if (mirror.is_cache if mirror else is_free) else None
+
+    async def create(self, path: str, object_format: ObjectFormat | None = None) -> None:
+        """Creates the empty repository and its mirror, unless another repository has the path.
+
+        A cache has asked the source already, and gives its `object_format`.
+        Raises: RepositoryNotFound, Unavailable, and what the creation of a repository raises.
+        """
+        if object_format or await self._is_free(path):
+            create = functools.partial(self._create, path, object_format)
+            await self._creations.run(path, lambda _tell: create(), lambda _text: None)
+
+    async def _is_free(self, path: str) -> bool:
+        view = await self.reads.find(path, consistency="local")
+        return view is None or await self._is_unfinished(view)
+
+    async def _is_unfinished(self, view: RepositoryView) -> bool:
+        """Whether a node has got, or died, between a folder's repository and its mirror."""
+        return not view.refs and await self.reads.creator(view.repository_id) == _CREATOR
+
+    async def _create(self, path: str, object_format: ObjectFormat | None) -> None:
+        view = await self.reads.find(path)
+        if (planned := self._planned(path)) is None:
+            return
+        origin, url = Origin.new(_CREATOR, clock_ms=self.clock.now_ms), planned.record.url
         if view is None:
-            async with self._probes[owner_name(folder.owner)]:
-                await self._create_repository(planned, origin)
+            async with self._probes[owner_name(planned.record.owner)]:
+                if object_format:
+                    await self._create_for_cache(path, object_format, origin)
+                else:
+                    await self._create_repository(planned, origin)
             view = await self.reads.open(path)
-        if await self._is_unfinished(view):
-            policy = SetPolicy(kind=MIRROR, scope=view.repository_id, name=PULL, summary=record.url)
-            policy.record = msgspec.json.encode(
-                inheriting_record(record.url, origin.request_id.hex())
-            )
-            with contextlib.suppress(AlreadyExists):  # another node was first
+        is_sealed, old = planned.record.forge_decides, self.mirror_at(path)
+        # A mirror from before the forge decided here gets its seal now.
+        lacks_seal = is_sealed and old is not None and old.is_cache and not old.is_sealed
+        if lacks_seal or (old is None and await self._is_unfinished(view)):
+            record = inheriting_record(url, origin.request_id.hex(), is_sealed=is_sealed)
+            policy = SetPolicy(kind=MIRROR, scope=view.repository_id, name=PULL, summary=url)
+            policy.record = msgspec.json.encode(record)
+            policy.mirror_digest = old.digest if old else b""
+            with contextlib.suppress(AlreadyExists, NotFound):  # another node was first
                 await self.access_changes.propose(ChangeAccess(set_policy=policy), origin.another())
                 log.info("mirror created", extra=fields(path=path, reader=user_served()))
         await self.reads.states.confirm()
+
+    async def _create_for_cache(self, path: str, kind: ObjectFormat, origin: Origin) -> None:
+        # Forges ignore case, so a stranger could store one public repository without end.
+        if not path.islower() and len(await self.reads.named_alike(path)) >= _SPELLINGS_MAX:
+            raise Rejected(
+                f"the cache has {_SPELLINGS_MAX} other spellings of {path!r}",
+                next_step="write the path in lower case, or let an admin delete one of them",
+            )
+        with contextlib.suppress(AlreadyExists):  # another node was first
+            await self.pulls.new_repositories.make_empty(path, Content(kind, []), origin)
+
+    async def note(self, mirror: Mirror, change: Callable[[State], State]) -> bool:
+        """Changes a cache's state, which all nodes write. Returns whether the state differs."""
+        while (state := change((now := self.permits.current(mirror)).state)) != now.state:
+            note = SetPolicy(kind=MIRROR_STATE, scope=now.repository_id, name=now.name)
+            note.record, note.mirror_digest = msgspec.json.encode(state), now.digest
+            note.expected_digest = digest_of(now.stored_state)
+            origin = Origin.new(_CREATOR, clock_ms=self.clock.now_ms)
+            with contextlib.suppress(AlreadyExists):  # another node was first
+                await self.access_changes.propose(ChangeAccess(set_policy=note), origin)
+                return True
+        return False
 
     async def _create_repository(self, planned: Mirror, origin: Origin) -> None:
         path, folder = planned.path, planned.record.request_id
@@ -129,7 +188,7 @@ class FolderRepositories:
         except TimeoutError:
             raise Unavailable(f"{planned.url} did not answer within {_PROBE_S:g} s") from None
         except SourceFailed as error:
-            if error.wait_s or error.status not in _ABSENT:
+            if not error.is_refusal:
                 step = "try again later" if error.next_step == TRY_LATER else _TELL_ADMIN
                 raise Unavailable(error.message, next_step=step) from error
             advice = self._absent[folder, path] = f"check {planned.url}: {error.message}"

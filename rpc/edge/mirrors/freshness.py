@@ -24,6 +24,7 @@ from quorepo.rpc.edge.access.mirror_records import folder_of
 from quorepo.rpc.edge.callbacks.previews import PreviewReader
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.mirrors import skipped_refs
+from quorepo.rpc.edge.mirrors.cache_reads import BRANCHES_AND_TAGS, CacheRead, Caches
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
 from quorepo.rpc.edge.mirrors.permits import ORPHANED, Permits
 from quorepo.rpc.edge.mirrors.records import HEAD, READ_PRECISION, Mirror, State
@@ -36,6 +37,7 @@ from quorepo.rpc.edge.request.visits import current_visit
 from quorepo.rpc.edge.shared_calls import Tell
 from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.errors import QuorepoError, Rejected, Unavailable
+from quorepo.storage.git.fetch_request import FetchRequest
 
 _POLL_S, _PROGRESS_S = 0.05, 2.0
 _MISSING_WAIT_S = 60.0  # at least: the last state is of no use to a reader of something new
@@ -55,12 +57,13 @@ class _Checks:
 
 @dataclasses.dataclass(eq=False, repr=False)
 class Freshness:
-    """Updates an on-demand mirror from its source before a read.
+    """Updates a folder's mirror from its source before a read.
 
     Implements `reads.sources.Sources`.
     """
 
     access_changes: AccessChanges
+    caches: Caches
     directory: Directory
     folders: FolderRepositories
     permits: Permits
@@ -78,10 +81,27 @@ class Freshness:
         self, path: str, need: Need, tell: Tell | None = None, refs: Collection[bytes] | None = None
     ) -> bool:
         """See `Sources`."""
+        if cache := await self.cache(path):
+            if need == "refs":
+                await cache.update(BRANCHES_AND_TAGS)
+            if tell and cache.warning:
+                tell(cache.warning)
+            return False
         has_waited = await self._update(path, "refs" if need == "listing" else need, tell)
         if need in ("refs", "listing") and (mirror := self._with_skipped_refs(path)):
             self._refuse_skipped(mirror, refs, is_corrected=need == "listing")
         return has_waited
+
+    async def cache(self, path: str) -> CacheRead | None:
+        """See `Sources`."""
+        visit = current_visit()
+        may_be = (visit and visit.identity.by_forge) or self._is_followed(path)
+        return await self.caches.open(path) if may_be else None
+
+    def is_partial(self, path: str) -> bool:
+        """See `Sources`."""
+        mirror = self.folders.mirror_at(path) if self.directory.is_in_use else None
+        return mirror is not None and mirror.state.is_partial
 
     def corrected(self, path: str, listing: bytes) -> bytes:
         """See `Sources`."""
@@ -153,6 +173,12 @@ class Freshness:
         """See `Sources`."""
         if not self._is_followed(path):
             return
+        if cache := await self.cache(path):
+            if found := _OBJECT_ID.match(revision):
+                await cache.prepare(FetchRequest(2, (bytes.fromhex(found[1].decode()),)))
+            else:
+                await cache.update(skipped_refs.names_in(revision), exact=True)
+            return
         need: Need = "refs"
         if (found := _OBJECT_ID.match(revision)) and (
             view := await self.reads.find(path, consistency="local")
@@ -171,7 +197,7 @@ class Freshness:
             return ""
         if mirror.record.folder is None:
             return f"warning: {_behind(mirror, ORPHANED)}; use that URL\n"
-        if not self._is_followed(path):
+        if mirror.is_cache or not self._is_followed(path):
             return ""
         problem, checks = _problem(mirror.state), self._checks.get(mirror.version)
         if checks and checks.answered == mirror.state.answered:

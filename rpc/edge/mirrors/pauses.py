@@ -17,11 +17,12 @@ class Pauses:
     """The pause of each credential at each server, because that is how forges count requests."""
 
     def __init__(self) -> None:
-        self._ends: dict[int, float] = {}  # monotonic
+        self._ends: dict[int, tuple[float, int]] = {}  # monotonic, with the answer's status
 
     def left_s(self, mirror: Mirror) -> float:
         """How long the mirror must still leave its server alone."""
-        return max(0, self._ends.get(_key(mirror), 0) - time.monotonic()) if self._ends else 0
+        pause = self._ends and self._ends.get(_key(mirror))
+        return max(0, pause[0] - time.monotonic()) if pause else 0
 
     def end(self, mirror: Mirror) -> None:
         """Ends the pause, at an admin's request."""
@@ -32,14 +33,19 @@ class Pauses:
         """Raises SourceFailed during a pause, and learns of a new one from the block's error."""
         if left_s := self.left_s(mirror):
             words = f"{mirror.source.host} needs a pause of {math.ceil(left_s)} s more"
-            raise SourceFailed(words, next_step=TRY_LATER)
+            paused = SourceFailed(words, next_step=TRY_LATER)
+            paused.status, paused.wait_s = self._ends[_key(mirror)][1], left_s
+            raise paused
         try:
             yield
         except SourceFailed as error:
             if error.wait_s:
                 now = time.monotonic()
-                self._ends = {key: end for key, end in self._ends.items() if end > now}
-                self._ends[_key(mirror)] = now + max(error.wait_s, self.left_s(mirror))
+                self._ends = {key: end for key, end in self._ends.items() if end[0] > now}
+                self._ends[_key(mirror)] = (
+                    now + max(error.wait_s, self.left_s(mirror)),
+                    error.status,
+                )
             raise
 
 

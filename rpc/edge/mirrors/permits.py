@@ -70,7 +70,7 @@ class Permits:
 
         Raises: Unavailable, PermissionDenied.
         """
-        await self.require_outbound()
+        await self.require_outbound(learner_may=mirror.is_cache)
         await self.states.confirm()
         now = self.current(mirror)
         if why := self.waits(now):

@@ -158,9 +158,9 @@ class _Pull:
         self._their_head = b""
         self._received = 0  # bytes of the last download
         self._last_refusal = ""
-        self._may_lack_files = bool(mirror.state.loss)
+        self._may_lack_files = bool(mirror.state.loss) or mirror.state.is_partial
         self._may_be_replaced = False  # the source, by a repository with another history
-        self._changed = 0
+        self._writer = MirrorWriter(parts, mirror, identity)
 
     async def run(self) -> Outcome:
         parts, mirror, view = self._parts, self._mirror, self._view
@@ -178,7 +178,7 @@ class _Pull:
         if last and any(_collide(view.head, c.name) for c in changes if c.new):
             last = []
         await self._take_all(self._possible([c for c in changes if c not in last], None))
-        if mirror.record.inherits and is_empty and self._left and not self._changed:
+        if mirror.record.inherits and is_empty and self._left and not self._writer.changed:
             raise SourceFailed(next(iter(self._left.values())))  # or clones would be empty
         head = await self._follow_head(self._their_head, theirs)
         if last := self._possible(last, head):
@@ -194,7 +194,9 @@ class _Pull:
         unmatched = await parts.reads.states.in_thread(lambda: mirror.unmatched(theirs))
         warning = "; ".join(filter(None, (lacking, unmatched)))
         named = tuple(sorted(diverged)[:_KEPT_MAX])
-        return Outcome(self._changed, self._left, known, warning, loss, named, self._behind(head))
+        return Outcome(
+            self._writer.changed, self._left, known, warning, loss, named, self._behind(head)
+        )
 
     def _behind(self, head: bytes) -> Behind | None:
         if not (self._left and self._mirror.record.inherits):
@@ -240,7 +242,7 @@ class _Pull:
     async def _take_all(self, changes: list[RefChange]) -> None:
         """Applies the changes, in several downloads if a refused ref spoils the first."""
         refusals, budget = self._refusals, SearchBudget(len(changes))
-        batches, changed = refusals.batches(changes), self._changed
+        batches, changed = refusals.batches(changes), self._writer.changed
         for change in changes:
             if reason := refusals.reason(change):
                 self._left[change.name] = self._last_refusal = reason
@@ -250,8 +252,8 @@ class _Pull:
             batch = batches.pop(0)
             if budget.is_spent and all(change.name in self._left for change in batch):
                 continue
-            if changed != self._changed:  # so that no object comes twice
-                changed = self._changed
+            if changed != self._writer.changed:  # so that no object comes twice
+                changed = self._writer.changed
                 await self._use(await self._parts.reads.open(self._view.path))
             batches[:0] = filter(None, await self._take(batch, budget))
 
@@ -289,7 +291,7 @@ class _Pull:
                 suspects.sort(key=lambda change: change.name != self._their_head)
                 middle = 1 if self._their_head in wanted else len(suspects) // 2
                 return [others + suspects[:middle], suspects[middle:]]
-        self._refusals.add(reasons, is_lasting=len(suspects) == 1 and _is_lasting(fault))
+        self._refusals.add(reasons, is_lasting=len(suspects) == 1 and is_lasting(fault))
         self._left |= {change.name: reason for change, reason in reasons.items()}
         return [others]
 
@@ -315,9 +317,7 @@ class _Pull:
             self._check_disk()
 
         parts.transactions.backlog.check()
-        nearest = [ours[name] for name in (view.head, *wanted) if name in ours]
-        older = await parts.reads.states.in_thread(lambda: list(_ancestors(view, nearest)))
-        haves = list(dict.fromkeys([*older, *nearest, *ours.values()]))[:_HAVES_MAX]
+        haves = await parts.reads.states.in_thread(lambda: haves_of(view, ours, wanted))
         await parts.permits.identity(self._mirror)
         refs_max = parts.limits.refs_per_push_max
         async with self._process() as ask:
@@ -427,7 +427,7 @@ class _Pull:
                 self._may_lack_files = True
                 await self._note(warning=files.outcome.warning, loss=UNCOUNTED)
             verified = dataclasses.replace(verified, lost_lfs_files=files.missing())
-            await self._commit(verified, verification, changes)
+            self._left |= await self._writer.commit(verified, verification, changes)
 
     async def _bring_files(
         self, view: RepositoryView, verified: Verified, tips: list[bytes], accepted: list[bytes]
@@ -473,40 +473,62 @@ class _Pull:
         log.warning("a mirror's source lacks LFS files", extra=log_fields)
         return files.outcome.warning, loss
 
-    async def _commit(
+    async def _follow_head(self, head: bytes, theirs: Mapping[bytes, bytes]) -> bytes:
+        """Points HEAD at the source's default branch, if that is here. Returns HEAD's branch."""
+        if head not in theirs:
+            return self._view.head
+        head, refused = await self._writer.follow_head(self._view, head)
+        self._left |= refused
+        return head
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class MirrorWriter:
+    """Changes refs and HEAD as a pull mirror's owner, and confirms the mirror before each entry."""
+
+    parts: PullRuns
+    mirror: Mirror
+    identity: Identity
+    changed: int = 0  # refs
+
+    async def commit(
         self, verified: Verified, verification: Verification, changes: Sequence[RefChange]
-    ) -> None:
-        parts = self._parts
-        origin = parts.origins.new(self._identity.user)
-        series = Series(await parts.transactions.reserve_path(self._target, origin))
+    ) -> dict[bytes, str]:
+        """Stores the packs and sets the refs. Returns the reasons of those that were refused."""
+        parts, reasons = self.parts, dict[bytes, str]()
+        origin = parts.origins.new(self.identity.user)
+        series = Series(await parts.transactions.reserve_path(verified.target, origin))
         for pack in beside_the_log(verified.packs):
             await parts.transactions.replicate(series.reservation, pack)
         for part in parts.entry_limit.parts(changes):
-            await parts.permits.identity(self._mirror)
+            await parts.permits.identity(self.mirror)
             with self._record() as record:
                 result = await parts.transactions.commit(
                     verified,
                     part,
                     atomic=False,
-                    origin=parts.origins.new(self._identity.user),
+                    origin=parts.origins.new(self.identity.user),
                     verify=verification.verify,
                     series=series,
                     any_names=True,
                 )
-                refused = refusal_reasons(result, part, self._view.object_format)
+                refused = refusal_reasons(result, part, verified.target.object_format)
                 record.decided(part, refused)
-            self._left |= {part[position].name: why for position, why in refused.items()}
-            self._changed += len(part) - len(refused)
+            reasons |= {part[position].name: why for position, why in refused.items()}
+            self.changed += len(part) - len(refused)
+        return reasons
 
-    async def _follow_head(self, head: bytes, theirs: Mapping[bytes, bytes]) -> bytes:
-        """Points HEAD at the source's default branch, if that is here. Returns HEAD's branch."""
-        parts, before = self._parts, self._view
-        if head == before.head or head not in theirs or not head.startswith(b"refs/heads/"):
-            return before.head
+    async def follow_head(
+        self, before: RepositoryView, head: bytes
+    ) -> tuple[bytes, Mapping[bytes, str]]:
+        """Points HEAD at a branch, if that is here. Returns HEAD's branch, and any refusal."""
+        parts = self.parts
+        if head == before.head or not head.startswith(b"refs/heads/"):
+            return before.head, {}
         view = await parts.reads.open(before.path)
-        await parts.permits.identity(self._mirror)
+        await parts.permits.identity(self.mirror)
         if view.repository_id != before.repository_id or head not in view.refs or head == view.head:
-            return view.head
+            return view.head, {}
         change = log_pb2.SetHead(
             repository_id=view.repository_id,
             branch=head,
@@ -517,7 +539,7 @@ class _Pull:
         try:
             with self._record() as record:
                 record.details["head"] = head.decode(errors="backslashreplace")
-                origin = parts.origins.new(self._identity.user)
+                origin = parts.origins.new(self.identity.user)
                 await parts.repository_rules.ask_about_head(origin, view, change)
                 parts.repository_rules.check_head(view, change)
                 command = origin.command()
@@ -525,25 +547,33 @@ class _Pull:
                 command.level = WORK_LEVEL
                 check_result(await parts.core.propose(view.group, command, PROPOSE_TIMEOUT_S))
         except RefsRefused as error:
-            self._left |= error.reasons
-            return view.head
-        self._changed += 1
-        return head
+            return view.head, error.reasons
+        self.changed += 1
+        return head, {}
 
     def _record(self) -> Change:
-        """The line in the node's log that every change has. A refusal goes into the audit too."""
+        """Returns the record for the node's log. A refusal goes into the audit too."""
         record = Change("mirror pull", "mirror", "")
-        record.identity, record.path = self._identity, self._view.path
+        record.identity, record.path = self.identity, self.mirror.path
         if isinstance(visit := current_visit(), AuditedVisit):
             record.on_end = visit.note_change
         return record
+
+
+def haves_of(
+    view: RepositoryView, ours: Mapping[bytes, bytes], wanted: Sequence[bytes]
+) -> list[bytes]:
+    """Returns the objects to tell a source of, before a fetch of these refs. Blocks."""
+    nearest = [ours[name] for name in (view.head, *wanted) if name in ours]
+    tips = [*nearest, *ours.values()]
+    return list(dict.fromkeys([*_ancestors(view, nearest or tips), *tips]))[:_HAVES_MAX]
 
 
 def _collide(one: bytes, other: bytes) -> bool:
     return one.startswith(other + b"/") or other.startswith(one + b"/")
 
 
-def _is_lasting(fault: QuorepoError | None) -> bool:
+def is_lasting(fault: QuorepoError | None) -> bool:
     """Whether only another configuration would admit the same objects."""
     facts = fault.metadata if fault else {}
     return "message_id" in facts or facts.get("limit", "").endswith("bytes_max")

@@ -23,6 +23,7 @@ PUSH: Direction = "push"
 READ_PRECISION = 0.1  # of `State.read_ms`, as a share of the time after which a mirror expires
 UNCOUNTED = b"?"  # the loss of a run that could not count it; no admin can accept it
 HEAD = b"HEAD"
+_REFS_NAMED_MAX, TEXT_CHARACTERS_MAX = 20, 500  # in a state
 
 
 class OwnRefs(enum.Enum):
@@ -61,6 +62,8 @@ class State(msgspec.Struct, frozen=True):
     diverged: tuple[bytes, ...] = ()
     read_ms: int = 0  # in a mirrored folder: when a reader last asked for a run
     behind: Behind | None = None  # as in `Outcome`; 0.7.0 leaves it out
+    is_partial: bool = False  # a cache has stored only what its readers asked for
+    leased_ms: int = 0  # of a cache: when a node last said that it makes the first download
 
     @property
     def is_troubled(self) -> bool:
@@ -80,6 +83,7 @@ class Outcome:
     loss: bytes = b""  # names the set of the missing LFS files, unless an admin has accepted it
     diverged: tuple[bytes, ...] = ()  # the first of a pull's refs that stay for that reason
     behind: Behind | None = None  # without it, any ref may be one of `left_alone`
+    is_partial: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -94,6 +98,8 @@ class Mirror:
     state: State
     asked: int
     lineage: str = ""  # of its own record; `record` may have that of its folder
+    is_sealed: bool = False  # likewise
+    stored_state: bytes = b""
 
     @classmethod
     def of(cls, row: MirrorRow) -> Mirror:
@@ -101,8 +107,9 @@ class Mirror:
         state = msgspec.json.decode(row.state, type=State) if row.state else State()
         record, digest = decoded(row.record), digest_of(row.record)
         return cls(
-            row.path, row.repository_id, row.name, record, digest, state, row.asked, record.lineage
-        )
+            row.path, row.repository_id, row.name, record, digest, state, row.asked,
+            record.lineage, record.is_sealed, row.state,
+        )  # fmt: skip
 
     def inheriting(self, folder_of: Callable[[str], MirrorRecord | None]) -> Mirror:
         """The mirror with its folder's settings, if one created it and still follows its URL."""
@@ -123,6 +130,11 @@ class Mirror:
     def is_folder(self) -> bool:
         """Whether it stands for a folder. Only the mirrors below a folder run."""
         return self.path.endswith("/")
+
+    @property
+    def is_cache(self) -> bool:
+        """Whether its folder asks the source only for what readers ask for."""
+        return self.record.folder is not None and self.record.folder.on_demand
 
     def is_unread(self, now_ms: int, share: float) -> bool:
         """Whether no read was recorded for this share of the time after which it expires."""
@@ -179,10 +191,19 @@ class Mirror:
         return f"no ref of {sender} matches {', '.join(idle)}; {advice}"
 
 
-def inheriting_record(url: str, request_id: str, accepted_loss: bytes = b"") -> MirrorRecord:
+def inheriting_record(
+    url: str, request_id: str, accepted_loss: bytes = b"", *, is_sealed: bool = False
+) -> MirrorRecord:
     """The stored record of a mirror that a folder creates. It shuts all refs to pushes."""
-    return MirrorRecord(
-        url, "", ("refs/*",), True, 0, b"", 0, request_id, accepted_loss, inherits=True
+    record = MirrorRecord(url, "", ("refs/*",), True, 0, b"", 0, request_id, accepted_loss)
+    return msgspec.structs.replace(record, inherits=True, is_sealed=is_sealed)
+
+
+def named_refs(reasons: dict[bytes, str]) -> tuple[tuple[str, str], ...]:
+    """Shortens the reasons of skipped refs to `State.left_alone`."""
+    return tuple(
+        (name.decode(errors="backslashreplace")[:TEXT_CHARACTERS_MAX], why[:TEXT_CHARACTERS_MAX])
+        for name, why in sorted(reasons.items())[:_REFS_NAMED_MAX]
     )
 
 

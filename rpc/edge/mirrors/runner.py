@@ -38,6 +38,7 @@ from quorepo.rpc.edge.background import BackgroundJob, leads
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.imports.fetching import SourceFailed
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.mirrors.cache_reads import Caches
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
 from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.pulling import PullRuns
@@ -45,10 +46,12 @@ from quorepo.rpc.edge.mirrors.records import (
     PULL,
     PUSH,
     READ_PRECISION,
+    TEXT_CHARACTERS_MAX,
     Mirror,
     Outcome,
     OwnRefs,
     State,
+    named_refs,
 )
 from quorepo.rpc.edge.mirrors.sending import MirrorSender
 from quorepo.rpc.edge.reads.directory import Directory
@@ -74,11 +77,10 @@ _FIRST_RETRY_S, _RETRY_S_MAX = 2.0, 300.0
 # Changes start a few runs at once, and then one in each pause. GitHub advises six pushes a minute.
 _BURST, _PUSH_PAUSE_S = 6, 10.0
 _READ_PAUSE_S = 1.0  # the same for the runs that readers of a mirrored folder ask for
-_SPREAD_S_MAX = 300.0
+_SPREAD_S_MAX, _TEND_S = 300.0, 3600.0
 _SPARE_S = 30.0  # so that starts of processes take at most a hundredth of a core
 _REVIEW_S, _REVIEWED_AT_ONCE, _SWEPT_MAX = 10.0, 50, 50
 _NOTE_IDLE_MS, _NOTE_CHANGE_MS = 3_600_000, 5000  # between two records of the same result
-_REFS_NAMED_MAX, _TEXT_CHARACTERS_MAX = 20, 500
 _REPORT_S = 60.0  # between two lines about the same fault
 
 
@@ -154,6 +156,7 @@ class MirrorRunner:
 
     access_changes: AccessChanges
     auditor: Auditor
+    caches: Caches
     core: Core
     directory: Directory
     folders: FolderRepositories
@@ -208,6 +211,7 @@ class MirrorRunner:
         self._follow([])
         if tasks := [turn.task for turn in self._running.values() if turn.task]:
             await asyncio.wait(tasks)
+        await self.caches.fills.close()
         await self._spares.end_idle(0)
 
     @contextlib.contextmanager
@@ -306,7 +310,7 @@ class MirrorRunner:
             turn = former.pop(mirror.version, None)
             if turn is None:
                 state, pause_s = mirror.state, 0.0
-                is_settled = state.success_ms and not state.is_failing
+                is_settled = mirror.is_cache or (state.success_ms and not state.is_failing)
                 if mirror.direction == PULL and is_settled and mirror.key not in known:
                     pause_s = _RANDOM.uniform(0, min(mirror.record.interval_s, _SPREAD_S_MAX))
                 if mirror.key in known:
@@ -343,7 +347,8 @@ class MirrorRunner:
             paid_until = max(turn.paid_until, now) + turn.pause_s
             turn.paid_until = min(paid_until, now + _BURST * turn.pause_s)
             turn.counter = self._counters.get(turn.mirror.repository_id)
-            turn.task = asyncio.create_task(self._take(turn), name=f"mirror {turn.mirror.path}")
+            run = self._tend if turn.mirror.is_cache and not turn.is_asked else self._take
+            turn.task = asyncio.create_task(run(turn), name=f"mirror {turn.mirror.path}")
             self._running[turn.mirror.key] = turn
 
     def _due(self, turn: _Turn) -> bool:
@@ -362,6 +367,19 @@ class MirrorRunner:
         if turn.is_asked:
             return folder is not None and 0 < left_s < folder.wait_s
         return left_s > 0
+
+    async def _tend(self, turn: _Turn) -> None:
+        """Sweeps or expires the repository of a cache. Never raises."""
+        turn.due, mirror = time.monotonic() + _TEND_S, turn.mirror
+        with self._surviving("could not sweep a cache", mirror.path):
+            try:
+                if await self.caches.tend(mirror) and mirror.overwrite:
+                    owner = await self.permits.identity(mirror)
+                    with self.auditor.visit(owner, "mirror pull", "mirror", "", None) as visit:
+                        visit.is_read = False
+                        await self._expire_if_unread(self._now(mirror))
+            except QuorepoError as error:
+                log.warning("cache not swept", extra=fields(path=mirror.path, error=str(error)))
 
     async def _take(self, turn: _Turn) -> None:
         """One run and its record. Never raises."""
@@ -406,6 +424,9 @@ class MirrorRunner:
             view = await self.reads.open(mirror.path)
             if view.repository_id != mirror.repository_id:
                 raise Unavailable("the repository was renamed meanwhile")
+            if mirror.is_cache:
+                await self.caches.sync(mirror)
+                return Outcome(kept=self._state(mirror).kept, is_partial=True)
             if mirror.direction == PULL:
                 note = functools.partial(self._note_early, mirror)
                 outcome = await self.pulls.run(mirror, view, identity, note)
@@ -438,7 +459,7 @@ class MirrorRunner:
 
     async def _note_early(self, mirror: Mirror, **facts: object) -> None:
         new = msgspec.structs.replace(self._state(mirror), **facts)
-        warning = new.warning[:_TEXT_CHARACTERS_MAX]
+        warning = new.warning[:TEXT_CHARACTERS_MAX]
         await self._store(mirror, msgspec.structs.replace(new, warning=warning))
 
     async def _note(self, mirror: Mirror, result: Outcome | str) -> None:
@@ -471,20 +492,17 @@ class MirrorRunner:
 
 def _after(state: State, result: Outcome | str) -> State:
     if isinstance(result, str):
-        error = result[:_TEXT_CHARACTERS_MAX]
+        error = result[:TEXT_CHARACTERS_MAX]
         return msgspec.structs.replace(state, last_error=error, is_failing=True)
-    named = tuple(
-        (name.decode(errors="backslashreplace")[:_TEXT_CHARACTERS_MAX], why[:_TEXT_CHARACTERS_MAX])
-        for name, why in sorted(result.left_alone.items())[:_REFS_NAMED_MAX]
-    )
     return msgspec.structs.replace(
         state,
         is_failing=False,
-        left_alone=named,
+        left_alone=named_refs(result.left_alone),
         left_alone_count=len(result.left_alone),
         kept=result.kept,
-        warning=result.warning[:_TEXT_CHARACTERS_MAX],
+        warning=result.warning[:TEXT_CHARACTERS_MAX],
         loss=result.loss,
         diverged=result.diverged,
         behind=result.behind,
+        is_partial=result.is_partial,
     )

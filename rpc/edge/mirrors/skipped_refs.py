@@ -28,12 +28,17 @@ def absent(state: State) -> set[bytes]:
 
 
 def named_by(state: State, revision: bytes) -> set[bytes]:
-    """The skipped refs with whose full or short name a text such as `main.tar.gz` begins."""
+    """Returns the skipped refs among `names_in(revision)`."""
+    behind = state.behind.source_values if state.behind else ()
+    return names_in(revision) & {*absent(state), *behind}
+
+
+def names_in(revision: bytes) -> set[bytes]:
+    """Returns the refs with whose full or short name a text such as `main.tar.gz` may begin."""
     text = revision or HEAD
     starts = (text[: end.start()] for end in re.finditer(rb"[/.~^@:]|$", text[:1024]))
     folders = (b"", b"refs/", b"refs/heads/", b"refs/tags/")
-    names = {folder + (start or HEAD) for start in starts for folder in folders}
-    return names & {*absent(state), *(state.behind.source_values if state.behind else ())}
+    return {folder + (start or HEAD) for start in starts for folder in folders}
 
 
 def with_source_values(listing: bytes, values: dict[bytes, bytes]) -> bytes:

@@ -72,7 +72,8 @@ async def lfs_contents(
     found = await history.ask(
         view, questions.Blobs, lambda _: question, lambda _, page: page, timeout_s
     )
-    oids = {bytes.fromhex(blob.pointer[0]) for blob in found.items if blob.pointer}
+    oids = {bytes.fromhex(blob.pointer[0]): blob.pointer[1] for blob in found.items if blob.pointer}
+    await bring_lfs_files(reads, view, oids)
     rows = await reads.states.in_group(
         view.group, lambda state: lfs_files_among(state, view.repository_id, oids)
     )
@@ -80,6 +81,13 @@ async def lfs_contents(
     await reads.loads.need_lfs(reads.states.layout(view.group), view.repository_id, list(rows))
     sizes = {oid.hex(): row.size for oid, row in rows.items()}
     return LfsContents(reads.states.layout(view.group).data_dir, view.group, sizes)
+
+
+async def bring_lfs_files(reads: Reads, view: RepositoryView, sizes: dict[bytes, int]) -> None:
+    """Lets a cache download LFS files. Raises if one fails; does nothing elsewhere."""
+    if cache := await reads.sources.cache(view.address):
+        for error in (await cache.lfs_files([file for file in sizes.items() if file[1]])).values():
+            raise error
 
 
 def _refs(view: RepositoryView, tree: bytes) -> Refs:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import dataclasses
 import threading
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from typing import NamedTuple
 
 from quorepo.cluster.state.rows import (
@@ -28,7 +28,7 @@ from quorepo.rpc.edge.reads.ref_tables import RefTables, StoredTable
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.git.advertise import RefsView
 from quorepo.storage.git.peeled_file import BRANCHES, Peeled, peel
-from quorepo.storage.git.ref_table import RefMap, RefTable
+from quorepo.storage.git.ref_table import RefMap, RefRow, RefTable
 from quorepo.storage.git.ref_table_file import RefsOrigin
 from quorepo.storage.moments import Moment
 from quorepo.storage.names import AT
@@ -331,6 +331,21 @@ class PastView(RepositoryView):
     def packs(self) -> PackSet:
         """The packs of the present view, which the cache of views opens and closes."""
         return self._present.packs
+
+
+class SelectedView(RepositoryView):
+    """A repository view with the refs that one reader of a cache may use, sorted by name."""
+
+    def __init__(self, whole: RepositoryView, rows: Sequence[RefRow]) -> None:
+        self.__dict__.update(whole.__dict__)
+        self._whole, self._encoded = whole, {}
+        self.refs = RefMap(table := RefTable.of(rows, self.object_format))
+        self._refs_view = self._git_view = RefsView(None, None, table, self.object_format)
+
+    @property
+    def packs(self) -> PackSet:
+        """The packs of the whole view, which the cache of views opens and closes."""
+        return self._whole.packs
 
 
 def _digests_of(rows: tuple[PackRow, ...], before: RepositoryView | None) -> tuple[bytes, ...]:

@@ -1,23 +1,51 @@
-"""The interface through which reads update on-demand mirrors; see `mirrors/freshness.py`."""
+"""The interface through which reads update mirrored folders; see `mirrors/freshness.py`."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 from typing import Literal, Protocol
 
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.shared_calls import Tell
+from quorepo.storage.errors import QuorepoError
+from quorepo.storage.git.advertise import RefsView
+from quorepo.storage.git.fetch_request import FetchRequest
 
 # What a reader needs: that the repository exists, its present refs, an object or LFS file that it
 # lacks, or only what it has already. A listing needs the refs, and passes through `corrected`.
 Need = Literal["repository", "refs", "listing", "missing", "stored"]
 
 
+class Cache(Protocol):
+    """The interface of one request to a folder that asks its forge on demand.
+
+    Its methods raise the forge's refusals, Unavailable, and Rejected for what a check refuses.
+    """
+
+    warning: str  # lines for the client, after a call
+
+    async def refs(self, prefixes: Collection[bytes]) -> RefsView:
+        """Returns at least the forge's refs with these prefixes; without any, all."""
+
+    async def prepare(self, request: FetchRequest) -> tuple[RepositoryView, FetchRequest]:
+        """Stores what a fetch needs. Returns the only view and request to answer it from."""
+
+    async def lfs_files(self, files: Collection[tuple[bytes, int]]) -> dict[bytes, QuorepoError]:
+        """Stores LFS files, by id and size. Returns the errors of those not to be served."""
+
+
 class Sources(Protocol):
-    """The interface that creates or updates an on-demand mirror before it is read.
+    """The interface that creates or updates a folder's mirror before it is read.
 
     The calling code must authorize the reader first. For a path outside the mirrored folders, a
     call costs only cached lookups.
     """
+
+    async def cache(self, path: str) -> Cache | None:
+        """Returns the cache at a path, if it is one, and creates its repository."""
+
+    def is_partial(self, path: str) -> bool:
+        """Whether a repository holds only what the readers of a cache have asked for."""
 
     async def refresh(
         self, path: str, need: Need, tell: Tell | None = None, refs: Collection[bytes] | None = None

@@ -122,11 +122,13 @@ class Identity:
     revalidator: Revalidator | None = dataclasses.field(default=None, repr=False, compare=False)
     minted_by: str = ""  # of a token that the cluster signed: the user that began the chain
     mirror: bytes = b""  # the lineage of the mirror that acts as this user
+    by_forge: bool = False  # a forge has admitted the caller
+    meets_seals: bool = False  # a user of the file, from whom sealed repositories are hidden
 
     @property
     def reads_all(self) -> bool:
         """Whether no grant can hide a repository from the caller: a user of the file."""
-        return not self.limits and self.role != "none"
+        return not (self.limits or self.meets_seals) and self.role != "none"
 
     def is_within_limits(self, action: Action, resource: Resource) -> bool:
         """Whether the caller's token leaves room for the action."""

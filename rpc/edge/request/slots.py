@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import threading
 from collections.abc import AsyncIterator, Callable
-from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -26,15 +27,34 @@ class NotAcceptingWork(Unavailable):
     """Raised when this node refuses new work, because it is drained or is stopping."""
 
 
+class _DaemonThreads(Executor):
+    """An executor that starts a daemon thread for each call."""
+
+    def submit(self, function: Callable[..., _T], /, *args: Any, **kwargs: Any) -> Future[_T]:
+        future: Future[_T] = Future()
+        future.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                future.set_result(function(*args, **kwargs))
+            except BaseException as error:  # noqa: BLE001 - it belongs to the caller
+                future.set_exception(error)
+
+        threading.Thread(target=run, daemon=True).start()
+        return future
+
+
 class FairThreads:
     """A thread pool that users share fairly.
 
     One user may occupy `count` threads. The pool keeps some more threads in reserve for others.
     """
 
-    def __init__(self, count: int, name: str) -> None:
+    def __init__(self, count: int, name: str, *, daemon: bool = False) -> None:
+        """With `daemon`, a call that waits for another server does not delay the node's stop."""
         self._slots = Slots(count)
-        self._threads = ThreadPoolExecutor(count + self._slots.shares.reserve, name)
+        count += self._slots.shares.reserve
+        self._threads = _DaemonThreads() if daemon else ThreadPoolExecutor(count, name)
 
     def close(self, *, wait: bool) -> None:
         """Ends the threads."""

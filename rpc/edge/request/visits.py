@@ -142,6 +142,9 @@ def note_repository(path: str, repository_id: str, counter: int | None = None) -
             if judged_id != repository_id:
                 visit.require(action, Resource(path, repository_id))
                 visit.allowed[path][action] = repository_id
+    elif visit.identity.reads_all and visit.identity.role != "admin":
+        # The guard did not wait for the directory, which may have sealed the repository.
+        visit.require("read", Resource(path, repository_id))
 
 
 class Authorizer(Protocol):

@@ -23,7 +23,7 @@ from quorepo.cluster.state.lfs_lookups import lfs_totals
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.http.byte_ranges import asked_range, content_range
 from quorepo.rpc.edge.lfs.files import LfsFiles
-from quorepo.rpc.edge.reads.archives import Archive, lfs_contents
+from quorepo.rpc.edge.reads.archives import Archive, bring_lfs_files, lfs_contents
 from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.reads import Reads
@@ -107,6 +107,7 @@ class Downloads:
             file = None
             if pointer and pointer.size:
                 await stack.enter_async_context(self._lfs.take())
+                await bring_lfs_files(self.reads, view, {pointer.oid: pointer.size})
                 await stack.enter_async_context(self.lfs_files.transfer_slots.take("download"))
                 file = await stack.enter_async_context(self.lfs_files.open_in(view, pointer.oid))
                 size, chunks = file.size, self._checked(page, file.pieces(), pointer.oid)
@@ -177,7 +178,9 @@ class Downloads:
         totals = await self.reads.states.in_group(
             view.group, lambda db: lfs_totals(db, view.repository_id)
         )
-        with_lfs = _wants_lfs(page) and totals.files > 0
+        with_lfs = _wants_lfs(page) and (
+            totals.files > 0 or self.reads.sources.is_partial(view.path)
+        )
         refs = view.row.counter if await self._may_name_refs(page, commit) else None
         tag = hashlib.sha256(repr((commit, kind, name, with_lfs, refs)).encode()).hexdigest()[:40]
         headers = {"ETag": f'W/"{tag}"'}  # weak: another zlib packs the same files differently

@@ -169,9 +169,13 @@ class NewRepositories:
         return await self._reads.states.in_thread(lambda: self._kept(origin))
 
     def visible(self, refs: Sequence[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-        """The refs that a push could have stored here: none that is hidden, or that lands."""
-        hidden, lands = self._git.hidden_prefixes, self._transactions.push_config.lands
-        return [(name, oid) for name, oid in refs if not (is_hidden(name, hidden) or lands(name))]
+        """Returns the refs that a push could have stored here."""
+        return [(name, oid) for name, oid in refs if self.is_visible(name)]
+
+    def is_visible(self, name: bytes) -> bool:
+        """Whether a ref is neither hidden nor the target of landings."""
+        lands = self._transactions.push_config.lands
+        return not (is_hidden(name, self._git.hidden_prefixes) or lands(name))
 
     async def check_refs(self, content: Content) -> None:
         """Makes the checks that need no pack.

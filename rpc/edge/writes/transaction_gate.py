@@ -173,7 +173,8 @@ class Gate:
         """
         directory, reservation, paths = self._directory, proposal.reservation, []
         # An import copies a history as it is, also if its source has lost files.
-        uses_lfs = not proposal.final_path and await self._lfs_checker.concerns(reservation)
+        may_lack_files = proposal.final_path or proposal.verified.is_for_cache
+        uses_lfs = not may_lack_files and await self._lfs_checker.concerns(reservation)
         if visit.identity.revalidator is not None:
             await visit.identity.revalidator.renewed()
         if directory.is_in_use:

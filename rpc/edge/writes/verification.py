@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import functools
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -27,6 +28,7 @@ from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription, describe
 from quorepo.storage.verify.connectivity import check_tips
+from quorepo.storage.verify.fsck_policy import HARMLESS
 from quorepo.storage.verify.ingest import IngestResult
 from quorepo.storage.verify.ingest_job import Ingest, Ingested, IngestSeveral
 from quorepo.storage.workers.worker_pool import WorkerPool
@@ -74,6 +76,7 @@ class Verified:
     lacks_lfs_pointers: bool = False  # it is known that the packs have none
     lost_lfs_files: frozenset[bytes] = frozenset()  # that a mirror's source lacks too
     is_restore: bool = False  # the refs go back to values that they had
+    is_for_cache: bool = False  # its LFS files come when a reader asks for them
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -140,9 +143,16 @@ class Verification:
     """Verifies the objects of one push on upload, and again if a prune runs before the commit."""
 
     def __init__(
-        self, verifier: Verifier, changes: Sequence[RefChange], on_progress: Callable[[str], None]
+        self,
+        verifier: Verifier,
+        changes: Sequence[RefChange],
+        on_progress: Callable[[str], None],
+        *,
+        is_for_cache: bool = False,
     ) -> None:
         self._verifier = verifier
+        self._lenient = HARMLESS if is_for_cache else {}
+        self._verified = functools.partial(Verified, is_for_cache=is_for_cache)
         self._tips = [(c.name, c.new) for c in changes if c.new is not None]
         self._on_progress = on_progress
         self._ingested: IngestResult | None = None
@@ -164,7 +174,7 @@ class Verification:
             CorruptPack, LimitExceeded, StorageFull: in git's words; nothing is left behind.
             Unavailable: the workers are busy.
         """
-        fsck = self._verifier.fsck.policy(target.path).overrides
+        fsck = self._lenient | self._verifier.fsck.policy(target.path).overrides
         reads, view, fork = self._verifier.reads, target.view, None
         if view is not None and reads.loads.is_on:
             await reads.loads.need(view.describe(), self._on_progress)
@@ -177,9 +187,9 @@ class Verification:
             refused.update(done.refused)
         self._tips = [(name, oid) for name, oid in self._tips if name not in (refused or {})]
         if self._ingested is None:
-            return Verified(target)
+            return self._verified(target)
         self.warnings = self._ingested.warnings
-        return Verified(
+        return self._verified(
             target, [pack_addition(self._ingested)], not self._ingested.has_lfs_pointers
         )
 
@@ -199,7 +209,7 @@ class Verification:
             check_tips(Without(packs, lambda oid: oid not in withheld), self._tips)
 
         await self._verifier.reads.states.in_thread(check)
-        return Verified(target)
+        return self._verified(target)
 
     async def _verify_staged(self, target: Target, ingested: IngestResult) -> Verified:
         """Runs all checks again on a pack that was ingested, into quarantine or into memory."""

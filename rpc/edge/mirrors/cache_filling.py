@@ -1,0 +1,411 @@
+"""Stores what the readers of a cache ask for: objects, the refs that keep them, and LFS files.
+
+The work runs as the folder's owner, and goes on if its reader leaves. Must not know who may read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import dataclasses
+import functools
+import logging
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+
+from cachetools import LRUCache
+from msgspec.structs import replace
+
+from quorepo.rpc.edge.access.owners import owner_name
+from quorepo.rpc.edge.access.ref_rules import rules_for
+from quorepo.rpc.edge.audit.auditor import Auditor
+from quorepo.rpc.edge.imports.lfs_import import LfsImport, LfsOutcome
+from quorepo.rpc.edge.lfs.content import LfsFile
+from quorepo.rpc.edge.mirrors.folders import FolderRepositories
+from quorepo.rpc.edge.mirrors.forge_sessions import Listing, Session
+from quorepo.rpc.edge.mirrors.pulling import MirrorWriter, PullRuns, haves_of, is_lasting
+from quorepo.rpc.edge.mirrors.records import Mirror, State, named_refs
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.failures import Failures
+from quorepo.rpc.edge.request.origin import Clock
+from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.edge.request.uploads import Upload
+from quorepo.rpc.edge.request.visits import counted_as, share_of_owner, user_served
+from quorepo.rpc.edge.writes.push_checks import early_refusals
+from quorepo.rpc.edge.writes.verification import Target, Verification
+from quorepo.storage.errors import CorruptPack, LimitExceeded, QuorepoError, Rejected, Unavailable
+from quorepo.storage.git.commit_reader import existing
+from quorepo.storage.git.fetch_jobs import ObjectSizes
+from quorepo.storage.logs import fields
+from quorepo.storage.verify.fsck_policy import way_out
+from quorepo.storage.workers.shares import Shares, Slots, admitted
+
+log = logging.getLogger(__name__)
+
+Wants = Mapping[bytes, Sequence[bytes]]  # objects, each with the forge's refs of that value
+
+BY_ID = b"refs/quorepo-cache/"  # followed by the day, in Unix time, and the id
+_DAY_MS, _BY_ID_DAYS, _BY_ID_MAX = 86_400_000, 7, 1000
+_LEASE_MS, _POLL_S = 15_000, 0.05
+_RETRY_S, _LASTING_S = 60.0, 86400.0
+_TASKS_MAX, _LFS_PROCESSES_MAX, _ATTEMPTS_MAX = 1000, 4, 3
+_STALE = "cannot lock ref"
+
+
+class NotTaken(Rejected):
+    """Raised when a check, limit, rule or quota keeps an object of the forge out of a cache."""
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class CacheFills:
+    """Runs a node's writes into caches, and lets readers who need the same thing share one."""
+
+    auditor: Auditor
+    folders: FolderRepositories
+    pulls: PullRuns
+    clock: Clock
+    failures: Failures
+
+    def __post_init__(self) -> None:
+        # These two are by repository id and object.
+        self._running: dict[tuple[str, object], tuple[object, asyncio.Task[None]]] = {}
+        self.refusals: LRUCache[tuple[str, bytes], tuple[object, float, str]] = LRUCache(10_000)
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._shares, self.lfs_slots = Shares(_TASKS_MAX), Slots(_LFS_PROCESSES_MAX)
+
+    async def close(self) -> None:
+        """Ends all running work."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def share(
+        self,
+        mirror: Mirror,
+        session: Session,
+        keys: Collection[object],
+        work: Callable[[Fill], Awaitable[None]],
+    ) -> bool:
+        """Runs the work, or waits for running work on one of its keys. Returns whether it ran."""
+        for key in keys:
+            if other := self._running.get((mirror.repository_id, key)):
+                await asyncio.wait([task := other[1]])
+                if other[0] == (session, keys):  # the same request would fail in the same way
+                    task.result()
+                return False
+        await asyncio.shield(self.start(mirror, session, keys, work))
+        return True
+
+    def is_running(self, mirror: Mirror, key: object) -> bool:
+        """Whether work with this key is under way."""
+        return (mirror.repository_id, key) in self._running
+
+    def start(
+        self,
+        mirror: Mirror,
+        session: Session,
+        keys: Collection[object],
+        work: Callable[[Fill], Awaitable[None]],
+    ) -> asyncio.Task[None]:
+        """Starts the work in a task of its own, and logs its failure. Raises Unavailable."""
+        if not self._shares.take(caller := user_served()):
+            raise Unavailable("busy: too many downloads wait already", next_step="try again later")
+        task = asyncio.create_task(
+            self._as_owner(mirror, session, work), name="fill", context=contextvars.Context()
+        )
+        entries = {(mirror.repository_id, key): ((session, keys), task) for key in keys}
+
+        def ended(_task: object) -> None:
+            self._shares.give_back(caller)
+            self._tasks.discard(task)
+            for key in entries:
+                self._running.pop(key, None)
+            error = None if task.cancelled() else task.exception()
+            if isinstance(error, QuorepoError):
+                log.warning("cache not filled", extra=fields(path=mirror.path, error=str(error)))
+            elif isinstance(error, Exception):
+                self.failures.report(log, "cache not filled", mirror.path, error)
+
+        self._running |= entries
+        self._tasks.add(task)
+        task.add_done_callback(ended)
+        return task
+
+    async def _as_owner(
+        self, mirror: Mirror, session: Session, work: Callable[[Fill], Awaitable[None]]
+    ) -> None:
+        with counted_as(share_of_owner(owner_name(mirror.record.owner), mirror.path)):
+            identity = await self.pulls.permits.identity(mirror)
+            with self.auditor.visit(identity, "mirror pull", "mirror", "", None) as visit:
+                visit.is_read = False
+                await work(Fill(self, MirrorWriter(self.pulls, mirror, identity), session))
+
+    async def reached(
+        self, view: RepositoryView, oids: Collection[bytes], tips: Collection[bytes]
+    ) -> set[bytes]:
+        """Returns those of the objects that the tips reach."""
+        pulls, found = self.pulls, set(oids).intersection(tips)
+        if tips and (others := await self.stored(view, set(oids) - found)):
+            job = ObjectSizes(tuple(others), sorted(tips))
+            with admitted():  # a fetch of git does not retry
+                sizes = await pulls.verifier.workers.run(
+                    job, view.describe(), pulls.limits.worker_timeout_s
+                )
+            found.update(oid for oid, size in zip(job.oids, sizes, strict=True) if size is not None)
+        return found
+
+    async def stored(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
+        """Returns those of the objects that the repository has, reachable or not."""
+        in_thread = self.pulls.reads.states.in_thread
+        return await in_thread(lambda: set(existing(view.packs, list(oids)))) if oids else set()
+
+    async def changes(self, mirror: Mirror, view: RepositoryView, wants: Wants) -> list[RefChange]:
+        """Returns the changes of refs after which the repository keeps the wants."""
+        folder = b"%s%d/" % (BY_ID, self.clock.now_ms() // _DAY_MS)
+
+        def plan() -> list[RefChange]:
+            named = [RefChange(n, oid, view.refs.get(n)) for oid in wants for n in wants[oid]]
+            named = [c for c in named if c.new != c.expected and not c.name.startswith(BY_ID)]
+            named = [c for c in named if mirror.overwrite or c.expected is None]
+            # An outdated ref may be in a name's way. Then the object is kept by its id.
+            bad = early_refusals(named, view.refs, None, view.object_format, self.pulls.limits)
+            named = [change for position, change in enumerate(named) if position not in bad]
+            rest = set(wants).difference(view.refs_view().table.tips(), (c.new for c in named))
+            return named + [RefChange(folder + oid.hex().encode(), oid, None) for oid in rest]
+
+        return await self.pulls.reads.states.in_thread(plan)
+
+
+class Fill:
+    """One piece of work on a cache's repository."""
+
+    def __init__(self, fills: CacheFills, writer: MirrorWriter, session: Session) -> None:
+        self._fills, self._writer, self._session = fills, writer, session
+        self._pulls, self._now_ms = fills.pulls, fills.clock.now_ms
+        self.note = functools.partial(fills.folders.note, writer.mirror)
+
+    @property
+    def _mirror(self) -> Mirror:
+        return self._pulls.permits.current(self._writer.mirror)
+
+    async def _view(self) -> RepositoryView:
+        view = await self._pulls.reads.open_alone(self._writer.mirror.path)
+        if view.repository_id != self._writer.mirror.repository_id:
+            raise Unavailable("the repository was renamed meanwhile")
+        return view
+
+    async def objects(self, wants: Wants) -> None:
+        """Downloads the wants that are missing, and sets their refs. Raises NotTaken, NotFound."""
+        mirror, terms = self._mirror, self._terms()
+        for oid in wants:
+            known = self._fills.refusals.get((mirror.repository_id, oid))
+            if known and known[0] == terms and time.monotonic() < known[1]:
+                await self._session.confirm([oid])  # the reason may quote the object
+                raise NotTaken(known[2], next_step=f"fetch it from {mirror.url}", oid=oid.hex())
+        async with self._first_in_turn():
+            await self._bisect(wants)
+        for listing in self._session.listings()[:1]:
+            await self._follow_head(listing)
+        names = {name.decode(errors="backslashreplace") for each in wants.values() for name in each}
+        await self._forget(names.union(map(bytes.hex, wants)).__contains__)
+
+    def _terms(self) -> object:
+        """Returns all that a refusal depends on, apart from the objects."""
+        pulls, mirror = self._pulls, self._mirror
+        rules = rules_for(pulls.permits.directory, self._writer.identity, mirror.resource)
+        return mirror.version, mirror.asked, pulls.verifier.fsck.digest, rules
+
+    @contextlib.asynccontextmanager
+    async def _first_in_turn(self) -> AsyncIterator[None]:
+        """Holds the lease on an empty repository, so that its history comes only once."""
+
+        def leased(state: State) -> State:
+            now_ms = self._now_ms()
+            if abs(now_ms - state.leased_ms) < _LEASE_MS:
+                return state
+            return replace(used(state, now_ms), leased_ms=now_ms, kept=())
+
+        async def renew() -> None:
+            while True:
+                await asyncio.sleep(_LEASE_MS / 3000)
+                with contextlib.suppress(QuorepoError):  # at worst, another node downloads too
+                    await self.note(lambda state: replace(state, leased_ms=self._now_ms()))
+
+        while is_empty := not (await self._view()).refs:
+            if await self.note(leased):
+                break
+            await asyncio.sleep(_POLL_S)
+        if not is_empty:
+            await self.note(lambda state: replace(state, is_partial=True))
+            yield
+            return
+        renewal = asyncio.create_task(renew())
+        try:
+            yield
+        except QuorepoError:
+            await self.note(lambda state: replace(state, leased_ms=0))
+            raise
+        finally:
+            renewal.cancel()
+
+    async def _bisect(self, wants: Wants) -> None:
+        """Takes the wants. If their pack is refused, it finds one want that is the cause."""
+        try:
+            refused, pause_s = await self._take(wants), _RETRY_S
+        except (CorruptPack, LimitExceeded) as fault:
+            if len(wants) > 1:
+                heads = {listing.view.head for listing in self._session.listings()}
+                order = sorted(wants, key=lambda oid: heads.isdisjoint(wants[oid]))
+                middle = len(order) // 2 if heads.isdisjoint(wants[order[0]]) else 1
+                for half in order[:middle], order[middle:]:
+                    await self._bisect({oid: wants[oid] for oid in half})
+                return
+            advice = way_out(self._mirror.path, fault.metadata.get("message_id", ""))
+            refused = dict.fromkeys(wants, f"{fault}{advice}")
+            pause_s = _LASTING_S if is_lasting(fault) else _RETRY_S
+        if refused:
+            raise await self._refusal(wants, refused, pause_s)
+
+    async def _refusal(self, wants: Wants, refused: dict[bytes, str], pause_s: float) -> NotTaken:
+        """Remembers refused wants, puts them into the status, and returns the reader's error."""
+        mirror, terms, until, reasons = self._mirror, self._terms(), time.monotonic() + pause_s, {}
+        for oid, why in refused.items():
+            reasons[name := next(iter(wants[oid]), oid.hex().encode())] = why
+            message = f"this cache cannot take {name.decode(errors='backslashreplace')}: {why}"
+            self._fills.refusals[mirror.repository_id, oid] = terms, until, message
+
+        def noted(state: State) -> State:
+            named = named_refs({name.encode(): why for name, why in state.left_alone} | reasons)
+            return replace(_with_refused(state, named), error_ms=self._now_ms())
+
+        await self.note(noted)
+        return NotTaken(message, next_step=f"fetch it from {mirror.url}", oid=oid.hex())
+
+    async def _take(self, wants: Wants) -> dict[bytes, str]:
+        """Stores the wants with one download. Returns the gate's reasons, by refused want."""
+        pulls, fills, view = self._pulls, self._fills, await self._view()
+        stored = await fills.stored(view, wants)
+        # Otherwise any reader could keep a former repository's objects alive.
+        listed = (listing.names for listing in self._session.listings())
+        await self._session.confirm(stored.difference(*listed))
+        tips = [RefChange(n, oid, None) for oid in wants for n in wants[oid] or [BY_ID + b"id"]]
+        verification = Verification(pulls.verifier, tips, lambda _text: None, is_for_cache=True)
+        async with Upload(pulls.reads.states.layout(view.group), pulls.disk) as upload:
+            if missing := set(wants) - stored:
+                await self._download(view, {oid: wants[oid] for oid in missing}, upload)
+                view = await self._view()  # another node may have stored the same meanwhile
+            target = Target(view.path, view, view.object_format)
+            async with pulls.push_slots.take():
+                if missing - await fills.stored(view, missing):
+                    verified = await verification.verify_upload(target, upload.path)
+                else:
+                    verified = await verification.verify(target)
+        for _ in range(_ATTEMPTS_MAX):
+            changes = await fills.changes(self._mirror, view, wants)
+            by_id = [change for change in changes if change.name.startswith(BY_ID)]
+            changes = changes[: len(changes) - len(by_id[_BY_ID_MAX:])]
+            refused = await self._writer.commit(verified, verification, changes) if changes else {}
+            if not refused:
+                return {}
+            view = await self._view()
+            if not any(why.startswith(_STALE) for why in refused.values()):
+                break
+        reasons = {c.new: refused[c.name] for c in changes if c.new and c.name in refused}
+        kept = await pulls.reads.states.in_thread(lambda: view.refs_view().tips())
+        accepted = await fills.reached(view, reasons, kept)
+        return {oid: why for oid, why in reasons.items() if oid not in accepted}
+
+    async def _download(self, view: RepositoryView, wants: Wants, upload: Upload) -> None:
+        pulls, names = self._pulls, [name for each in wants.values() for name in each]
+        pulls.transactions.backlog.check()
+        haves = await pulls.reads.states.in_thread(lambda: haves_of(view, view.refs, names))
+        with upload.path.open("wb") as file:
+
+            def write(piece: bytes) -> None:
+                pulls.disk.check_new(len(piece))
+                file.write(piece)
+
+            def new_writer() -> Callable[[bytes], None]:
+                file.truncate(file.seek(0))
+                return write
+
+            await self._session.fetch(
+                wants, haves, new_writer, "download" if haves else "first download"
+            )
+
+    async def follow(self, listing: Listing) -> None:
+        """Makes the stored refs under a listing's prefixes follow it, without a download."""
+        view = await self._view()
+        await self._set(view, functools.partial(outdated, self._mirror, view, listing))
+        await self._follow_head(listing)
+        await self._forget(functools.partial(is_gone, listing))
+
+    async def _follow_head(self, listing: Listing) -> None:
+        view = await self._pulls.reads.open(self._mirror.path, consistency="local")
+        if (head := listing.view.head) and head in view.refs:
+            with contextlib.suppress(Rejected):  # it is logged; mostly another node was first
+                await self._writer.follow_head(view, head)
+
+    async def _forget(self, is_over: Callable[[str], bool]) -> None:
+        """Takes refused refs out of the status."""
+        await self.note(lambda s: _with_refused(s, [r for r in s.left_alone if not is_over(r[0])]))
+
+    async def sweep(self) -> None:
+        """Deletes the old refs of objects that came by id, and forgets faults of a day ago."""
+        view, now_ms = await self._view(), self._now_ms()
+        oldest = b"%s%d" % (BY_ID, now_ms // _DAY_MS - _BY_ID_DAYS)
+
+        def deletions() -> list[RefChange]:
+            rows = view.refs_view().table.starting_with(BY_ID)
+            return [RefChange(name, None, oid) for name, oid, _ in rows if name < oldest]
+
+        await self._set(view, deletions)
+        if self._mirror.state.error_ms < now_ms - _DAY_MS:
+            await self.note(lambda state: replace(_with_refused(state, ()), is_failing=False))
+
+    async def _set(self, view: RepositoryView, plan: Callable[[], list[RefChange]]) -> None:
+        if changes := await self._pulls.reads.states.in_thread(plan):
+            verifier = self._pulls.verifier
+            verification = Verification(verifier, changes, lambda _text: None, is_for_cache=True)
+            verified = await verification.verify(Target(view.path, view, view.object_format))
+            await self._writer.commit(verified, verification, changes)  # which logs refusals
+
+    async def lfs_files(self, files: Collection[LfsFile], reasons: dict[LfsFile, str]) -> None:
+        """Downloads LFS files. `reasons` learns why some did not come."""
+        pulls, mirror = self._pulls, self._session.mirror
+        download = LfsImport(
+            pulls.lfs_imports, mirror.path, self._writer.identity.user, mirror.source, False,
+            LfsOutcome(), lambda _size: pulls.disk.check_new(), may_be_lost=True,
+        )  # fmt: skip
+        async with self._fills.lfs_slots.slot(user_served()):
+            with pulls.permits.pauses.obeying(mirror):
+                reasons |= await download.bring(await self._view(), files, pulls.spares)
+
+
+def outdated(mirror: Mirror, view: RepositoryView, listing: Listing) -> list[RefChange]:
+    """Returns the changes that a listing calls for, as far as they need no new object."""
+    table, theirs = view.refs_view().table, {row[0]: row[1] for row in listing.view.refs}
+    ours = {row[0]: row[1] for prefix in listing.prefixes for row in table.starting_with(prefix)}
+    changes = [RefChange(n, theirs.get(n), oid) for n, oid in ours.items() if theirs.get(n) != oid]
+    tips = table.tips() if changes else {}
+    return [
+        change
+        for change in (changes if mirror.overwrite else ())
+        if mirror.matches(change.name) and not change.name.startswith(BY_ID)
+        if change.new is None or change.new in tips
+    ]
+
+
+def is_gone(listing: Listing, ref: str) -> bool:
+    """Whether a listing shows that the forge has no such ref."""
+    return listing.covers([name := ref.encode()]) and listing.view.table.find(name) is None
+
+
+def used(state: State, now_ms: int) -> State:
+    """Returns the state after a reader got the forge's answer."""
+    return replace(state, is_partial=True, is_failing=False, read_ms=now_ms, success_ms=now_ms)
+
+
+def _with_refused(state: State, refs: Sequence[tuple[str, str]]) -> State:
+    return replace(state, left_alone=tuple(refs), left_alone_count=len(refs))

@@ -1,0 +1,353 @@
+"""Serves the readers of a cache: the forge's refs, and only objects that the forge would send."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+
+from msgspec.structs import replace
+
+from quorepo.rpc.edge.access.ref_patterns import starts_of
+from quorepo.rpc.edge.access.ref_rules import rules_for
+from quorepo.rpc.edge.imports.fetching import SourceFailed
+from quorepo.rpc.edge.lfs.content import LfsFile
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.mirrors.cache_filling import (
+    BY_ID,
+    CacheFills,
+    Fill,
+    NotTaken,
+    Wants,
+    is_gone,
+    outdated,
+    used,
+)
+from quorepo.rpc.edge.mirrors.folders import FolderRepositories
+from quorepo.rpc.edge.mirrors.forge_logins import ForgeCaller, error_for_reader
+from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions, Listing, Session
+from quorepo.rpc.edge.mirrors.records import HEAD, READ_PRECISION, Mirror, State
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView, SelectedView
+from quorepo.rpc.edge.request.origin import Clock
+from quorepo.rpc.edge.request.phases import Phase
+from quorepo.rpc.edge.request.rights import ANONYMOUS
+from quorepo.rpc.edge.request.visits import current_visit, user_served
+from quorepo.storage.errors import NotFound, PermissionDenied, QuorepoError, Rejected, Unavailable
+from quorepo.storage.git.advertise import RefsView
+from quorepo.storage.git.fetch_request import INFINITE_DEPTH, FetchRequest
+from quorepo.storage.git.ref_table import RefRow
+from quorepo.storage.git.upload_pack import full_names
+from quorepo.storage.workers.shares import user_of
+
+_TAGS = b"refs/tags/"
+BRANCHES_AND_TAGS = (b"refs/heads/", _TAGS)
+_RECENT_S = 10.0  # between a client's listing and its fetch
+_NOTE_READ_MS = 3_600_000
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class Caches:
+    """Opens the repositories of caches, for readers and for the runner of mirrors."""
+
+    fills: CacheFills
+    folders: FolderRepositories
+    reads: Reads
+    sessions: ForgeSessions
+    clock: Clock
+    metrics: EdgeMetrics
+
+    async def open(self, path: str) -> CacheRead | None:
+        """See `Sources.cache`."""
+        visit = current_visit()
+        if visit and isinstance(caller := visit.identity.revalidator, ForgeCaller):
+            return CacheRead(self, caller.mirror(), caller.session)
+        if (planned := await self.folders.planned_cache(path)) is None:
+            return None
+        session = self.sessions.of(planned)
+        if session.options.forge_decides:
+            raise PermissionDenied(
+                f"the forge decides who may fetch {path!r}",
+                next_step=f"fetch over HTTP, with a credential for {planned.url}",
+            )
+        if self.folders.mirror_at(path) is None:
+            try:
+                remote = await session.check(user_of(user_served()))
+            except SourceFailed as error:
+                raise error_for_reader(planned, error) from error
+            await self.folders.create(path, remote.object_format)
+        mirror = self.folders.mirror_at(path)
+        return CacheRead(self, mirror, session) if mirror else None
+
+    async def tend(self, mirror: Mirror) -> bool:
+        """Sweeps a cache. Returns whether nobody reads it, and the forge still has it."""
+        session = self.sessions.of(mirror)
+        await self.fills.share(mirror, session, (), Fill.sweep)
+        if not mirror.is_unread(now_ms := self.clock.now_ms(), 1 + READ_PRECISION):
+            return False
+        with contextlib.suppress(SourceFailed):  # then this may be the last copy
+            await session.check("")
+            if (await session.listing([HEAD], 0)).names:
+                return True
+        await self.folders.note(mirror, lambda state: replace(state, read_ms=now_ms))
+        return False
+
+    async def sync(self, mirror: Mirror) -> None:
+        """Stores all branches and tags."""
+        read = CacheRead(self, mirror, self.sessions.of(mirror))
+        await read.update(BRANCHES_AND_TAGS)
+        if read.warning:
+            raise Unavailable(read.warning.removeprefix("warning: ").strip())
+
+
+class CacheRead:
+    """One request to a cache. Implements `reads.sources.Cache`."""
+
+    def __init__(self, caches: Caches, mirror: Mirror, session: Session) -> None:
+        self._caches, self._fills, self._session = caches, caches.fills, session
+        self._first_seen, self._in_thread = mirror, caches.reads.states.in_thread
+        # Its own copies, because a download may take longer than the session remembers.
+        self._listings = session.listings()
+        self._confirmed: set[bytes] = set()
+        self._recent_since = time.monotonic() - max(_RECENT_S, session.options.max_age_s)
+        self.warning = ""
+
+    @property
+    def _mirror(self) -> Mirror:
+        return self._caches.folders.permits.current(self._first_seen)
+
+    async def _view(self) -> RepositoryView:
+        view = await self._caches.reads.find(self._first_seen.path, consistency="local")
+        view = view or await self._caches.reads.open(self._first_seen.path)
+        if view.repository_id != self._first_seen.repository_id:
+            raise Unavailable("the repository was renamed meanwhile")
+        return view
+
+    @contextlib.contextmanager
+    def _unless_down(self) -> Iterator[None]:
+        """Ends the block with a warning if the forge is down and the folder serves old refs."""
+        session, mirror, now_ms = self._session, self._mirror, self._caches.clock.now_ms()
+        options, count = session.options, self._caches.metrics.mirror_reads.labels
+        try:
+            with Phase("wait"):
+                yield
+        except SourceFailed as error:
+            if not (options.forge_decides or error.status in (404, 410) or mirror.state.is_failing):
+                text = str(error)
+                self._note(lambda s: replace(s, is_failing=True, last_error=text, error_ms=now_ms))
+            if options.refuse_stale or session.refusal or not error.is_outage:
+                count("refused").inc()
+                raise error_for_reader(session.mirror, error) from error
+            count("stale").inc()
+            self.warning = f"warning: this mirror may be behind {mirror.url}: {error.message}\n"
+            return
+        count("fresh").inc()
+        mirror = self._mirror
+        is_old = 0 < mirror.state.success_ms < now_ms - _NOTE_READ_MS
+        if is_old or mirror.state.is_failing or mirror.is_unread(now_ms, READ_PRECISION):
+            self._note(lambda state: used(state, now_ms))
+
+    def _note(self, change: Callable[[State], State]) -> None:
+        async def work(fill: Fill) -> None:
+            await fill.note(change)
+
+        self._later("note", work)
+
+    def _later(self, key: str, work: Callable[[Fill], Awaitable[None]]) -> None:
+        """Starts a write that no reader needs. A later reader repeats it if it is left out."""
+        if not self._fills.is_running(self._first_seen, key):
+            with contextlib.suppress(Unavailable):
+                self._fills.start(self._first_seen, self._session, [key], work)
+
+    async def _check(self) -> None:
+        await self._session.check(user_of(user_served()))
+
+    async def _list(self, prefixes: Collection[bytes], max_age_s: float = 0) -> Listing:
+        mirror = self._mirror
+        if mirror.record.refs:
+            starts = [start for pattern in mirror.record.refs for start in starts_of(pattern)]
+            pairs = (sorted((prefix, start)) for prefix in prefixes for start in starts)
+            prefixes = {longer for shorter, longer in pairs if longer.startswith(shorter)}
+        max_age_s = max(max_age_s, self._session.options.max_age_s)
+        listing, view = await self._session.listing(prefixes, max_age_s), await self._view()
+        if listing.names and listing.view.object_format != view.object_format:
+            raise Rejected(
+                f"{mirror.url} has another object format now",
+                next_step=f"ask an admin to run `quorepo repo delete {mirror.path}`",
+            )
+        self._listings = sorted({listing, *self._listings}, key=lambda each: -each.began)
+        if not listing.is_followed:
+            listing.is_followed, head = True, listing.view.head
+            if (
+                (head and head != view.head and head in view.refs)
+                or await self._in_thread(lambda: bool(outdated(mirror, view, listing)))
+                or any(is_gone(listing, name) for name, _ in mirror.state.left_alone)
+            ):
+                self._later("follow", lambda fill: fill.follow(listing))
+        return listing
+
+    async def refs(self, prefixes: Collection[bytes]) -> RefsView:
+        """See `Cache`."""
+        with self._unless_down():
+            await self._check()
+            return (await self._list(prefixes or [b""])).view
+        stored = await self._in_thread((await self._view()).git_view)
+        if not (table := stored.table.without([BY_ID.rstrip(b"/")])):  # a clone would be empty
+            raise Unavailable(self.warning.removeprefix("warning: ").strip())
+        return dataclasses.replace(stored, refs=table)
+
+    async def update(self, prefixes: Collection[bytes], *, exact: bool = False) -> None:
+        """Makes the stored refs follow the forge. With `exact`, the prefixes are full names."""
+        with self._unless_down():
+            await self._check()
+            listing = await self._list(prefixes)
+            starts, head = tuple(prefixes), listing.view.head if HEAD in prefixes else None
+            wants: dict[bytes, list[bytes]] = {}
+            for name, oid, _ in listing.view.refs:
+                if name == head or (name in starts if exact else name.startswith(starts)):
+                    wants.setdefault(oid, []).append(name)
+            await self._fills.share(self._mirror, self._session, (), lambda f: f.follow(listing))
+            await self._store(wants)
+            refs = (await self._view()).refs
+            for name in (n for oid in wants for n in wants[oid] if refs.get(n) != oid):
+                shown = name.decode(errors="backslashreplace")
+                raise Unavailable(f"{shown} could not be updated", next_step="fetch it with git")
+
+    async def prepare(self, request: FetchRequest) -> tuple[RepositoryView, FetchRequest]:
+        """See `Cache`."""
+        with self._unless_down():
+            await self._check()
+            wants = set(request.wants)
+            if names := {full for name in request.deepen_not for full in full_names(name)}:
+                rows = (await self._list(names, _RECENT_S)).view.refs
+                wants.update(oid for name, oid, _ in rows if name in names)
+            await self._bring(wants)
+            if request.include_tag:
+                await self._bring_tags()
+            if request.depth == INFINITE_DEPTH:  # git completes all that the server has
+                with contextlib.suppress(NotFound):
+                    await self._bring(set(request.client_shallow))
+            view = await self._selected()
+            if self._session.options.forge_decides:
+                seen = await self._reached(view, {*request.haves, *request.client_shallow})
+                request = dataclasses.replace(
+                    request,
+                    haves=tuple(filter(seen.__contains__, request.haves)),
+                    client_shallow=tuple(filter(seen.__contains__, request.client_shallow)),
+                )
+            return view, request
+        return await self._view(), request
+
+    async def _bring(self, wants: set[bytes]) -> None:
+        """Makes sure that the forge would send the wants, and that they are stored."""
+        self._confirmed |= wants & self._session.confirmed()
+        unknown = await self._unknown(wants)
+        if unknown and (prefixes := self._prefixes_for(len(unknown))):
+            listing = await self._list(prefixes)
+            if (unknown := await self._unknown(wants)) and self._mirror.record.refs:
+                wants, unknown = (wants - unknown) | set(listing.names), set()
+        by_id = dict.fromkeys(unknown | (wants & self._confirmed), ())
+        await self._store({**by_id, **await self._in_thread(lambda: self._named(wants))})
+        await self._session.confirm(unknown - self._confirmed)
+        self._confirmed |= unknown
+
+    def _prefixes_for(self, count: int) -> list[bytes]:
+        """Returns the refs to list before so many unknown wants are taken for plain ids."""
+        mirror = self._mirror
+        if mirror.record.refs:
+            return [b""]
+        rules = rules_for(self._caches.folders.directory, ANONYMOUS, mirror.resource)
+        ruled = [r.pattern for r in rules if r.pattern and not r.matches(BY_ID + b"0/0")]
+        # Several wants are mostly those of a clone whose listing went to another node.
+        return [
+            *(BRANCHES_AND_TAGS if count > 1 else ()),
+            *(s for p in ruled for s in starts_of(p)),
+        ]
+
+    async def _unknown(self, wants: set[bytes]) -> set[bytes]:
+        """Returns the wants that the forge has not shown, and that nothing shown reaches here."""
+        unknown = wants.difference(self._confirmed, *(each.names for each in self._listings))
+        if stored := await self._fills.stored(await self._view(), unknown):
+            self._confirmed.update(o for o in self._session.confirmed() if isinstance(o, bytes))
+            unknown -= await self._reached(await self._selected(), stored)
+        return unknown
+
+    def _named(self, wants: set[bytes]) -> dict[bytes, Sequence[bytes]]:
+        """Returns the listed wants, with the refs that have these values by the latest listings."""
+        named: dict[bytes, Sequence[bytes]] = {}
+        newer: tuple[bytes, ...] = ()
+        for listing in self._listings:
+            for oid in wants & listing.names.keys():
+                names = [name for name in listing.names[oid] if not name.startswith(newer)]
+                if not named.get(oid):  # thousands of pull requests may share a value
+                    named[oid] = [n for n in names if n.startswith(BRANCHES_AND_TAGS)] or names[:1]
+            newer += (*listing.prefixes, listing.view.head or HEAD)
+        return named
+
+    async def _store(self, wants: Wants) -> None:
+        """Returns when refs keep the wants, whoever has downloaded them."""
+        while changes := await self._fills.changes(self._mirror, await self._view(), wants):
+            keys, work = {c.new for c in changes}, functools.partial(Fill.objects, wants=wants)
+            if await self._fills.share(self._mirror, self._session, keys, work):
+                self._confirmed.update(wants)  # its own fill has asked the forge
+                return
+
+    async def _bring_tags(self) -> None:
+        """Stores the annotated tags of stored commits, which come along with a fetch."""
+        listing = await self._list([_TAGS], time.monotonic() - self._recent_since)
+        view = await self._view()
+
+        def lacking() -> dict[bytes, list[bytes]]:
+            tags = listing.view.table.starting_with(_TAGS).tags()
+            new = [row for row in tags if view.refs.get(row[0]) != row[1]]
+            return {oid: listing.names[oid] for _, oid, end in new if end and end in view.packs}
+
+        tags = await self._in_thread(lacking)
+        while tags:
+            try:
+                await self._store(tags)
+                return
+            except NotTaken as error:  # the client has not asked for this tag by name
+                self.warning += f"warning: {error}\n"
+                del tags[bytes.fromhex(error.metadata["oid"])]
+
+    async def _selected(self) -> RepositoryView:
+        """Returns the repository with only the tips that the forge has shown to this reader."""
+        view = await self._view()
+
+        def select() -> RepositoryView:
+            kept, rows = view.refs_view().table.tips(), dict[bytes, RefRow]()
+            shown = {oid for oid in self._confirmed if oid in kept or oid in view.packs}
+            for listing in reversed(self._listings):
+                shown |= (oids := listing.names.keys() & kept.keys())
+                rows |= {row[0]: row for row in listing.view.refs if row[1] in oids}
+            for oid in shown.difference(row[1] for row in rows.values()):
+                rows[BY_ID + oid.hex().encode()] = BY_ID + oid.hex().encode(), oid, None
+            return SelectedView(view, sorted(rows.values()))
+
+        return await self._in_thread(select)
+
+    async def _reached(self, view: RepositoryView, oids: set[bytes]) -> set[bytes]:
+        return await self._fills.reached(view, oids, view.git_view().tips()) if oids else set()
+
+    async def lfs_files(self, files: Collection[tuple[bytes, int]]) -> dict[bytes, QuorepoError]:
+        """See `Cache`."""
+        asked, reasons = [LfsFile(*file) for file in files], dict[LfsFile, str]()
+        url, sizes = self._mirror.url, self._fills.pulls.lfs_imports.files.sizes
+        with self._unless_down():
+            await self._check()
+            served = missing = await self._session.lfs_files(asked)
+            while True:
+                here = await sizes(await self._view(), [file.oid for file in missing])
+                if not (missing := {file for file in missing if file.oid not in here}):
+                    break
+                work = functools.partial(Fill.lfs_files, files=missing, reasons=reasons)
+                if await self._fills.share(self._mirror, self._session, missing, work):
+                    break
+            return {
+                **{f.oid: NotFound(f"{url} has no such LFS file") for f in set(asked) - served},
+                **{file.oid: Unavailable(why) for file, why in reasons.items()},
+            }
+        return {}

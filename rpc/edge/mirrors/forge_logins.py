@@ -1,0 +1,116 @@
+"""Authenticates the readers of a folder in which the forge decides. DESIGN.md has the threats."""
+
+from __future__ import annotations
+
+import dataclasses
+import ipaddress
+
+import msgspec
+
+from quorepo.rpc.edge.imports.fetching import SourceFailed
+from quorepo.rpc.edge.mirrors.folders import FolderRepositories
+from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions, Session
+from quorepo.rpc.edge.mirrors.permits import Permits
+from quorepo.rpc.edge.mirrors.records import Mirror
+from quorepo.rpc.edge.request.rights import ALLOWED, Identity, Limit
+from quorepo.rpc.edge.request.visits import counted_as
+from quorepo.storage.errors import (
+    PermissionDenied,
+    QuorepoError,
+    RepositoryNotFound,
+    Unauthenticated,
+    Unavailable,
+)
+from quorepo.storage.workers.shares import named
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class ForgeLogins:
+    """Presents a client's credential to the forge, and creates the repository after a yes."""
+
+    folders: FolderRepositories
+    sessions: ForgeSessions
+
+    async def identify(self, authorization: str, path: str, client: str) -> Identity | None:
+        """Returns a caller that may read one repository; None if the forge has no say on the path.
+
+        Raises: Unauthenticated, PermissionDenied, RepositoryNotFound, Unavailable.
+        """
+        planned = await self.folders.planned_cache(path)
+        if not (planned and (options := planned.record.folder) and options.forge_decides):
+            return None
+        record = msgspec.structs.replace(planned.record, authorization=authorization)
+        session = self.sessions.of(dataclasses.replace(planned, record=record))
+        network = _network_of(client)
+        with counted_as(named(options.path, network)):
+            try:
+                # git always begins without a credential, so those refusals have their own budget.
+                remote = await session.check(f"{network} {bool(authorization)}")
+            except SourceFailed as error:
+                if authorization:
+                    raise error_for_reader(session.mirror, error) from None
+                raise _credential_wanted(planned, error) from None
+            except Unavailable as error:
+                raise error if authorization else _credential_wanted(planned, error) from None
+            if not ((mirror := self.folders.mirror_at(path)) and mirror.is_sealed):
+                await self.folders.create(path, remote.object_format)
+                mirror = self.folders.mirror_at(path)
+        if not (mirror and mirror.is_sealed and mirror.record.lineage == planned.record.lineage):
+            raise Unavailable(f"{path!r} was changed meanwhile", next_step="try again")
+        return ForgeCaller(self.folders.permits, mirror, session, network).now()
+
+
+class ForgeCaller:
+    """A client whose request the forge has allowed. Implements `Revalidator`."""
+
+    def __init__(self, permits: Permits, mirror: Mirror, session: Session, network: str) -> None:
+        self._permits, self._mirror, self.session = permits, mirror, session
+        self._identity = Identity(
+            f"{session.options.path}:{network}",  # no name of a user or an issuer has a slash
+            "read",
+            limits=(Limit(ALLOWED["read"], repository_ids=frozenset({mirror.repository_id})),),
+            is_replicated=True,
+            revalidator=self,
+            minted_by=session.options.path,
+            by_forge=True,
+        )
+
+    def mirror(self) -> Mirror:
+        """Returns the mirror. Raises Unavailable if it or its folder was removed meanwhile."""
+        return self._permits.current(self._mirror)
+
+    def now(self) -> Identity:
+        """See `Revalidator`."""
+        self.mirror()
+        return self._identity
+
+    async def renewed(self, path: str = "") -> Identity:
+        """See `Revalidator`."""
+        return self.now()
+
+
+def error_for_reader(mirror: Mirror, error: SourceFailed) -> QuorepoError:
+    """Converts the forge's answer. Only a client's own credential leads to a 401 here."""
+    is_own = mirror.record.folder is not None and mirror.record.folder.forge_decides
+    message = f"{mirror.url}: {error.message}"
+    if not error.is_refusal:
+        return Unavailable(message, next_step="try again later")
+    if is_own and (error.status == 401 or not mirror.record.authorization):
+        return _credential_wanted(mirror, error)
+    if error.status in (404, 410):
+        return RepositoryNotFound(mirror.path, next_step=f"check {message}")
+    advice = "" if is_own else "check the path, or ask an admin about the folder's credential"
+    return PermissionDenied(message, next_step=advice)
+
+
+def _credential_wanted(mirror: Mirror, error: QuorepoError) -> Unauthenticated:
+    return Unauthenticated(error.message, next_step=f"use a credential for {mirror.url}")
+
+
+def _network_of(client: str) -> str:
+    """Returns the address, or its /64 for IPv6, where one host has all of those."""
+    try:
+        address = ipaddress.IPv6Address(client)
+    except ValueError:
+        return client
+    return str(address.ipv4_mapped or ipaddress.IPv6Network((int(address), 64), strict=False))

@@ -1,0 +1,297 @@
+"""Asks a cache's forge, and remembers for a minute what it has told each credential.
+
+Must not know what is stored here. Times come from this node's monotonic clock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import dataclasses
+import functools
+import itertools
+import math
+from collections.abc import Callable, Collection, Iterable, Sequence
+from time import monotonic
+from typing import TYPE_CHECKING, Literal, TypeVar
+
+from cachetools import TTLCache
+
+from quorepo.rpc.config.sections import ImportsSection, NodeSection
+from quorepo.rpc.edge.imports.fetching import TRY_LATER, SourceFailed, terms_of
+from quorepo.rpc.edge.lfs.content import LfsFile
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.mirrors.permits import Permits
+from quorepo.rpc.edge.mirrors.records import HEAD, Mirror
+from quorepo.rpc.edge.request.slots import FairThreads
+from quorepo.rpc.edge.shared_calls import SharedCalls
+from quorepo.storage.errors import Unavailable
+from quorepo.storage.git.advertise import RefsView
+
+if TYPE_CHECKING:
+    import urllib3
+
+    from quorepo.rpc.edge.imports.source_client import Remote, SourceClient
+
+_T = TypeVar("_T")
+Lane = Literal["question", "download", "first download"]
+
+VERDICT_S = 60.0
+_REFUSAL_S, _SESSION_S = 10.0, 600.0
+_REFUSALS_MAX, _REFUSALS_S = 60, 60.0  # of one asker in one folder
+_BURST, _PAUSE_S = 4, 1.0  # a few listings start at once, and then one in each pause
+_PREFIXES_MAX, _PREFIX_BYTES_MAX, _LISTINGS_MAX = 5000, 1000, 64
+_COST_MAX, _SESSION_COST = 500_000, 20  # in refs, of about 500 bytes each
+_THREADS: dict[Lane, int] = {"question": 16, "download": 16, "first download": 8}
+_LFS_BATCH = 100  # the most that GitHub takes
+
+
+class Listing:
+    """The forge's refs under some prefixes, as far as the folder follows them."""
+
+    def __init__(self, prefixes: Iterable[bytes], began: float, view: RefsView) -> None:
+        self.prefixes, self.began, self.view = tuple(prefixes), began, view
+        self.names: dict[bytes, list[bytes]] = {}  # by value
+        for name, oid, _ in view.refs:
+            self.names.setdefault(oid, []).append(name)
+        if view.detached_head:
+            self.names.setdefault(view.detached_head, [])
+        self.is_followed = False  # by the stored refs
+
+    def covers(self, prefixes: Iterable[bytes]) -> bool:
+        """Whether it has every ref that begins with one of these."""
+        return all(each == HEAD or each.startswith(self.prefixes) for each in prefixes)
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class ForgeSessions:
+    """Keeps a node's sessions, and the connections and threads that they share."""
+
+    permits: Permits
+    is_visible: Callable[[bytes], bool]
+    metrics: EdgeMetrics
+    config: ImportsSection
+    node: NodeSection
+
+    def __post_init__(self) -> None:
+        self._sessions: TTLCache[tuple[str, ...], Session]
+        self._sessions = TTLCache(_COST_MAX, _SESSION_S, getsizeof=lambda each: each.cost)
+        self.refused: TTLCache[tuple[str, str], list[str]] = TTLCache(10_000, _REFUSALS_S)
+        self._threads = {lane: FairThreads(n, "forge", daemon=True) for lane, n in _THREADS.items()}
+        self._connections: urllib3.PoolManager | None = None
+
+    def of(self, mirror: Mirror) -> Session:
+        """Returns the session of the mirror's URL and credential."""
+        return self._sessions.get(_key(mirror)) or self.keep(Session(self, mirror))
+
+    def keep(self, session: Session) -> Session:
+        """Remembers a session anew, with its present size."""
+        self._sessions[_key(session.mirror)] = session
+        return session
+
+    async def run(self, mirror: Mirror, lane: Lane, call: Callable[[SourceClient], _T]) -> _T:
+        """Runs a request in a thread, and obeys the forge's pauses. Raises as `SourceClient`."""
+        # These load urllib3, which an edge without caches does not need.
+        from quorepo.rpc.edge.imports.source_client import SourceClient
+        from quorepo.rpc.edge.imports.source_common import connections
+
+        mirror.source.check(self.config)
+        await self.permits.require_outbound(learner_may=True)
+        terms = terms_of(mirror.source, self.config, self.node.proxy_url)
+        if self._connections is None:
+            self._connections = await asyncio.to_thread(connections, terms)
+            self._connections.connection_pool_kw["maxsize"] = 2 * sum(_THREADS.values())
+        client, result = SourceClient(self._connections, terms), "failed"
+        with self.permits.pauses.obeying(mirror):
+            try:
+                answer, result = await self._threads[lane].run(lambda: call(client)), "ok"
+            except SourceFailed as error:
+                result = "refused" if error.is_refusal else result
+                raise
+            finally:
+                client.cancelled.set()
+                self.metrics.forge_requests.labels(lane, result).inc()
+        return answer
+
+
+class Session:
+    """What the forge has told one credential about one repository.
+
+    Its methods raise as `SourceClient`, and Unavailable.
+    """
+
+    def __init__(self, sessions: ForgeSessions, mirror: Mirror) -> None:
+        assert mirror.record.folder is not None
+        self._sessions, self.mirror, self.options = sessions, mirror, mirror.record.folder
+        self._life_s = max(VERDICT_S, self.options.max_age_s)
+        self._remote: Remote | None = None
+        self._allowed_at = self._refused_at = self._paid_until = -math.inf
+        self.refusal: SourceFailed | None = None  # the forge's last word, if that was a no
+        self._listings: list[Listing] = []  # the newest first
+        self._confirmed: dict[bytes | LfsFile, float] = {}
+        self._calls: SharedCalls[None] = SharedCalls()
+        self._rounds: SharedCalls[Listing] = SharedCalls()
+        self._round, self._wanted = 0, set[bytes]()  # of the listing that has not begun
+
+    @property
+    def cost(self) -> int:
+        """Its share of the memory, in refs."""
+        refs = sum(len(each.view.refs) + len(each.prefixes) for each in self._listings)
+        return min(_SESSION_COST + refs + len(self._confirmed), _COST_MAX // 2)
+
+    def listings(self) -> list[Listing]:
+        """Returns the listings that still count, the newest first."""
+        return [each for each in self._listings if each.began > monotonic() - self._life_s]
+
+    def confirmed(self) -> set[bytes | LfsFile]:
+        """Returns the objects and LFS files that the forge has lately confirmed by id."""
+        since = monotonic() - self._life_s
+        self._confirmed = {key: at for key, at in self._confirmed.items() if at > since}
+        return set(self._confirmed)
+
+    async def check(self, asker: str) -> Remote:
+        """Requires a recent yes of the forge. A no counts against the asker's budget."""
+        if self.refusal and monotonic() < self._refused_at + _REFUSAL_S:
+            raise copy.deepcopy(self.refusal)
+        if self._remote is None or monotonic() > self._allowed_at + self._life_s:
+            await self._calls.run(None, lambda _: self._check(asker), lambda _: None)
+        assert self._remote is not None
+        return self._remote
+
+    async def _check(self, asker: str) -> None:
+        refused = self._sessions.refused.setdefault((self.options.path, asker), [])
+        is_known, began = self._remote is not None and not self.refusal, monotonic()
+
+        def discover(client: SourceClient) -> Remote:
+            if len(refused) >= _REFUSALS_MAX and not is_known:  # here, after a flood's queue
+                raise Unavailable(
+                    f"the forge has refused {_REFUSALS_MAX} of your requests within a minute",
+                    next_step="try again in a minute",
+                )
+            try:
+                return client.discover()
+            except SourceFailed as error:
+                if not error.is_outage:
+                    refused.append(self.mirror.path)
+                raise
+
+        self._remote = await self._ask(discover)
+        self._allowed_at, self.refusal = began, None
+
+    async def listing(self, prefixes: Collection[bytes], max_age_s: float) -> Listing:
+        """Returns a listing that covers the prefixes, and that began at most so long ago."""
+        for known in self.listings():
+            if known.began > monotonic() - max_age_s and known.covers(prefixes):
+                return known
+        self._wanted.update(prefix[:_PREFIX_BYTES_MAX] for prefix in prefixes)
+        return await self._rounds.run(self._round, lambda _: self._list(), lambda _: None)
+
+    async def _list(self) -> Listing:
+        await asyncio.sleep(self._paid_until - monotonic() - (_BURST - 1) * _PAUSE_S)
+        began = monotonic()
+        self._paid_until = max(self._paid_until, began) + _PAUSE_S
+        prefixes, self._wanted, self._round = self._wanted, set(), self._round + 1
+        prefixes = prefixes if len(prefixes) <= _PREFIXES_MAX else {b""}
+        attempts = itertools.count()
+
+        def ask(client: SourceClient) -> Listing:
+            if next(attempts) or self._remote is None:  # the capabilities may have changed
+                self._remote = client.discover()
+            return Listing(prefixes, began, self._followed(client.refs(self._remote, prefixes)))
+
+        new = await self._ask(ask)
+        if began > self._refused_at:
+            old = [o for o in self.listings() if o.began > began or not new.covers(o.prefixes)]
+            self._listings = sorted([new, *old], key=lambda each: -each.began)[:_LISTINGS_MAX]
+            self._allowed_at = max(self._allowed_at, began)
+            self._sessions.keep(self)
+        return new
+
+    def _followed(self, view: RefsView) -> RefsView:
+        matches, is_visible = self.mirror.record.matcher.match, self._sessions.is_visible
+        rows = [row for row in view.refs if matches(row[0]) and is_visible(row[0])]
+        head = view.head if view.head and matches(view.head) and is_visible(view.head) else None
+        detached = None if self.mirror.record.refs else view.detached_head
+        return RefsView(head, detached, rows, view.object_format)
+
+    async def confirm(self, oids: Collection[bytes]) -> None:
+        """Raises NotFound unless the forge would send these objects. It need send none."""
+        if new := frozenset(oids) - self.confirmed():
+            fetch = functools.partial(self.fetch, new, new, lambda: len, "question")
+            await self._calls.run(new, lambda _: fetch(), lambda _: None)
+
+    async def fetch(
+        self,
+        wants: Collection[bytes],
+        haves: Collection[bytes],
+        new_writer: Callable[[], Callable[[bytes], object]],
+        lane: Lane,
+    ) -> None:
+        """Downloads a pack, which confirms the wants. Each attempt calls `new_writer`."""
+        remote, began = self._remote, monotonic()
+        assert remote is not None, "`check` comes first"
+        await self._ask(lambda client: client.fetch(remote, wants, haves, new_writer()), lane)
+        self._note_confirmed(wants, began)
+
+    async def lfs_files(self, files: Sequence[LfsFile]) -> set[LfsFile]:
+        """Returns those of the files that the forge would send."""
+        known = self._confirmed.get
+        new = tuple(f for f in files if known(f, -math.inf) < monotonic() - self._life_s)
+        if new:
+            await self._calls.run(new, lambda _: self._confirm_files(new), lambda _: None)
+        return set(files) - {file for file in new if file not in self._confirmed}
+
+    async def _confirm_files(self, files: Sequence[LfsFile]) -> None:
+        for file in files:
+            self._confirmed.pop(file, None)
+
+        async def confirm(some: Sequence[LfsFile]) -> None:
+            began = monotonic()
+            served = await self._ask(lambda client: client.lfs_files(some), is_verdict=False)
+            self._note_confirmed((file for file in some if file.oid in served), began)
+
+        for start in range(0, len(files), _LFS_BATCH):
+            await confirm(files[start : start + _LFS_BATCH])
+
+    def _note_confirmed(self, keys: Iterable[bytes | LfsFile], began: float) -> None:
+        if began > self._refused_at:
+            self._confirmed.update(dict.fromkeys(keys, began))
+            self._sessions.keep(self)
+
+    async def _ask(
+        self,
+        call: Callable[[SourceClient], _T],
+        lane: Lane = "question",
+        *,
+        is_verdict: bool = True,
+    ) -> _T:
+        """Sends a request, and repeats it once after a fault or a short pause."""
+        sessions, mirror, wait_s = self._sessions, self.mirror, self.options.wait_s
+
+        async def attempt() -> _T:
+            if (left_s := sessions.permits.pauses.left_s(mirror)) < wait_s:
+                await asyncio.sleep(left_s and left_s + 0.01)
+            limit_s = wait_s if lane == "question" else sessions.config.timeout_s
+            async with asyncio.timeout(limit_s):
+                return await sessions.run(mirror, lane, call)
+
+        try:
+            try:
+                return await attempt()
+            except SourceFailed as error:
+                if not (error.is_outage or 0 < error.wait_s < wait_s):
+                    raise
+                return await attempt()
+        except TimeoutError:
+            limit = "the folder's --wait" if lane == "question" else "imports.timeout_s"
+            words = f"{mirror.source.host} took longer than {limit}"
+            raise SourceFailed(words, next_step=TRY_LATER) from None
+        except SourceFailed as error:
+            if error.is_refusal and is_verdict:
+                self.refusal, self._refused_at = copy.deepcopy(error), monotonic()
+                self._listings, self._confirmed, self._allowed_at = [], {}, -math.inf
+            raise
+
+
+def _key(mirror: Mirror) -> tuple[str, ...]:
+    return mirror.record.lineage, mirror.path, mirror.record.authorization
