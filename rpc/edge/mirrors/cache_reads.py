@@ -140,8 +140,10 @@ class CacheRead:
             if options.refuse_stale or session.refusal or not error.is_outage:
                 count("refused").inc()
                 raise error_for_reader(session.mirror, error) from error
+            session.warning = f"warning: this mirror may be behind {mirror.url}: {error.message}\n"
+        if session.warning:  # over HTTP, only the fetch after a listing can show it
             count("stale").inc()
-            self.warning = f"warning: this mirror may be behind {mirror.url}: {error.message}\n"
+            self.warning = session.warning
             return
         count("fresh").inc()
         mirror = self._mirror

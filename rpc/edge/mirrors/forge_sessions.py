@@ -127,6 +127,7 @@ class Session:
         self._remote: Remote | None = None
         self._allowed_at = self._refused_at = self._paid_until = -math.inf
         self.refusal: SourceFailed | None = None  # the forge's last word, if that was a no
+        self.warning = ""  # from a reader who got old refs, until the forge answers again
         self._listings: list[Listing] = []  # the newest first
         self._confirmed: dict[bytes | LfsFile, float] = {}
         self._calls: SharedCalls[None] = SharedCalls()
@@ -273,7 +274,8 @@ class Session:
                 await asyncio.sleep(left_s and left_s + 0.01)
             limit_s = wait_s if lane == "question" else sessions.config.timeout_s
             async with asyncio.timeout(limit_s):
-                return await sessions.run(mirror, lane, call)
+                answer, self.warning = await sessions.run(mirror, lane, call), ""
+            return answer
 
         try:
             try:

@@ -23,7 +23,7 @@ MAIN = "refs/heads/main"
 
 @pytest.fixture
 def cache(api, old, team, monkeypatch):
-    """Adds the folder. `old.asked` has the bodies of the forge's requests; `old.hook` may answer."""
+    """Adds the folder. `old.asked` has the bodies of the requests, and `old.hook` may answer."""
     monkeypatch.setattr(forge_sessions, "_PAUSE_S", 0)
     old.path = f"{team}/{old.bare.stem}"
     old.here, old.asked, old.hook = api.under_test.url(old.path), [], lambda handler: False
@@ -194,7 +194,7 @@ def test_only_an_outage_gives_old_refs(old, cache, work, tmp_path, status, refus
 
 def test_one_fault_is_repeated_and_a_pause_holds_for_all_repositories(old, cache, work):
     cache(wait_s=100, refuse_stale=True)
-    old.hook = lambda handler: len(old.asked) % 2 and (answer(handler, 502) or True)
+    old.hook = lambda handler: old.asked.count(handler.body) == 1 and (answer(handler, 502) or True)
     work.git("fetch", old.here, "main")
     fail(old, 429, Retry_After="1000")
     old.asked.clear()
@@ -205,7 +205,7 @@ def test_one_fault_is_repeated_and_a_pause_holds_for_all_repositories(old, cache
 
 def test_lfs_files_come_when_they_are_asked_for(api, old, cache, work, endpoint, team, tmp_path):
     cache()
-    files, sent = {named(each)["oid"]: each for each in (b"old", b"new", b"raw", b"tar")}, []
+    files, sent = {named(each)["oid"]: each for each in (b"old", b"new", b"raw", b"packed")}, []
 
     def serve(handler):
         last = handler.path.rpartition("/")[2]
@@ -226,8 +226,8 @@ def test_lfs_files_come_when_they_are_asked_for(api, old, cache, work, endpoint,
     assert sent == []
     assert lfs.codes("download", b"old", b"new", b"none") == [503, "link", 404]
     assert lfs.download(b"new") == b"new"
-    for content, target in (b"raw", "raw/main/a.bin"), (b"tar", "archive/main.tar"):
-        advance(old, files={"a.bin": pointer(content)})
+    for content, target in (b"raw", "raw/main/a.bin"), (b"packed", "archive/main.tar"):
+        advance(old, files={"a.bin": pointer(content), ".gitattributes": "*.bin filter=lfs"})
         body = lfs.ask("GET", f"/{old.path}.git/{target}", headers=lfs.headers).body
         assert (content in body, b"sha256:" in body) == (True, False), body[:500]
     assert sorted(sent) == sorted(files.values())
