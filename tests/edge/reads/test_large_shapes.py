@@ -4,11 +4,14 @@ import asyncio
 import gc
 import re
 import time
+from collections import Counter
 from datetime import UTC, datetime
 from itertools import islice
 from pathlib import Path
+from threading import get_ident
 
 import pytest
+from dulwich.protocol import pkt_seq
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import serving_api
@@ -23,7 +26,9 @@ from support.repositories.large_shapes import (
     build,
     cpu_s,
 )
+from support.repositories.packing import PackWriter
 
+from quorepo.cluster.state.store import StateStore
 from quorepo.rpc.common.methods import all_services
 from quorepo.rpc.edge import web
 from quorepo.types import DiffOptions, FileAction, RefTransaction, RefUpdate, Signature
@@ -106,6 +111,15 @@ def reads(client, browser, path):
     }
 
 
+def push_copies_of_refs(client, path):
+    """Does without git, whose own time grows with the square of the refs that it pushes."""
+    refs = list(client.refs.list(path))
+    commands = [f"{'0' * 40} {ref.oid} refs/tags/copy{n}".encode() for n, ref in enumerate(refs)]
+    commands[0] += b"\0report-status"
+    list(client.transfers.receive_pack(path, pkt_seq(*commands) + PackWriter().finish()))
+    client.refs.get(path, f"refs/tags/copy{len(refs) - 1}")
+
+
 def steps(client, work, url, path, done):
     """Returns the calls that run once and in order. `done` has the results of the earlier ones."""
     do, refs, repositories = client.operations, client.refs, client.repositories
@@ -171,6 +185,7 @@ def steps(client, work, url, path, done):
         "AddMirror push": lambda: mirrored(
             f"{path}-copy", f"{source}-sent", "push", f"{path}-sent"
         ),
+        "ReceivePack of many refs": lambda: push_copies_of_refs(client, f"{path}-sent"),
         "Watch": lambda: next(client.events.watch(f"{path}-import", from_beginning=True)),
         "PurgeRepository": lambda: repositories.purge(
             repositories.delete(f"{path}-import").repository_id
@@ -208,13 +223,25 @@ def api(tmp_path_factory):
 @pytest.fixture
 def turns(monkeypatch):
     """The CPU seconds of each callback that an event loop runs."""
-    found, run = [], asyncio.Handle._run
+    found, run, apply = [], asyncio.Handle._run, StateStore.apply_batch
+    excluded_s = Counter()  # by thread
+
+    def now_s():
+        return time.thread_time() - excluded_s[get_ident()]
 
     def timed(handle):
-        start_s = time.thread_time()
+        start_s = now_s()
         run(handle)
-        found.append(time.thread_time() - start_s)
+        found.append(now_s() - start_s)
 
+    def untimed(*arguments):
+        """Only the fake core applies entries on the edge's loop."""
+        start_s = now_s()
+        results = apply(*arguments)
+        excluded_s[get_ident()] += now_s() - start_s
+        return results
+
+    monkeypatch.setattr(StateStore, "apply_batch", untimed)
     monkeypatch.setattr(asyncio.Handle, "_run", timed)
     gc.disable()  # it would charge the objects of pytest and the client to the edge
     yield found
