@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
+from support.cli import runner
+from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import Api
 
@@ -160,7 +163,7 @@ def test_names_and_statuses_are_gits(
     assert trailer.trailer.additions == 0
 
 
-def test_a_log_follows_a_renamed_file_on_each_line_of_history(api, client, path, work):
+def test_a_log_follows_a_renamed_file_on_each_line_of_history(api, client, endpoint, path, work):
     text = "".join(f"line {number}\n" for number in range(20))
     work.commit("add", {"old": text})
     work.git("switch", "--quiet", "--create", "side")
@@ -182,5 +185,8 @@ def test_a_log_follows_a_renamed_file_on_each_line_of_history(api, client, path,
 
     assert subjects(paths=["new"]) == [b"merge", b"move"]
     assert subjects(paths=["new"], follow=True) == [b"add", b"edit", b"merge", b"move"]
+    run = runner(work.path.parent, endpoint)
+    logged = run("log", path, "--path", "new", "--follow", "-o", "json", QUOREPO_TOKEN=TOKEN)
+    assert "add\n" in [commit["message"] for commit in json.loads(logged.stdout)]
     with pytest.raises(errors.InvalidArgument, match="exactly one file"):
         subjects(follow=True)
