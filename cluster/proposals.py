@@ -269,7 +269,7 @@ class ProposalDriver:
         return Copies(status, self._spawn, {self._replica_id}, what, send)
 
     def copies_of(self, header: peer_pb2.PackHeader, what: str) -> Copies:
-        """Returns the copies of a file, which replicas may also pull from each other."""
+        """Returns the object that copies a file to the replicas, or lets them pull it."""
         stager = self._stager
         copies = self.copies(
             header.group, what, lambda peer, sent: stager.stage(peer, header, sent)

@@ -115,7 +115,7 @@ def sign_node(
     now: datetime.datetime,
     lifetime: datetime.timedelta = NODE_LIFETIME,
 ) -> bytes:
-    """The certificate (PEM) of `node` for a key that it keeps. Raises as `issue_certificate`."""
+    """Signs a certificate (PEM) for a node's public key. Raises as `issue_certificate`."""
     return sign_certificate(
         authority,
         public_key,

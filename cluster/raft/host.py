@@ -467,7 +467,7 @@ class Inbox:
     def post(
         self, action: Callable[..., None], *arguments: Any, waiter: Stoppable | None = None
     ) -> None:
-        """Has the thread call `action`; when it ends first, `waiter` is stopped in its place."""
+        """Queues `action` for the Raft thread. Stops `waiter` if the thread ends before that."""
         with self._lock:
             if not self._ended:
                 self.work.append((action, arguments, waiter))

@@ -41,7 +41,7 @@ def stored_page(
 def outside_tier(
     connection: Connection, locations: Iterable[PackLocation]
 ) -> Iterator[PackLocation]:
-    """The locations whose file no tier has. Only such a file is missing when it is absent."""
+    """Yields the locations whose file has no copy in the tier, and so must be on the disk."""
     rest = iter(locations)
     while page := list(itertools.islice(rest, _PAGE_FILES)):
         stored = {file.digest for file in stored_among(connection, {one.digest for one in page})}

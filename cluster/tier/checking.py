@@ -182,7 +182,7 @@ def follow_holders(state: sqlite3.Connection, lost: Lost, names: Sequence[bytes]
 
 
 def _needed(state: sqlite3.Connection, names: Iterable[bytes]) -> list[tuple[_File, list[str]]]:
-    """Leaves out the files that no repository has: an expiry or a purge may be deleting them."""
+    """Returns the files that repositories still have. A purge or expiry may delete the others."""
     now_ms = load_position(state).log_time_ms
     held = (
         (file, holders_of(state, file.digest, now_ms, _HOLDERS_MAX))

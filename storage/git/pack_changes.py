@@ -69,7 +69,7 @@ class ChangeTables:
 
 
 def path_hash(path: bytes) -> int:
-    """What the table keeps of a path. Other paths may have the same hash."""
+    """Hashes a path for the table of changed paths. Two paths may have the same hash."""
     return zlib.crc32(path)
 
 
@@ -242,7 +242,7 @@ def pack_changes(objects: PackSet, pack: PackFile) -> PackChanges | None:
 
 
 def _checked(contents: mmap.mmap, pack: PackFile, graph: CommitGraph) -> bool:
-    """Whether it is whole, about this pack, and made on this kind of machine."""
+    """Whether the file is complete, belongs to this pack, and has this machine's byte order."""
     if len(contents) < _HEADER.size:
         return False
     magic, digest, checksum, order, *counts = _HEADER.unpack_from(contents)

@@ -37,7 +37,7 @@ class Splice:
         self._shifts = [out.position - HEADER_BYTES]
 
     def position_of(self, offset: int) -> int:
-        """Where an entry that is sent lies in the answer."""
+        """Converts an entry's offset in the stored pack to its offset in the pack to send."""
         return offset + self._shifts[bisect_right(self._offsets, offset) - 1]
 
     def leave_out(

@@ -89,7 +89,7 @@ def check_wants(
 ) -> None:
     """Raises NotFound, in git's words, for a want that no tip reaches or that is missing.
 
-    `visible`, when given, is that of the same tips.
+    `visible` lets it reuse an earlier walk from the same tips.
     """
     for want in wants:
         if want not in reader.objects:

@@ -49,7 +49,7 @@ class PackList:
             return [pack for pack, place in self._unindexed.items() if place < count]
 
     def index(self, pack: PackFile) -> bool:
-        """Puts the objects of a pack of this list into `small`. False: the pack is not small."""
+        """Adds a pack's objects to the index of small packs. Returns False if it is too large."""
         if pack.object_count > _SMALL_PACK_OBJECTS_MAX:
             return False
         with self._lock:

@@ -97,7 +97,7 @@ class Draft:
         return purged
 
     def forget_members(self) -> int:
-        """Removes all that the states know of the old cluster's nodes. Returns how many voted."""
+        """Removes the old cluster's nodes from the databases. Returns how many were voters."""
         last = log_pb2.Configuration.FromString(load_position(self.directory).configuration or b"")
         (registered,) = self.directory.execute("SELECT count(*) FROM nodes").fetchone()
         for table in ("nodes", "join_tokens", "membership_changes", "node_marks", "configurations"):

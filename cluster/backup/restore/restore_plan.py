@@ -229,6 +229,9 @@ class Plan:
 
 @contextlib.contextmanager
 def planned(wanted: Wanted, number: int, folder: Path) -> Iterator[Plan]:
-    """The plan for the new timeline `number`. Raises NotFound and the archive's errors."""
+    """Plans a restore from the archive, and closes the plan's resources after the block.
+
+    `number` is the restored cluster's timeline. Raises NotFound and the archive's errors.
+    """
     with contextlib.ExitStack() as stack:
         yield Plan(wanted, number, folder, stack)

@@ -372,7 +372,7 @@ class Transport:
 
 
 def _nobody(endpoints: list[_Endpoint], unready_will_do: bool) -> Unavailable:
-    """The error of a call that no endpoint could be asked for."""
+    """Returns the error for a call that found no usable endpoint."""
     listed = ", ".join(sorted(endpoint.address for endpoint in endpoints))
     verb = "answers" if unready_will_do else "serves"
     message, next_step = f"no node {verb} at {listed}; nothing was changed", ""

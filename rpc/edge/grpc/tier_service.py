@@ -223,7 +223,7 @@ class TierService(tier_pb2_grpc.TierServiceServicer):
         return await asyncio.gather(self._evict(repository_id, context), *others)
 
     async def _evict(self, repository_id: str, context: Context) -> pb.NodeEviction:
-        """Repeats the eviction on this node until nothing is left."""
+        """Evicts a repository's files from this node's disk, and retries while some remain."""
         done = pb.NodeEviction(node=self._config.node.name, reachable=True)
         ends = time.monotonic() + min(_FREEING_S, time_left_s(context, _CALL_S) / 2)
         while True:

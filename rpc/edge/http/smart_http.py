@@ -484,7 +484,7 @@ class HttpReply(FileReply):
 
     @property
     def takes_files(self) -> bool:
-        """Whether the body leaves as it is: neither encrypted nor in chunks."""
+        """Whether `sendfile` can send the body, because it is neither encrypted nor chunked."""
         return self._left > 0 and not self.request.secure
 
     async def write_file(self, part: FilePart, header: bytes, payload_bytes: int) -> None:

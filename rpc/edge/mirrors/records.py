@@ -123,7 +123,7 @@ class Mirror:
 
     @property
     def version(self) -> bytes:
-        """Changes with its record and with that of its folder, except for a new credential."""
+        """An id of its settings and of those of its folder. A new credential keeps it."""
         return " ".join((*self.key, self.lineage, self.record.lineage)).encode()
 
     @property

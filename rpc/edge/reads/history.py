@@ -66,7 +66,7 @@ def head_of(view: RepositoryView) -> bytes | None:
 
 
 def resolve(history: History, view: RepositoryView, text: bytes) -> bytes:
-    """The raw id of what a revision of a request names.
+    """Resolves a revision such as `main~2` to a raw object id.
 
     Raises:
         InvalidArgument, NotFound

@@ -73,7 +73,7 @@ class QuestionWorkers:
                 yield workers
 
     def charge_running_jobs(self) -> None:
-        """Counts the CPU time that the jobs of all the node's workers have used so far."""
+        """Charges the CPU time that running jobs have used so far to their requests."""
         for pool in (self._workers, *self._own_pools):
             pool.charge_running_jobs()
 

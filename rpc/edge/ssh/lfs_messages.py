@@ -98,6 +98,6 @@ def data(piece: bytes) -> bytes:
 
 
 def answer(status: int, arguments: Iterable[str] = (), lines: Iterable[str] | None = None) -> bytes:
-    """A whole answer; without `lines` it has no delimiter."""
+    """Encodes an answer: its status and arguments, then any `lines` after a delimiter."""
     body = b"" if lines is None else DELIM + text(lines)
     return text([f"status {status}", *arguments]) + body + FLUSH

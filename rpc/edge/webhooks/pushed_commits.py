@@ -26,7 +26,7 @@ _LISTS = {"A": "added", "D": "removed"}
 
 
 def commit_entry(history: History, oid: bytes) -> dict[str, Any]:
-    """A commit without its files. Raises NotFound."""
+    """Describes a commit for a webhook, with empty lists of changed files. Raises NotFound."""
     found = fields_of(history.read(oid)[1][:_COMMIT_BYTES_MAX], b"")
 
     def text(key: bytes, most: int = _NAME_CHARACTERS_MAX) -> str:

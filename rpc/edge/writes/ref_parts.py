@@ -59,7 +59,7 @@ class EntryLimit:
             )
 
     def fits(self, changes: Sequence[RefChange]) -> bool:
-        """Whether one entry takes all of them."""
+        """Whether all these changes fit into one entry of the Raft log."""
         return self._count(changes, self.refs_max) == len(changes)
 
     def parts(self, changes: Sequence[RefChange]) -> Iterator[Sequence[RefChange]]:
