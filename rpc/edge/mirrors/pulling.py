@@ -177,7 +177,9 @@ class _Pull:
         last = [c for c in changes if c.new is None and c.name == view.head]
         if last and any(_collide(view.head, c.name) for c in changes if c.new):
             last = []
-        await self._take_all(self._possible([c for c in changes if c not in last], None))
+        first = [change for change in changes if change not in last]
+        possible = await parts.reads.states.in_thread(lambda: self._possible(first, None))
+        await self._take_all(possible)
         if mirror.record.inherits and is_empty and self._left and not self._writer.changed:
             raise SourceFailed(next(iter(self._left.values())))  # or clones would be empty
         head = await self._follow_head(self._their_head, theirs)
