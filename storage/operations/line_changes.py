@@ -17,7 +17,7 @@ _STEPS_PER_LINE, _STEPS_MAX = 100, 3_000_000
 
 
 def line_changes(old: Lines, new: Lines) -> list[Span]:
-    """Returns the ranges of lines that differ, in order. Equal lines lie between any two of them."""
+    """Returns the ranges of lines that differ, in order. Equal lines separate them."""
     marks = _Marks(old, new)
     marks.compare()
     for side in (0, 1):

@@ -259,7 +259,7 @@ def _pick(merger: _Merger, spec: Pick) -> _Made:
     return new, {"commit": new.hex(), "tree": made.hex()}
 
 
-def _rebase(merger: _Merger, spec: Rebase) -> _Made:
+def _rebase(merger: _Merger, spec: Rebase, *, skips_copies: bool = False) -> _Made:
     ours, onto, upstream = spec.ours, spec.onto, spec.upstream
     commits = merger.commits_behind(ours, upstream)
     if len(commits) > spec.commits_max:
@@ -276,12 +276,20 @@ def _rebase(merger: _Merger, spec: Rebase) -> _Made:
     commits = [commit for commit in commits if parents[commit] <= 1]
     replay = Replay(merger.objects, merger.contents, commits, onto, ours, {})
     for index, commit in enumerate(commits):
-        made = replay.apply(merger.trees, index, tree)
+        is_copied = skips_copies and commit in replay.copies
+        made = None if is_copied else replay.apply(merger.trees, index, tree)
         if made is None:
             dropped += 1
             continue
         if not isinstance(made, bytes):
-            raise _Conflicted(commit, made)
+            if skips_copies or not replay.copies:
+                raise _Conflicted(commit, made)
+            merger.trees.warnings[:] = [
+                f"skipped commit {one.hex()[:12]}: the target took it as {copy.hex()[:12]}, "
+                "and may have changed it since"
+                for one, copy in replay.copies.items()
+            ]
+            return _rebase(merger, spec, skips_copies=True)
         author, message, encoding = _author_and_message(merger.objects.get(commit)[1])
         copied = [commit] if replayed else [commit, *underlying]  # the others descend from it
         tip = merger.objects.add_commit(

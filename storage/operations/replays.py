@@ -2,6 +2,7 @@
 
 git skips a commit if the target ever had its patch, and so drops a change that is made again on
 purpose. Here only the target's present tree decides what is skipped; its history gives a warning.
+Only a rebase that conflicts is tried again without the `copies`.
 """
 
 from __future__ import annotations
@@ -79,6 +80,27 @@ class Replay:
         if isinstance(made, bytes):
             self._warn_of_revert(commit)
         return made
+
+    @functools.cached_property
+    def copies(self) -> dict[bytes, bytes]:
+        """The target's copy of each commit that has one: the same author, time and change."""
+        found: dict[bytes, bytes] = {}
+        tree_of, own = self._objects.tree_of, defaultdict(list)
+        for commit in filter(self._growth, self._commits):
+            own[self._author(commit)].append(commit)
+        query = LogQuery((self._onto,), (self._known,), parents_max=1)
+        for old in commits_of(self._objects.history, query):
+            for commit in own.get(self._author(old), ()):
+                is_alike = commit not in found and self._growth(commit) == self._growth(old)
+                if is_alike and self._has(tree_of(old), self._before(commit), tree_of(commit)):
+                    found[commit] = old
+                    break
+        return found
+
+    def _author(self, commit: bytes) -> bytes:
+        """Returns the author and the time, without the zone, which a copy may have lost."""
+        line = self._objects.get(commit)[1].partition(b"\nauthor ")[2].partition(b"\n")[0]
+        return line.rpartition(b" ")[0]
 
     def _series(self, commits: Sequence[bytes], tree: bytes, made: bytes | list[Conflict]) -> int:
         """Returns the length of the shortest series at the start of `commits` whose result `tree`

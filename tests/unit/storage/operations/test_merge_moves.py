@@ -254,6 +254,8 @@ def test_mainline_one_is_the_parent_of_an_ordinary_commit(tmp_path):
         ("3", "2 3 4", "4", "skipped"),
         ("3", "1a 2a 3a", "3a", "skipped"),
         ("2", "2a 2 2b", "2b", "skipped"),
+        ("2 3 4", "2 3 3a", "4a", "the target took it"),
+        ("3 4", "2", CONFLICT, ""),
         ("2 3 1", "2 3", "2 3", "undoes a revert"),
         ("3 1", "2 3", "2 3", "undoes a revert"),
         ("2", "2 1 2", "1 2", ""),
