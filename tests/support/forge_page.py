@@ -9,8 +9,14 @@ from pathlib import Path
 _PAGE = Path(__file__).parents[2] / "docs/in-front-of-a-forge.md"
 
 
+def code_under(heading):
+    """Returns the code blocks of one section, joined."""
+    section = _PAGE.read_text().split(f"# {heading}\n")[1].split("\n##")[0]
+    return "".join(re.findall(r"```\w+\n(.*?)```", section, re.DOTALL))
+
+
 def follow_the_page(home, organization_url, authorization, cluster_url, endpoint, token):
-    """Leaves a clone in `home / "app"`, and returns what the commands said."""
+    """Adds a cache with a stored credential, clones `home / "app"`, and returns the messages."""
     forge, _, organization = organization_url.rpartition("/")
     (home / "header").write_text(f"{authorization}\n")
     environment = {
@@ -24,7 +30,7 @@ def follow_the_page(home, organization_url, authorization, cluster_url, endpoint
         "CACHE_TOKEN": token,
         "GIT_TERMINAL_PROMPT": "0",
     }
-    steps = "".join(re.findall(r"```bash\n(.*?)```", _PAGE.read_text(), re.DOTALL))
+    steps = code_under("With a stored credential") + 'git clone "$FORGE/$ORG/app.git"\n'
     steps += 'test "$(git ls-remote --get-url "$FORGE/third/party")" = "$FORGE/third/party"'
     command = ["bash", "-ec", f"{steps}\ngit -C app remote get-url --push origin"]
     done = subprocess.run(

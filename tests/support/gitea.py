@@ -5,11 +5,14 @@ Nothing of Gitea is in this repository: `micromamba` gets it from conda-forge, o
 
 from __future__ import annotations
 
+import base64
 import getpass
+import json
 import secrets
 import subprocess
 import urllib.request
 from pathlib import Path
+from typing import Any
 
 from support.demo import free_base_port
 from support.git import ENVIRONMENT
@@ -18,6 +21,8 @@ from support.waiting import eventually
 
 VERSION = "1.25.5"
 _USER = "bench"
+_PASSWORD = secrets.token_hex()
+_DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 _SETTINGS = """\
 RUN_USER = {user}
 I_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true
@@ -70,7 +75,7 @@ class Gitea:
 
         run("migrate")
         user = "--username", _USER
-        account = "--email", "bench@example.org", "--password", secrets.token_hex()
+        account = "--email", "bench@example.org", "--password", _PASSWORD, "--admin"
         if is_new:
             run("admin", "user", "create", *user, *account, "--must-change-password=false")
         # A password would cost Gitea a slow hash in each request.
@@ -95,9 +100,29 @@ class Gitea:
     def pid(self) -> int:
         return self._process.pid
 
-    def url(self, name: str) -> str:
+    @property
+    def origin(self) -> str:
+        return f"http://127.0.0.1:{self._port}"
+
+    def api(self, method: str, path: str, **body: object) -> Any:
+        """Calls the API as the admin. Only a password may manage tokens."""
+        secret = _PASSWORD if "/tokens" in path else self._token
+        account = base64.b64encode(f"{_USER}:{secret}".encode()).decode()
+        headers = {"Authorization": f"Basic {account}", "Content-Type": "application/json"}
+        request = urllib.request.Request(
+            f"{self.origin}/api/v1/{path}", json.dumps(body).encode(), headers, method=method
+        )
+        with _DIRECT.open(request) as answer:
+            return json.loads(answer.read() or "null")
+
+    def new_token(self, name: str, user: str = _USER) -> str:
+        """Returns a token for the user's repositories."""
+        made = self.api("POST", f"users/{user}/tokens", name=name, scopes=["write:repository"])
+        return str(made["sha1"])
+
+    def url(self, name: str, owner: str = _USER) -> str:
         """The first push creates the repository."""
-        return f"http://{_USER}:{self._token}@127.0.0.1:{self._port}/{_USER}/{name}.git"
+        return f"http://{_USER}:{self._token}@127.0.0.1:{self._port}/{owner}/{name}.git"
 
     def page(self, name: str) -> str:
         """The front page of a repository."""
@@ -108,6 +133,5 @@ class Gitea:
         return self._directory / f"data/gitea-repositories/{_USER}/{name}.git"
 
     def _serves(self) -> bool:
-        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with direct.open(f"http://127.0.0.1:{self._port}/api/healthz") as answer:
+        with _DIRECT.open(f"{self.origin}/api/healthz") as answer:
             return bool(answer.status == 200)

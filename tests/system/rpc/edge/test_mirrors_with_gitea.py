@@ -72,10 +72,12 @@ def test_every_node_serves_what_was_just_pushed_to_the_forge(tmp_path):
         work.git("push", "--no-verify", old, "main")
         header = f"Basic {base64.b64encode(urlsplit(old).netloc.split('@')[0].encode()).decode()}"
         cluster = demo.url("n1", "x").rpartition("/")[0], demo.nodes["n1"].grpc, demo.token
-        eventually(lambda: demo.status()["level"] >= 12, what="level 12")
+        eventually(lambda: demo.status()["level"] >= 13, what="level 13")
         follow_the_page(tmp_path, gitea.page("").rstrip("/"), header, *cluster)
+        demo.cli("mirror", "add", "complete/bench/", gitea.page(""), "--pull")
         for name in demo.nodes:
             work.commit(name, {"a.bin": name * 100_000})
             work.git("push", old, "main")
-            job = LfsTree(tmp_path / name, url=demo.url(name, "forge/bench/app"))
-            assert (job.path / "a.bin").read_text() == name * 100_000
+            for folder in "forge", "complete":
+                job = LfsTree(tmp_path / folder / name, url=demo.url(name, f"{folder}/bench/app"))
+                assert (job.path / "a.bin").read_text() == name * 100_000
