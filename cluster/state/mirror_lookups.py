@@ -23,6 +23,7 @@ class MirrorRow(NamedTuple):
     asked: int
 
 
+_SEALED = b'"is_sealed":true'
 _SELECT = f"""
     SELECT coalesce(path, m.scope) AS shown, m.scope, m.name, m.record, coalesce(s.record, x''),
         coalesce(CAST(a.record AS INTEGER), 0)
@@ -54,7 +55,7 @@ def mirrors_below(
 def any_sealed(connection: Connection) -> list[int]:
     """Returns one row if the record of any mirror has `is_sealed`."""
     query = "SELECT 1 FROM policies WHERE kind = ? AND instr(record, ?) LIMIT 1"
-    return [row[0] for row in connection.execute(query, (MIRROR, b'"is_sealed":true'))]
+    return [row[0] for row in connection.execute(query, (MIRROR, _SEALED))]
 
 
 def other_settings(connection: Connection, repository_id: str, name: str) -> list[str]:
@@ -76,12 +77,16 @@ def counters(connection: Connection, repository_ids: list[str]) -> list[tuple[st
 
 
 def resting(connection: Connection) -> list[tuple[str, str]]:
-    """The repository id and the name of each mirror whose repository has no path."""
+    """The repository id and the name of each mirror whose repository has no path.
+
+    Leaves out sealed ones, which hold no credential and must hide the repository's events for good.
+    """
     query = (
         "SELECT scope, name FROM policies WHERE kind = ? AND scope NOT LIKE '%/'"
         " AND NOT EXISTS (SELECT 1 FROM paths WHERE repository_id = scope)"
+        " AND NOT instr(record, ?)"
     )
-    return connection.execute(query, (MIRROR,)).fetchall()
+    return connection.execute(query, (MIRROR, _SEALED)).fetchall()
 
 
 def gone_for_good(connection: Connection, repository_ids: list[str]) -> list[str]:

@@ -49,15 +49,7 @@ HEADER_CHARACTERS_MAX = 7168  # GitLab lists a user's groups; aiohttp and gRPC t
 _NEXT_STEP = "pass a token as the password (HTTP Basic) or as a bearer token"
 _GRACE_MS = 60_000  # for the clock of an issuer
 _DAY_MS = 86_400_000
-_FORGE_LOGINS = (
-    "",
-    "git",
-    "gitlab-ci-token",
-    "oauth2",
-    "x-access-token",
-    "x-oauth-basic",
-    "x-token-auth",
-)
+_NAME_CHARACTERS_MAX = 19  # a longer login name may be a token
 
 
 class _Judged(NamedTuple):
@@ -106,6 +98,7 @@ class Logins:
         self._issuer_keys = issuer_keys
         self._previews = previews
         self._users_file = users_file
+        self._has_seals = False
         self.used: set[bytes] = set()  # digests whose use today is not yet in the directory
         # `ForgeLogins.identify`. The wiring sets it, because it writes, and writes need logins.
         self.ask_forge: Callable[[str, str, str], Awaitable[Identity | None]]
@@ -151,37 +144,43 @@ class Logins:
         Also raises that forge's refusals.
         """
         directory, path = self._directory, ""
-        if has_seals(directory):
+        if directory.is_in_use:
             with contextlib.suppress(InvalidArgument):  # the guard refuses it, or it has a moment
                 path = normalize_path(repository)
         if path and (folder := folder_of(directory, path)) and folder.forge_decides:
             if directory.is_due:
                 await directory.confirm()
-            is_foreign = not authorization or not any(map(self._is_ours, _tokens(authorization)))
+            is_foreign = not (authorization and self._is_ours(*_tokens(authorization)))
             if is_foreign and (identity := await self.ask_forge(authorization, path, client)):
                 return identity
         return await self.for_fetch(authorization, repository)
 
-    def _is_ours(self, token: str) -> bool:
-        """Whether a token was made for this cluster, even if it is not valid now."""
-        digest = token_digest(token := token.strip())
-        if token.startswith(TOKEN_PREFIX) or digest in self._previews.readers:
-            return True
-        with contextlib.suppress(Unauthenticated):  # it is no JWT
-            if (issuer := issuer_of(token.encode(errors="replace"))) == OWN_ISSUER or self._issuer(
-                issuer
-            ):
+    def _is_ours(self, password: str, name: str = "") -> bool:
+        """Whether a credential has a token of this cluster, even one that is not valid now."""
+        # Users can choose their tokens, and one such as `jenkins` must not capture all jobs.
+        if password in ("", "x-oauth-basic"):
+            password, name = name, ""
+        for token in filter(None, (password.strip(), name := name.strip())):
+            digest = token_digest(token)
+            if token.startswith(TOKEN_PREFIX) or digest in self._previews.readers:
                 return True
-        in_file = token and self._users_file.users.find(Proof("token", digest))
-        # A user may choose a token such as `x-access-token`, which would capture all jobs.
-        is_stored = token not in _FORGE_LOGINS and self._directory.rows(
-            access_lookups.owner_of, digest
-        )
-        return bool(in_file or is_stored)
+            with contextlib.suppress(Unauthenticated):  # it is no JWT
+                issuer = issuer_of(token.encode(errors="replace"))
+                if issuer == OWN_ISSUER or self._issuer(issuer):
+                    return True
+            is_name = token == name != password and len(name) <= _NAME_CHARACTERS_MAX
+            is_stored = not is_name and self._directory.rows(access_lookups.owner_of, digest)
+            if is_stored or self._users_file.users.find(Proof("token", digest)):
+                return True
+        return False
 
     def _in_file(self, proof: Proof) -> Identity | None:
         identity = self._users_file.users.find(proof)
-        if identity and identity.role != "admin" and has_seals(self._directory):
+        if identity is None or identity.role == "admin":
+            return identity
+        with contextlib.suppress(Unavailable):  # the file's users log in without state
+            self._has_seals = has_seals(self._directory)
+        if self._has_seals:
             return dataclasses.replace(identity, meets_seals=True)
         return identity
 

@@ -122,8 +122,11 @@ def _is_sealed(directory: Directory, resource: Resource) -> bool:
     if not any(decoded(row.record).is_sealed for row in rows):
         return False
     own = [decoded(row.record) for row in rows if row.scope == resource.repository_id]
-    is_free = not resource.repository_id and folder_of(directory, resource.path) is not None
-    return is_free or any(record.inherits for record in own)
+    if any(record.is_sealed for record in own):
+        return True
+    folder = folder_of(directory, resource.path)  # an ordinary one may lie inside a sealed one
+    is_followed = not resource.repository_id or any(record.inherits for record in own)
+    return is_followed and folder is not None and folder.forge_decides
 
 
 def is_below_seal(directory: Directory, path: str) -> bool:

@@ -46,7 +46,7 @@ class RefusedLogins:
         """A login was refused. `why` must not quote what the client sent, unless an issuer
         has signed it."""
         self._on_each(via, client, path, why)
-        network = _network_of(client)
+        network = network_of(client)
         if network not in self._counts and len(self._counts) >= ADDRESSES_MAX:
             network = _OTHERS
         count = self._counts.get(network, 0) + 1
@@ -75,7 +75,7 @@ def why_refused(error: Exception, has_credential: bool = True) -> str:
     return "wrong credential" if has_credential else "no credential"
 
 
-def _network_of(client: str) -> str:
+def network_of(client: str) -> str:
     """The key that refusals are counted under: an address, or an IPv6 network."""
     if ":" not in client:
         return client

@@ -15,8 +15,9 @@ from quorepo.cluster.state.mirror_lookups import mirrors_below
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.config.sections import ImportsSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
+from quorepo.rpc.edge.access.grants import role_on
 from quorepo.rpc.edge.access.guard import Guard
-from quorepo.rpc.edge.access.mirror_records import FolderOptions, MirrorRecord
+from quorepo.rpc.edge.access.mirror_records import FolderOptions, MirrorRecord, is_sealed
 from quorepo.rpc.edge.access.owners import Owners, owner_name
 from quorepo.rpc.edge.access.ref_patterns import checked_patterns
 from quorepo.rpc.edge.core_client.rejections import MembersTooOld
@@ -154,8 +155,26 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
         resource, found = await self._chosen(request.path, request.url)
         policy = SetPolicy(kind=MIRROR, scope=resource.scopes[0])
         policy.name = _only(resource, found).name if found else request.url[:200]
+        warnings = self._check_unsealing(resource) if found and policy.name == PULL else []
         change = ChangeAccess(set_policy=policy)
-        return (await self.access_calls.commit(request, context, change))[0]
+        answer = (await self.access_calls.commit(request, context, change))[0]
+        answer.warnings.extend(warnings)
+        return answer
+
+    def _check_unsealing(self, resource: Resource) -> list[str]:
+        """Returns the warnings for the removal of a pull mirror. Raises PermissionDenied."""
+        if not (resource.repository_id and is_sealed(self.directory, resource)):
+            return []
+        what, public = (
+            f"remove the mirror of {resource.path!r}",
+            role_on(self.directory, "", resource),
+        )
+        self.guard.require_no_more_public(caller(), "none", public, what)
+        warning = (
+            f"the forge no longer decides who reads {resource.path!r}: grants and roles now open "
+            "all that it holds, and the forge's credentials are refused"
+        )
+        return [warning]
 
     async def ResumeMirror(
         self, request: pb.ResumeMirrorRequest, context: Context

@@ -83,6 +83,8 @@ class Caches:
 
     async def tend(self, mirror: Mirror) -> bool:
         """Sweeps a cache. Returns whether nobody reads it, and the forge still has it."""
+        if await self.reads.find(mirror.path) is None:  # a seal comes before its repository
+            return False
         session = self.sessions.of(mirror)
         await self.fills.share(mirror, session, (), Fill.sweep)
         if not mirror.is_unread(now_ms := self.clock.now_ms(), 1 + READ_PRECISION):

@@ -125,11 +125,11 @@ class FolderRepositories:
         view = await self.reads.find(path)
         if (planned := self._planned(path)) is None:
             return
-        origin, url = Origin.new(_CREATOR, clock_ms=self.clock.now_ms), planned.record.url
+        origin = Origin.new(_CREATOR, clock_ms=self.clock.now_ms)
         if view is None:
             async with self._probes[owner_name(planned.record.owner)]:
                 if object_format:
-                    await self._create_for_cache(path, object_format, origin)
+                    await self._create_for_cache(planned, object_format, origin)
                 else:
                     await self._create_repository(planned, origin)
             view = await self.reads.open(path)
@@ -137,24 +137,35 @@ class FolderRepositories:
         # A mirror from before the forge decided here gets its seal now.
         lacks_seal = is_sealed and old is not None and old.is_cache and not old.is_sealed
         if lacks_seal or (old is None and await self._is_unfinished(view)):
-            record = inheriting_record(url, origin.request_id.hex(), is_sealed=is_sealed)
-            policy = SetPolicy(kind=MIRROR, scope=view.repository_id, name=PULL, summary=url)
-            policy.record = msgspec.json.encode(record)
-            policy.mirror_digest = old.digest if old else b""
-            with contextlib.suppress(AlreadyExists, NotFound):  # another node was first
-                await self.access_changes.propose(ChangeAccess(set_policy=policy), origin.another())
-                log.info("mirror created", extra=fields(path=path, reader=user_served()))
+            await self._add_mirror(planned, view.repository_id, old.digest if old else b"")
         await self.reads.states.confirm()
 
-    async def _create_for_cache(self, path: str, kind: ObjectFormat, origin: Origin) -> None:
+    async def _add_mirror(self, planned: Mirror, repository_id: str, replaced: bytes = b"") -> None:
+        origin, url = Origin.new(_CREATOR, clock_ms=self.clock.now_ms), planned.record.url
+        record = inheriting_record(url, origin.request_id.hex(), is_sealed=planned.record.is_sealed)
+        policy = SetPolicy(kind=MIRROR, scope=repository_id, name=PULL, summary=url)
+        policy.record, policy.mirror_digest = msgspec.json.encode(record), replaced
+        with contextlib.suppress(AlreadyExists, NotFound):  # another node was first
+            await self.access_changes.propose(ChangeAccess(set_policy=policy), origin)
+            log.info("mirror created", extra=fields(path=planned.path, reader=user_served()))
+
+    async def _create_for_cache(self, planned: Mirror, kind: ObjectFormat, origin: Origin) -> None:
+        assert planned.record.folder is not None
+        path, name = planned.path, planned.path.removeprefix(planned.record.folder.path)
+
+        async def seal(repository_id: str) -> None:
+            """Comes before the repository, which watchers would see and writers could fill."""
+            if planned.record.is_sealed and await self.reads.find(path) is None:
+                await self._add_mirror(planned, repository_id)
+
         # Forges ignore case, so a stranger could store one public repository without end.
-        if not path.islower() and len(await self.reads.named_alike(path)) >= _SPELLINGS_MAX:
+        if name != name.lower() and len(await self.reads.named_alike(path)) >= _SPELLINGS_MAX:
             raise Rejected(
                 f"the cache has {_SPELLINGS_MAX} other spellings of {path!r}",
-                next_step="write the path in lower case, or let an admin delete one of them",
+                next_step=f"write {name!r} in lower case, or let an admin delete one of them",
             )
         with contextlib.suppress(AlreadyExists):  # another node was first
-            await self.pulls.new_repositories.make_empty(path, Content(kind, []), origin)
+            await self.pulls.new_repositories.make_empty(path, Content(kind, []), origin, seal)
 
     async def note(self, mirror: Mirror, change: Callable[[State], State]) -> bool:
         """Changes a cache's state, which all nodes write. Returns whether the state differs."""

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
-import ipaddress
 
 import msgspec
 
+from quorepo.rpc.edge.access.refused_logins import network_of
 from quorepo.rpc.edge.imports.fetching import SourceFailed
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
 from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions, Session
@@ -41,7 +41,7 @@ class ForgeLogins:
             return None
         record = msgspec.structs.replace(planned.record, authorization=authorization)
         session = self.sessions.of(dataclasses.replace(planned, record=record))
-        network = _network_of(client)
+        network = network_of(client)
         with counted_as(named(options.path, network)):
             try:
                 # git always begins without a credential, so those refusals have their own budget.
@@ -52,7 +52,8 @@ class ForgeLogins:
                 raise _credential_wanted(planned, error) from None
             except Unavailable as error:
                 raise error if authorization else _credential_wanted(planned, error) from None
-            if not ((mirror := self.folders.mirror_at(path)) and mirror.is_sealed):
+            view = await self.folders.reads.find(path, consistency="local")
+            if not ((mirror := self.folders.mirror_at(path)) and mirror.is_sealed and view):
                 await self.folders.create(path, remote.object_format)
                 mirror = self.folders.mirror_at(path)
         if not (mirror and mirror.is_sealed and mirror.record.lineage == planned.record.lineage):
@@ -105,12 +106,3 @@ def error_for_reader(mirror: Mirror, error: SourceFailed) -> QuorepoError:
 
 def _credential_wanted(mirror: Mirror, error: QuorepoError) -> Unauthenticated:
     return Unauthenticated(error.message, next_step=f"use a credential for {mirror.url}")
-
-
-def _network_of(client: str) -> str:
-    """Returns the address, or its /64 for IPv6, where one host has all of those."""
-    try:
-        address = ipaddress.IPv6Address(client)
-    except ValueError:
-        return client
-    return str(address.ipv4_mapped or ipaddress.IPv6Network((int(address), 64), strict=False))

@@ -142,7 +142,7 @@ def note_repository(path: str, repository_id: str, counter: int | None = None) -
             if judged_id != repository_id:
                 visit.require(action, Resource(path, repository_id))
                 visit.allowed[path][action] = repository_id
-    elif visit.identity.reads_all and visit.identity.role != "admin":
+    elif not visit.identity.limits and visit.identity.role in ("read", "write"):
         # The guard did not wait for the directory, which may have sealed the repository.
         visit.require("read", Resource(path, repository_id))
 

@@ -11,7 +11,7 @@ import contextlib
 import dataclasses
 import json
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -255,9 +255,15 @@ class NewRepositories:
         # No client's leaving cancels a caller that has `files`, and an import heeds `tell`.
         return await (work if files else self._tasks.finish(work, f"new repository {path}"))
 
-    async def make_empty(self, path: str, content: Content, origin: Origin) -> Made:
+    async def make_empty(
+        self,
+        path: str,
+        content: Content,
+        origin: Origin,
+        prepare: Callable[[str], Awaitable[None]] | None = None,
+    ) -> Made:
         """Makes the repository of a source that has no ref, with the source's HEAD if that can be a
-        branch here. Raises as `make`."""
+        branch here. `prepare` is for `Reservations.make`. Raises as `make`."""
         head, hidden = content.head, self._git.hidden_prefixes
         if head_problem(head) or is_hidden(head, hidden):
             head = b""
@@ -270,7 +276,7 @@ class NewRepositories:
             return command
 
         async def create() -> Made:
-            result = await self._reservations.make(path, origin, command_for)
+            result = await self._reservations.make(path, origin, command_for, prepare=prepare)
             made = Made(path, result.repository.revision, result.repository.repository_id)
             return await self._repeated(made, origin)
 

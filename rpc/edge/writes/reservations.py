@@ -97,9 +97,10 @@ class Reservations:
         command_for: Callable[[str, int], log_pb2.Command],
         timeout_s: float = PROPOSE_TIMEOUT_S,
         source_id: str = "",
+        prepare: Callable[[str], Awaitable[None]] | None = None,
     ) -> log_pb2.Result:
         """Reserves the path and proposes `command_for(id, attempt)`, which creates the repository.
-        Each attempt must be a separate request. A fork names its source.
+        Each attempt must be a separate request. A fork names its source. `prepare(id)` runs first.
 
         Raises:
             AlreadyExists: the path names a repository, made by another request.
@@ -109,6 +110,8 @@ class Reservations:
         await self._admit(path, "", source_id)
         async for attempt, left_s in _attempts(timeout_s):
             reservation = await self.reserve(path, origin.step(f"reserve {attempt}"), left_s)
+            if prepare:
+                await prepare(reservation.repository_id)
             command = command_for(reservation.repository_id, attempt)
             try:
                 return await self._core.propose(reservation.group, command, left_s)

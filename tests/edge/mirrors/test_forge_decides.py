@@ -1,0 +1,419 @@
+"""A folder in which the forge decides: each threat of rpc/edge/mirrors/DESIGN.md."""
+
+import base64
+import hashlib
+import itertools
+import json
+import logging
+import shutil
+import subprocess
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from support.access import add_user, grant, listed, mint, reading, revoke_token, unique
+from support.callbacks import SECRET, serving_hook
+from support.cli import runner as cli_runner
+from support.edge import TOKEN
+from support.git import WorkTree, git, refs_of
+from support.git_lfs import ATTRIBUTES, VERSIONS, with_git_lfs
+from support.http_backend import backend, bare_clone
+from support.importing import answer
+from support.issuers import Platform
+from support.lfs_http import Lfs, named
+from support.lfs_pointers import pointer
+from support.raw_http import packet, request
+from support.ssh import make_key, needs_openssh, with_key
+from support.waiting import PATIENCE_S, eventually
+
+import quorepo
+from quorepo import errors
+from quorepo.cluster.state.mirror_lookups import resting
+from quorepo.rpc.edge.access.users_file import FileUsers, TokenDigest
+from quorepo.rpc.edge.mirrors import forge_sessions
+from quorepo.rpc.edge.mirrors.cache_filling import CacheFills
+from quorepo.storage.errors import Unavailable
+from quorepo.types import MirrorFolder
+from quorepo.v1 import user_pb2
+
+JOB, OTHER = "ghs_the-token-of-one-job", "ghs_the-token-of-another-job"
+IN_FILE = {role: f"the-token-of-the-file-to-{role}" for role in ("read", "write")}
+REFS, LARGE = "info/refs?service=git-upload-pack", b"a large file"
+LFS_FILE = f"info/lfs/objects/{named(LARGE)['oid']}"
+
+
+def basic(password, name="x-access-token"):
+    return "Basic " + base64.b64encode(f"{name}:{password}".encode()).decode()
+
+
+class Forge:
+    """A forge that admits the headers in `valid`, and the requests of its cache's clients."""
+
+    def __init__(self, api, old, team):
+        self.node, self.old, self.team = api.under_test, old, team
+        self.path, self.seen = f"{team}/sha1", old.served.seen
+        self.valid, self.hook = {basic(JOB), basic(OTHER)}, lambda handler: False
+        self.has_file, self.link = True, {"href": old.served.url("file")}
+        old.served.instead = self._serve
+
+    def _serve(self, handler):
+        if self.hook(handler):
+            return True
+        if handler.headers.get("Authorization", "") not in self.valid:
+            answer(handler, 401)
+        elif handler.path.endswith("/batch"):
+            objects = [named(LARGE) | {"actions": {"download": self.link}}] * self.has_file
+            answer(handler, 200, json.dumps({"objects": objects}).encode())
+        elif handler.path == "/file":
+            answer(handler, 200, LARGE)
+        else:
+            return False
+        return True
+
+    def add(self, below="", client=None, more=(), **options):
+        options = {"forge_decides": True, "repositories": ("[sS]*",), **options}
+        folder, url = MirrorFolder(wait_s=PATIENCE_S, **options), self.old.served.url("")
+        mirrors = (client or self.old.client).mirrors
+        mirrors.add(f"{self.team}/{below}", url, "pull", folder=folder, **dict(more))
+
+    def url(self, token=JOB):
+        return f"http://x-access-token:{token}@{self.node.address}/{self.path}.git"
+
+    def ask(self, token=JOB, target=REFS, body=None, path="", header=""):
+        headers = {"Git-Protocol": "version=2"}
+        headers["Content-Type"] = "application/x-git-upload-pack-request"
+        if token:
+            headers["Authorization"] = header or basic(token)
+        method, target = "POST" if body else "GET", f"/{path or self.path}.git/{target}"
+        return request(self.node, method, target, body, headers, authorized=False)
+
+    def command(self, token, name, *lines):
+        arguments = b"".join(packet(line.encode()) for line in lines)
+        body = packet(f"command={name}".encode()) + b"0001" + arguments + b"0000"
+        return self.ask(token, "git-upload-pack", body)
+
+    def fetch(self, token=JOB):
+        return self.command(token, "fetch", f"want {self.old.first}", "done")
+
+    def lfs(self, token=JOB):
+        lfs = Lfs(self.node.address, self.path)
+        lfs.headers = {"Authorization": basic(token)}
+        return lfs
+
+    def fill(self):
+        assert b"PACK" in self.fetch().body
+        assert self.lfs().codes("download", LARGE) == ["link"]
+        assert self.ask(JOB, LFS_FILE).body == LARGE
+
+
+@pytest.fixture
+def forge(api, old, team, monkeypatch):
+    monkeypatch.setattr(forge_sessions, "_PAUSE_S", 0)
+    users = {role: TokenDigest.of(token, role) for role, token in IN_FILE.items()}
+    users = FileUsers({"admin": TOKEN, **users})
+    monkeypatch.setattr(api.under_test.edge.users_file, "users", users)
+    made = Forge(api, old, team)
+    made.add()
+    return made
+
+
+def later(monkeypatch, seconds):
+    monkeypatch.setattr(forge_sessions, "monotonic", lambda: time.monotonic() + seconds)
+
+
+@pytest.mark.parametrize("version", [0, 2])
+def test_only_those_clone_whom_the_forge_admits(forge, old, tmp_path, version):
+    git("-c", f"protocol.version={version}", "clone", forge.url(), str(tmp_path / "job"))
+    assert refs_of(forge.url(OTHER)) == refs_of(str(old.bare))
+    assert [forge.fetch(token).status for token in ("wrong", "")] == [401, 401]
+    assert forge.ask(header="Bearer caf\xe9").status == 400
+
+
+def test_a_public_repository_needs_no_credential(forge):
+    forge.valid = {""}
+    assert b"PACK" in forge.fetch("").body
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_git_lfs_has_the_credential_in_the_url_or_in_a_header(forge, old, tmp_path, version):
+    old.work.commit("large", {"a.bin": pointer(LARGE), ".gitattributes": ATTRIBUTES})
+    old.push("main")
+    root = f"http://{forge.node.address}/"
+    in_header = "-c", f"http.{root}.extraheader=AUTHORIZATION: {basic(OTHER)}", root + forge.path
+    for name, arguments in ("url", [forge.url()]), ("header", in_header):
+        git("clone", *arguments, str(tmp_path / name), environment=with_git_lfs(version))
+        assert (tmp_path / name / "a.bin").read_bytes() == LARGE
+    assert [path for path, _ in forge.seen].count("/file") == 1
+
+
+def test_the_forges_token_gets_no_other_right(api, forge, old, team):
+    forge.valid.add(f"Bearer {JOB}")
+    forge.fill()
+    for target in REFS.replace("upload", "receive"), f"at/1.1/{REFS}", "raw/main/a":
+        assert forge.ask(JOB, target).status == 401, target
+    assert reading(api, forge.path, JOB) == "UNAUTHENTICATED"
+    assert forge.lfs().batch("upload", b"new").status == forge.lfs().lock("a").status == 401
+    assert not forge.lfs().link("download", LARGE).get("header")
+    bare_clone(old.bare, old.served.root / "second.git")
+    old.client.repositories.create(ordinary := f"{team}/second")
+    assert forge.ask(path=ordinary).status == 401
+    assert reading(api, ordinary, IN_FILE["read"]) == "OK"
+
+
+def test_our_readers_never_see_a_sealed_repository(api, forge, client, team, endpoint):
+    grant(api, "@anyone", "read", f"{team}/")
+    tokens = [*IN_FILE.values(), add_user(api, "write").token, mint(api, f"{team}/")]
+    tokens.append(Platform(api, team).token(repositories=[f"{team}/"]))
+    forge.fill()
+    sealed = client.repositories.get(forge.path).repository_id
+
+    def check(path):
+        client.repositories.create(last := f"{team}/{unique('open')}")
+        assert forge.ask("", path=path).status == 401
+        with (
+            quorepo.Client(endpoint, token=IN_FILE["write"]) as writer,
+            pytest.raises(errors.NotFound),
+        ):
+            writer.repositories.fork(path, f"{team}/fork")
+        for token in tokens:
+            assert reading(api, path, token) == "NOT_FOUND"
+            assert {path, last} & set(listed(api, token, path_prefix=team)) == {last}
+            for target in REFS, LFS_FILE, f"at/1.1/{REFS}", f"raw/{forge.old.first}/a":
+                assert forge.ask(token, target, path=path).status == 404, target
+            with quorepo.Client(endpoint, token=token) as reader:
+                events = reader.events.watch(from_beginning=True, timeout_s=PATIENCE_S)
+                first = next(e for e in events if e.repository_id == sealed or e.path == last)
+                assert first.path == last
+
+    check(forge.path)
+    client.repositories.rename(forge.path, moved := f"{team}/moved")
+    client.mirrors.remove(f"{team}/")
+    check(moved)
+    client.repositories.delete(moved)
+    check(moved)
+    assert sealed not in dict(forge.node.do(forge.node.edge.directory.many_rows(resting)))
+    client.repositories.undelete(sealed)
+    assert [reading(api, moved, token) for token in (tokens[0], TOKEN)] == ["NOT_FOUND", "OK"]
+
+
+@needs_openssh
+def test_ssh_tells_that_the_forge_decides(api, forge, client, tmp_path):
+    forge.fetch()
+    url = f"ssh://git@{forge.node.edge.config.listen.ssh}/{forge.path}"
+    for role in "read", "admin":
+        client.users.add_key(add_user(api, role).user, make_key(tmp_path / role))
+        done = git("ls-remote", url, environment=with_key(tmp_path / role), check=False)
+        assert (done.stdout, "the forge decides" in done.stderr) == ("", True), done.stderr
+
+
+@pytest.mark.parametrize("step", ["create_repository", "change_access"])
+def test_a_creation_that_stops_halfway_opens_nothing(api, forge, work, monkeypatch, step):
+    propose = forge.node.core.propose
+
+    async def failing(group, command, *more, **options):
+        if command.HasField(step):
+            raise Unavailable("no leader")
+        return await propose(group, command, *more, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(forge.node.core, "propose", failing)
+        assert forge.ask().status == 503
+    assert listed(api, IN_FILE["read"], path_prefix=forge.team) == []
+    work.commit("planted")
+    assert work.git("push", forge.url(IN_FILE["write"]), "main", check=False).returncode
+    assert b"PACK" in forge.fetch().body
+
+
+def test_the_nearest_folder_says_whether_a_mirror_is_sealed(api, forge, client, team):
+    forge.add("in/", forge_decides=False, on_demand=True, more={"authorization": basic(OTHER)})
+    forge.path = f"{team}/in/sha1"
+    assert b"PACK" in forge.fetch(IN_FILE["read"]).body
+    client.mirrors.remove(f"{team}/in/")
+    forge.add("in/")
+    assert reading(api, forge.path, IN_FILE["read"]) == "NOT_FOUND"
+    assert b"PACK" in forge.fetch().body
+    for folder in f"{team}/in/", f"{team}/":
+        client.mirrors.remove(folder)
+    assert reading(api, forge.path, IN_FILE["read"]) == "NOT_FOUND"
+
+
+def test_the_removal_of_a_mirror_says_that_it_opens_the_repository(api, forge, endpoint, tmp_path):
+    forge.fetch()
+    grant(api, "@anyone", "read", f"{forge.team}/")
+    run, tenant = cli_runner(tmp_path, endpoint), add_user(api, "admin", f"{forge.team}/").token
+    assert (
+        "only an admin of '/'" in run("mirror", "remove", forge.path, QUOREPO_TOKEN=tenant).stderr
+    )
+    assert "grants and roles now open" in run("mirror", "remove", forge.path).stderr
+    assert [forge.ask(token).status for token in ("", JOB)] == [200, 401]
+
+
+@pytest.mark.parametrize(("status", "told"), [(401, {401}), (404, {404}), (502, {503, 429})])
+def test_a_verdict_ends_after_a_minute(forge, monkeypatch, status, told):
+    monkeypatch.setattr(forge_sessions, "monotonic", itertools.repeat(time.monotonic()).__next__)
+    forge.fill()
+    forge.hook = lambda handler: answer(handler, status) or True
+    assert b"PACK" in forge.fetch().body
+    later(monkeypatch, 60)
+    answers = forge.fetch(), forge.ask(JOB, LFS_FILE), forge.lfs().batch("download", LARGE)
+    assert {each.status for each in answers} == told
+
+
+@pytest.mark.parametrize("revoked", [JOB, OTHER])
+def test_a_shared_download_neither_fails_nor_admits_another_client(forge, monkeypatch, revoked):
+    assert forge.ask(JOB).status == forge.ask(OTHER).status == 200
+    forge.valid.remove(basic(revoked))
+    go_on, share, sharers = threading.Event(), CacheFills.share, []
+    monkeypatch.setattr(CacheFills, "share", lambda *given: sharers.append(1) or share(*given))
+    forge.hook = lambda handler: b"want " in handler.body and not go_on.wait(PATIENCE_S)
+    with ThreadPoolExecutor() as pool:
+        jobs = {}
+        for token in JOB, OTHER:
+            jobs[token] = pool.submit(forge.fetch, token)
+            eventually(lambda: len(sharers) == len(jobs))
+        go_on.set()
+    assert [token for token in jobs if b"PACK" not in jobs[token].result().body] == [revoked]
+
+
+def test_a_new_owner_gets_nothing_of_the_former_repository(forge, old, tmp_path):
+    new = WorkTree(tmp_path / "new")
+    shared = old.work.commit("public", {f"file{n}": str(n) for n in range(50)})
+    new.git("pull", "--no-tags", str(old.work.path), "main")
+    secret = old.work.commit("secret", {"secret": "secret"})
+    old.push("main")
+    hidden = old.git("rev-parse", "main", "main:", "main:secret", "v1").stdout.split()
+    git("clone", forge.url(), str(tmp_path / "former"))
+    forge.fill()
+    for oid in *hidden, shared:  # these answers are cached now
+        assert b"PACK" in forge.command(JOB, "fetch", f"want {oid}", "done").body
+    shutil.rmtree(old.bare)
+    bare_clone(new.path, old.bare)
+    forge.has_file = False
+
+    def told(name, *lines):
+        """Whether the answers tell a former object from one that never existed."""
+        answers = set()
+        for oid in *hidden, "1" * 40:
+            got = forge.command(OTHER, name, *(line.format(oid) for line in lines))
+            got.body = got.body.replace(b"0001000dpackfile", b"000dpackfile")
+            answers.add(repr(got.without_progress()).replace(oid, ""))
+        return len(answers) > 1
+
+    assert b"not our ref" in forge.command(OTHER, "fetch", f"want {secret}", "done").body
+    assert not told("fetch", "want {}", "done")
+    assert not told("object-info", "size", "oid {}")
+    assert not told("fetch", f"want {shared}", "have {}")
+    assert not told("fetch", f"want {shared}", "shallow {}", "deepen 2147483647", "done")
+    assert (forge.lfs(OTHER).codes("download", LARGE), forge.ask(OTHER, LFS_FILE).status) == (
+        [404],
+        404,
+    )
+    git("clone", forge.url(OTHER), str(tmp_path / "present"))
+    objects = "cat-file", "--batch-all-objects", "--batch-check"
+    assert git(*objects, cwd=tmp_path / "present").stdout == old.git(*objects).stdout
+
+
+def test_the_credential_goes_only_to_the_forge(forge, old, client, team, caplog):
+    caplog.set_level(logging.DEBUG)
+    with backend(old.served.root) as elsewhere, serving_hook() as hook:
+        client.callbacks.set(f"{team}/", hook.url, secret=SECRET, authenticates=True)
+        elsewhere.instead = lambda h: h.path == "/file" and (answer(h, 200, LARGE) or True)
+        forge.link = {"href": elsewhere.url("file"), "header": {"Authorization": basic(JOB)}}
+        forge.hook = lambda h: (
+            REFS in h.path and (answer(h, 302, b"", Location=elsewhere.url(h.path[1:])) or True)
+        )
+        forge.fill()
+        assert forge.ask(JOB, REFS.replace("upload", "receive")).status == 401
+        assert forge.ask(path=f"{team}/not-followed").status == 401
+        client.callbacks.remove(f"{team}/")
+    assert {given for _, given in elsewhere.seen} == {""}
+    echo = f"no entry for {JOB} or {basic(JOB)}".encode()
+    forge.hook = lambda h: answer(h, 403, echo, Content_Type="text/plain") or True
+    said = forge.ask(path=f"{team}/second").body
+    assert b"no entry for ***" in said
+    assert forge.ask(header=JOB).status == 401
+    commands = [each.SerializeToString() for each in forge.node.core.commands]
+    everything = list(map(repr, [said, *hook.asked, *commands, *map(vars, caplog.records)]))
+    for secret in JOB, basic(JOB).split()[1]:
+        assert [text for text in everything if secret in text] == []
+        # In another process: closing a state file here would drop SQLite's locks.
+        search = ["grep", "-rlsFf", "-", forge.node.edge.config.node.data_dir]
+        found = subprocess.run(search, input=secret.encode(), capture_output=True, check=False)
+        assert found.stdout == b""
+
+
+def test_our_tokens_never_go_to_the_forge(api, forge, team):
+    revoke_token(api, revoked := add_user(api))
+    for chosen in "jenkins", "a-token-that-its-user-chose":
+        digest = hashlib.sha256(chosen.encode()).digest()
+        api.call(api.users.AddUser, user_pb2.AddUserRequest(user=chosen, token={"sha256": digest}))
+    expired = Platform(api, team).token(iat=-900, exp=-600)
+    for token in TOKEN, IN_FILE["read"], revoked.token, mint(api, f"{team}/"), expired, chosen:
+        for header in f"Bearer {token}", basic(token), basic("", token), basic("x", token):
+            assert forge.ask(header=header).status in (401, 403, 404)
+    assert forge.seen == []
+    forge.valid.add(header := basic(JOB, "jenkins"))
+    assert forge.ask(header=header).status == 200
+
+
+def test_strangers_cannot_flood_the_forge(api, forge, team, monkeypatch):
+    monkeypatch.setattr(forge_sessions, "_REFUSALS_MAX", 2)
+    monkeypatch.setattr(forge_sessions, "_REFUSAL_S", PATIENCE_S)
+    assert forge.ask().status == 200
+    forge.seen.clear()
+    assert forge.ask(path=f"{team}/not-followed").status == 401
+    statuses = [forge.ask(token, path=f"{team}/second").status for token in "aabc"]
+    assert (statuses, len(forge.seen)) == ([401, 401, 401, 503], 2)
+    assert listed(api, TOKEN, path_prefix=team) == [forge.path]
+    later(monkeypatch, 60)
+    assert forge.ask().status == 200  # a job that the forge knows goes on
+
+
+def test_strangers_cannot_fill_the_disks(forge, old, client, team):
+    names = "Sha1", "SHa1", "SHA1", "sHA1"
+    forge.hook = lambda handler: setattr(handler, "path", handler.path.lower())
+    served = [forge.ask(path=f"{team}/{name}").status == 200 for name in (*names, "sha1")]
+    assert served == [True, True, True, False, True]
+    client.rules.set(f"{team}/", "*", max_repositories=4, max_total_bytes=1)
+    bare_clone(old.bare, old.served.root / "second.git")
+    assert b"rule '*'" in forge.ask(path=f"{team}/second").body
+    assert b"rule '*'" in forge.fetch().body
+    assert forge.lfs().codes("download", LARGE) == [503]
+    assert len(list(client.mirrors.list(f"{team}/"))) == 5
+
+
+def test_wrong_options_are_refused(api, forge, client, team, endpoint):
+    for words, options in {
+        "needs --only": {"repositories": ()},
+        "at most 60 s": {"max_age_s": 61},
+        "--expire needs": {"expire_s": 86400},
+        "stores no credential": {"more": {"authorization": basic(JOB)}},
+        "no --every": {"more": {"interval_s": 60}},
+    }.items():
+        with pytest.raises(errors.InvalidArgument, match=words):
+            forge.add("in/", **options)
+    with pytest.raises(errors.InvalidArgument, match="stores no credential"):
+        client.mirrors.resume(f"{team}/", authorization=basic(JOB))
+    with quorepo.Client(endpoint, token=add_user(api, "admin", f"{team}/").token) as tenant:
+        for change in lambda: forge.add("in/", tenant), lambda: tenant.mirrors.resume(f"{team}/"):
+            with pytest.raises(errors.PermissionDenied):
+                change()
+    forge.ask()
+    with pytest.raises(errors.ApiError, match="no credential for this forge"):
+        client.mirrors.sync(forge.path)
+
+
+def test_a_user_of_the_file_logs_in_without_state(forge, monkeypatch):
+    edge = forge.node.edge
+
+    def no_state(*_):
+        raise Unavailable("no state")
+
+    async def log_in():
+        before = await edge.logins.by_header(header := basic(IN_FILE["read"]))
+        with monkeypatch.context() as patch:
+            patch.setattr(edge.directory, "remembered", no_state)
+            assert await edge.logins.by_header(header) == before
+
+    forge.node.do(log_in())
