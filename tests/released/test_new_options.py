@@ -3,12 +3,13 @@
 import pytest
 import urllib3
 from support.issuers import KEYS, pem
+from support.waiting import eventually
 
 from quorepo import errors
-from quorepo.types import FileAction, Resolved, Signature
+from quorepo.types import FileAction, MirrorFolder, Resolved, Signature
 from quorepo.v1 import access_pb2, commit_pb2, common_pb2, diff_pb2, operation_pb2, ref_pb2
 from released.mixed import MixedDemo
-from released.program import RELEASES, provide
+from released.program import OURS, RELEASES, provide
 
 pytestmark = pytest.mark.system
 
@@ -175,6 +176,23 @@ def test_a_node_of_0_7_0_refuses_an_erasure(pytestconfig, tmp_path, work):
             assert urllib3.request("POST", url, json=body, headers=headers).status == status
         assert state(client) == before
         assert client.repositories.prune("app").objects_dropped, "a dropped option would have shown"
+
+
+def test_a_node_of_0_7_0_and_level_12_refuse_a_cache(pytestconfig, tmp_path):
+    program = provide(RELEASE["0.7.0"], pytestconfig.cache.mkdir("released"))
+    with MixedDemo(tmp_path / "demo", program, "--set=imports.allow_http=true") as demo:
+        eventually(lambda: demo.levels("n1")[0] == 12)
+        demo.switch("n2", OURS)
+        for node, reason in ("n1", "NODE_TOO_OLD"), ("n2", "REJECTED"):
+            with demo.client(node) as client:
+                for option in "on_demand", "forge_decides":
+                    folder = MirrorFolder(repositories=("acme/*",), **{option: True})
+                    with pytest.raises(
+                        errors.ApiError, match=f"{option} needs .*level 13"
+                    ) as refused:
+                        client.mirrors.add("forge/", demo.nodes["n3"].http, "pull", folder=folder)
+                    assert (refused.value.reason, refused.value.conclusion) == (reason, "rejected")
+                assert list(client.mirrors.list()) == []
 
 
 def test_an_agent_is_told_that_0_7_0_cannot_refuse_an_ambiguous_patch(pytestconfig, tmp_path):
