@@ -50,6 +50,7 @@ class Remote:
     url: str
     capabilities: dict[bytes, bytes]
     object_format: ObjectFormat
+    is_moved: bool  # a redirect has led here
 
     @property
     def is_v2(self) -> bool:
@@ -133,7 +134,8 @@ class SourceClient:
             words = joined.replace(b"symref=HEAD:", b"HEAD=").split()
         capabilities = {key: value for key, _, value in (word.partition(b"=") for word in words)}
         object_format = ObjectFormat.from_name(capabilities.get(b"object-format", b"sha1").decode())
-        return Remote(url.removesuffix(_DISCOVERY), capabilities, object_format), lines
+        url = url.removesuffix(_DISCOVERY)
+        return Remote(url, capabilities, object_format, url != self._terms["url"]), lines
 
     def _post(self, remote: Remote, body: bytes) -> urllib3.BaseHTTPResponse:
         headers = {**AS_GIT, "Content-Type": f"{_TYPE}request", "Accept": f"{_TYPE}result"}
@@ -174,14 +176,15 @@ class SourceClient:
         """Yields the data packets of an answer. Raises if it reports an error, or is cut off."""
         if not response.headers.get("Content-Type", "").startswith(_TYPE):  # such as a login page
             raise Failed("SourceFailed", f"{self._host} speaks no smart HTTP there", status=401)
-        reader, is_whole, size = PktLineReader(), False, 0
+        reader, is_whole, is_header, size = PktLineReader(), False, False, 0
         while not self.cancelled.is_set() and (piece := response.read1(_PIECE_BYTES)):
             if (size := size + len(piece)) > bytes_max:
                 words = f"{self._host} sent more than {bytes_max} bytes ({limit})"
                 raise Failed("LimitExceeded", words, limit)
             reader.feed(piece)
             while (packet := reader.next_packet()) is not None:
-                is_whole = packet is Marker.FLUSH
+                is_whole = packet is Marker.FLUSH and not is_header
+                is_header = packet == b"# service=git-upload-pack\n"  # it has a flush of its own
                 if isinstance(packet, Marker):
                     continue
                 if packet.startswith((b"ERR ", b"\3")):

@@ -23,7 +23,7 @@ from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.imports.lfs_import import LfsImport, LfsOutcome
 from quorepo.rpc.edge.lfs.content import LfsFile
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
-from quorepo.rpc.edge.mirrors.forge_sessions import Listing, Session
+from quorepo.rpc.edge.mirrors.forge_sessions import Listing, Session, unlisted
 from quorepo.rpc.edge.mirrors.pulling import MirrorWriter, PullRuns, haves_of, is_lasting
 from quorepo.rpc.edge.mirrors.records import Mirror, State, named_refs
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -45,8 +45,8 @@ log = logging.getLogger(__name__)
 
 Wants = Mapping[bytes, Sequence[bytes]]  # objects, each with the forge's refs of that value
 
-BY_ID = b"refs/quorepo-cache/"  # followed by the day, in Unix time, and the id
-_DAY_MS, _BY_ID_DAYS, _BY_ID_MAX = 86_400_000, 7, 1000
+BY_ID = b"refs/quorepo-cache/"  # followed by the minute, in Unix time, and the id
+_MINUTE_MS, _DAY_MS, _BY_ID_DAYS, _BY_ID_MAX, _BY_ID_HAVES = 60_000, 86_400_000, 7, 1000, 500
 _LEASE_MS, _POLL_S = 15_000, 0.05
 _RETRY_S, _LASTING_S = 60.0, 86400.0
 _TASKS_MAX, _LFS_PROCESSES_MAX, _ATTEMPTS_MAX = 1000, 4, 3
@@ -141,13 +141,19 @@ class CacheFills:
                 visit.is_read = False
                 await work(Fill(self, MirrorWriter(self.pulls, mirror, identity), session))
 
-    async def reached(
-        self, view: RepositoryView, oids: Collection[bytes], tips: Collection[bytes]
-    ) -> set[bytes]:
-        """Returns those of the objects that the tips reach."""
-        pulls, found = self.pulls, set(oids).intersection(tips)
-        if tips and (others := await self.stored(view, set(oids) - found)):
-            job = ObjectSizes(tuple(others), sorted(tips))
+    async def reached(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
+        """Returns those of the objects that the view's refs reach."""
+        if not (oids and view.refs):
+            return set()
+        pulls, found = self.pulls, set(oids)
+
+        def plan() -> ObjectSizes | None:
+            others = found.difference(tips := view.refs_view().table.tips())
+            found.difference_update(others)
+            stored = tuple(existing(view.packs, list(others))) if others else ()
+            return ObjectSizes(stored, sorted(tips)) if stored else None
+
+        if job := await pulls.reads.states.in_thread(plan):
             with admitted():  # a fetch of git does not retry
                 sizes = await pulls.verifier.workers.run(
                     job, view.describe(), pulls.limits.worker_timeout_s
@@ -162,7 +168,7 @@ class CacheFills:
 
     async def changes(self, mirror: Mirror, view: RepositoryView, wants: Wants) -> list[RefChange]:
         """Returns the changes of refs after which the repository keeps the wants."""
-        folder = b"%s%d/" % (BY_ID, self.clock.now_ms() // _DAY_MS)
+        folder = b"%s%d/" % (BY_ID, self.clock.now_ms() // _MINUTE_MS)
 
         def plan() -> list[RefChange]:
             named = [RefChange(n, oid, view.refs.get(n)) for oid in wants for n in wants[oid]]
@@ -287,8 +293,7 @@ class Fill:
         pulls, fills, view = self._pulls, self._fills, await self._view()
         stored = await fills.stored(view, wants)
         # Otherwise any reader could keep a former repository's objects alive.
-        listed = (listing.names for listing in self._session.listings())
-        await self._session.confirm(stored.difference(*listed))
+        await self._session.confirm(unlisted(stored, self._session.listings()))
         tips = [RefChange(n, oid, None) for oid in wants for n in wants[oid] or [BY_ID + b"id"]]
         verification = Verification(pulls.verifier, tips, lambda _text: None, is_for_cache=True)
         async with Upload(pulls.reads.states.layout(view.group), pulls.disk) as upload:
@@ -312,14 +317,13 @@ class Fill:
             if not any(why.startswith(_STALE) for why in refused.values()):
                 break
         reasons = {c.new: refused[c.name] for c in changes if c.new and c.name in refused}
-        kept = await pulls.reads.states.in_thread(lambda: view.refs_view().tips())
-        accepted = await fills.reached(view, reasons, kept)
+        accepted = await fills.reached(view, reasons)
         return {oid: why for oid, why in reasons.items() if oid not in accepted}
 
     async def _download(self, view: RepositoryView, wants: Wants, upload: Upload) -> None:
-        pulls, names = self._pulls, [name for each in wants.values() for name in each]
+        pulls = self._pulls
         pulls.transactions.backlog.check()
-        haves = await pulls.reads.states.in_thread(lambda: haves_of(view, view.refs, names))
+        haves = await pulls.reads.states.in_thread(lambda: _haves(view, wants))
         with upload.path.open("wb") as file:
 
             def write(piece: bytes) -> None:
@@ -354,7 +358,7 @@ class Fill:
     async def sweep(self) -> None:
         """Deletes the old refs of objects that came by id, and forgets faults of a day ago."""
         view, now_ms = await self._view(), self._now_ms()
-        oldest = b"%s%d" % (BY_ID, now_ms // _DAY_MS - _BY_ID_DAYS)
+        oldest = b"%s%d" % (BY_ID, (now_ms - _BY_ID_DAYS * _DAY_MS) // _MINUTE_MS)
 
         def deletions() -> list[RefChange]:
             rows = view.refs_view().table.starting_with(BY_ID)
@@ -383,6 +387,14 @@ class Fill:
                 reasons |= await download.bring(await self._view(), files, pulls.spares)
 
 
+def _haves(view: RepositoryView, wants: Wants) -> list[bytes]:
+    """Returns the haves of a download. Of a week's objects by id, only the latest matter."""
+    table = view.refs_view().table
+    latest = table.page(BY_ID, b"", _BY_ID_HAVES, descending=True)[::-1]
+    ours = {name: oid for name, oid, _ in (*latest, *table.without([BY_ID.rstrip(b"/")]))}
+    return haves_of(view, ours, [name for names in wants.values() for name in names])
+
+
 def outdated(mirror: Mirror, view: RepositoryView, listing: Listing) -> list[RefChange]:
     """Returns the changes that a listing calls for, as far as they need no new object."""
     table, theirs = view.refs_view().table, {row[0]: row[1] for row in listing.view.refs}
@@ -399,7 +411,7 @@ def outdated(mirror: Mirror, view: RepositoryView, listing: Listing) -> list[Ref
 
 def is_gone(listing: Listing, ref: str) -> bool:
     """Whether a listing shows that the forge has no such ref."""
-    return listing.covers([name := ref.encode()]) and listing.view.table.find(name) is None
+    return listing.covers(name := ref.encode()) and listing.view.table.find(name) is None
 
 
 def used(state: State, now_ms: int) -> State:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import math
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 
@@ -27,7 +28,7 @@ from quorepo.rpc.edge.mirrors.cache_filling import (
 )
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
 from quorepo.rpc.edge.mirrors.forge_logins import ForgeCaller, error_for_reader
-from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions, Listing, Session
+from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions, Listing, Session, unlisted
 from quorepo.rpc.edge.mirrors.records import HEAD, READ_PRECISION, Mirror, State
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView, SelectedView
@@ -45,6 +46,7 @@ from quorepo.storage.workers.shares import user_of
 _TAGS = b"refs/tags/"
 BRANCHES_AND_TAGS = (b"refs/heads/", _TAGS)
 _RECENT_S = 10.0  # between a client's listing and its fetch
+_TIPS_BY_ID_MAX = 1000
 _NOTE_READ_MS = 3_600_000
 
 
@@ -91,7 +93,7 @@ class Caches:
             return False
         with contextlib.suppress(SourceFailed):  # then this may be the last copy
             await session.check("")
-            if (await session.listing([HEAD], 0)).names:
+            if (await session.listing([HEAD], math.inf)).names:
                 return True
         await self.folders.note(mirror, lambda state: replace(state, read_ms=now_ms))
         return False
@@ -113,7 +115,11 @@ class CacheRead:
         # Its own copies, because a download may take longer than the session remembers.
         self._listings = session.listings()
         self._confirmed: set[bytes] = set()
-        self._recent_since = time.monotonic() - max(_RECENT_S, session.options.max_age_s)
+        self._conversation = visit.conversation if (visit := current_visit()) else None
+        # A fetch must know all that its client has listed, and that may have been at another node.
+        self._since = time.monotonic()
+        if self._conversation and self._conversation.listed_at > self._since - _RECENT_S:
+            self._since = self._conversation.listed_at
         self.warning = ""
 
     @property
@@ -168,14 +174,14 @@ class CacheRead:
     async def _check(self) -> None:
         await self._session.check(user_of(user_served()))
 
-    async def _list(self, prefixes: Collection[bytes], max_age_s: float = 0) -> Listing:
+    async def _list(self, prefixes: Collection[bytes], since: float = math.inf) -> Listing:
         mirror = self._mirror
         if mirror.record.refs:
             starts = [start for pattern in mirror.record.refs for start in starts_of(pattern)]
             pairs = (sorted((prefix, start)) for prefix in prefixes for start in starts)
             prefixes = {longer for shorter, longer in pairs if longer.startswith(shorter)}
-        max_age_s = max(max_age_s, self._session.options.max_age_s)
-        listing, view = await self._session.listing(prefixes, max_age_s), await self._view()
+        since = min(since, time.monotonic()) - self._session.options.max_age_s
+        listing, view = await self._session.listing(prefixes, since), await self._view()
         if listing.names and listing.view.object_format != view.object_format:
             raise Rejected(
                 f"{mirror.url} has another object format now",
@@ -194,6 +200,8 @@ class CacheRead:
 
     async def refs(self, prefixes: Collection[bytes]) -> RefsView:
         """See `Cache`."""
+        if self._conversation:
+            self._conversation.listed_at = time.monotonic()
         with self._unless_down():
             await self._check()
             return (await self._list(prefixes or [b""])).view
@@ -208,14 +216,19 @@ class CacheRead:
             await self._check()
             listing = await self._list(prefixes)
             starts, head = tuple(prefixes), listing.view.head if HEAD in prefixes else None
-            wants: dict[bytes, list[bytes]] = {}
-            for name, oid, _ in listing.view.refs:
-                if name == head or (name in starts if exact else name.startswith(starts)):
-                    wants.setdefault(oid, []).append(name)
+
+            def lacking(view: RepositoryView) -> Wants:
+                wants: dict[bytes, list[bytes]] = {}
+                for name, oid, _ in listing.view.refs:
+                    is_meant = name in starts if exact else name.startswith(starts)
+                    if (is_meant or name == head) and view.refs.get(name) != oid:
+                        wants.setdefault(oid, []).append(name)
+                return wants
+
             await self._fills.share(self._mirror, self._session, (), lambda f: f.follow(listing))
-            await self._store(wants)
-            refs = (await self._view()).refs
-            for name in (n for oid in wants for n in wants[oid] if refs.get(n) != oid):
+            await self._store(await self._in_thread(functools.partial(lacking, await self._view())))
+            left = await self._in_thread(functools.partial(lacking, await self._view()))
+            for name, *_ in left.values():
                 shown = name.decode(errors="backslashreplace")
                 raise Unavailable(f"{shown} could not be updated", next_step="fetch it with git")
 
@@ -225,20 +238,22 @@ class CacheRead:
             await self._check()
             wants = set(request.wants)
             if names := {full for name in request.deepen_not for full in full_names(name)}:
-                rows = (await self._list(names, _RECENT_S)).view.refs
-                wants.update(oid for name, oid, _ in rows if name in names)
+                refs = (await self._list(names, self._since)).view
+                wants.update(filter(None, map(refs.resolve, names)))
             await self._bring(wants)
             if request.include_tag:
                 await self._bring_tags()
             if request.depth == INFINITE_DEPTH:  # git completes all that the server has
-                with contextlib.suppress(NotFound):
+                with contextlib.suppress(NotFound, NotTaken):
                     await self._bring(set(request.client_shallow))
             view = await self._selected()
             if self._session.options.forge_decides:
-                seen = await self._reached(view, {*request.haves, *request.client_shallow})
+                seen = await self._fills.reached(view, {*request.haves, *request.client_shallow})
+                # A client that has sent any have expects acknowledgements, not a pack.
+                no_object = tuple(bytes(len(oid)) for oid in request.haves[:1])
                 request = dataclasses.replace(
                     request,
-                    haves=tuple(filter(seen.__contains__, request.haves)),
+                    haves=tuple(filter(seen.__contains__, request.haves)) or no_object,
                     client_shallow=tuple(filter(seen.__contains__, request.client_shallow)),
                 )
             return view, request
@@ -246,16 +261,19 @@ class CacheRead:
 
     async def _bring(self, wants: set[bytes]) -> None:
         """Makes sure that the forge would send the wants, and that they are stored."""
-        self._confirmed |= wants & self._session.confirmed()
+        self._confirmed |= self._session.confirmed(wants)
         unknown = await self._unknown(wants)
         if unknown and (prefixes := self._prefixes_for(len(unknown))):
             listing = await self._list(prefixes)
             if (unknown := await self._unknown(wants)) and self._mirror.record.refs:
                 wants, unknown = (wants - unknown) | set(listing.names), set()
-        by_id = dict.fromkeys(unknown | (wants & self._confirmed), ())
-        await self._store({**by_id, **await self._in_thread(lambda: self._named(wants))})
+        named = await self._in_thread(lambda: self._named(wants))
+        by_id = (unknown | (wants & self._confirmed)).difference(named)
+        # Otherwise each file of a partial clone's checkout would get a ref.
+        by_id -= await self._fills.reached(await self._view(), by_id)
+        await self._store({**dict.fromkeys(by_id, ()), **named})
         await self._session.confirm(unknown - self._confirmed)
-        self._confirmed |= unknown
+        self._confirmed.update(unknown, named)  # another reader may move their refs at any time
 
     def _prefixes_for(self, count: int) -> list[bytes]:
         """Returns the refs to list before so many unknown wants are taken for plain ids."""
@@ -272,23 +290,28 @@ class CacheRead:
 
     async def _unknown(self, wants: set[bytes]) -> set[bytes]:
         """Returns the wants that the forge has not shown, and that nothing shown reaches here."""
-        unknown = wants.difference(self._confirmed, *(each.names for each in self._listings))
+        unknown = unlisted(wants - self._confirmed, self._listings)
         if stored := await self._fills.stored(await self._view(), unknown):
-            self._confirmed.update(o for o in self._session.confirmed() if isinstance(o, bytes))
-            unknown -= await self._reached(await self._selected(), stored)
+            self._confirmed |= self._session.last_confirmed(_TIPS_BY_ID_MAX)
+            unknown -= await self._fills.reached(await self._selected(), stored)
         return unknown
 
     def _named(self, wants: set[bytes]) -> dict[bytes, Sequence[bytes]]:
         """Returns the listed wants, with the refs that have these values by the latest listings."""
         named: dict[bytes, Sequence[bytes]] = {}
-        newer: tuple[bytes, ...] = ()
         for listing in self._listings:
             for oid in wants & listing.names.keys():
-                names = [name for name in listing.names[oid] if not name.startswith(newer)]
                 if not named.get(oid):  # thousands of pull requests may share a value
+                    names = [name for name in listing.names[oid] if self._is_latest(listing, name)]
                     named[oid] = [n for n in names if n.startswith(BRANCHES_AND_TAGS)] or names[:1]
-            newer += (*listing.prefixes, listing.view.head or HEAD)
         return named
+
+    def _is_latest(self, listing: Listing, name: bytes) -> bool:
+        """Whether no newer listing tells of the ref."""
+        telling = (
+            o for o in self._listings if o is listing or o.view.head == name or o.covers(name)
+        )
+        return next(telling) is listing
 
     async def _store(self, wants: Wants) -> None:
         """Returns when refs keep the wants, whoever has downloaded them."""
@@ -300,7 +323,7 @@ class CacheRead:
 
     async def _bring_tags(self) -> None:
         """Stores the annotated tags of stored commits, which come along with a fetch."""
-        listing = await self._list([_TAGS], time.monotonic() - self._recent_since)
+        listing = await self._list([_TAGS], self._since)
         view = await self._view()
 
         def lacking() -> dict[bytes, list[bytes]]:
@@ -313,9 +336,13 @@ class CacheRead:
             try:
                 await self._store(tags)
                 return
+            except NotFound:  # the forge has lost one since the listing
+                return
             except NotTaken as error:  # the client has not asked for this tag by name
                 self.warning += f"warning: {error}\n"
                 del tags[bytes.fromhex(error.metadata["oid"])]
+                refused = self._fills.refusals  # a quota refuses thousands at once
+                tags = {oid: tags[oid] for oid in tags if (view.repository_id, oid) not in refused}
 
     async def _selected(self) -> RepositoryView:
         """Returns the repository with only the tips that the forge has shown to this reader."""
@@ -325,16 +352,15 @@ class CacheRead:
             kept, rows = view.refs_view().table.tips(), dict[bytes, RefRow]()
             shown = {oid for oid in self._confirmed if oid in kept or oid in view.packs}
             for listing in reversed(self._listings):
-                shown |= (oids := listing.names.keys() & kept.keys())
-                rows |= {row[0]: row for row in listing.view.refs if row[1] in oids}
+                shown |= listing.names.keys() & kept.keys()
+                here = (row for row in listing.view.refs if row[1] in shown)
+                rows |= {row[0]: row for row in here if self._is_latest(listing, row[0])}
+            self._confirmed |= shown  # a later view must reach as much
             for oid in shown.difference(row[1] for row in rows.values()):
                 rows[BY_ID + oid.hex().encode()] = BY_ID + oid.hex().encode(), oid, None
             return SelectedView(view, sorted(rows.values()))
 
         return await self._in_thread(select)
-
-    async def _reached(self, view: RepositoryView, oids: set[bytes]) -> set[bytes]:
-        return await self._fills.reached(view, oids, view.git_view().tips()) if oids else set()
 
     async def lfs_files(self, files: Collection[tuple[bytes, int]]) -> dict[bytes, QuorepoError]:
         """See `Cache`."""

@@ -11,6 +11,7 @@ import dataclasses
 import functools
 import itertools
 import math
+from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Sequence
 from time import monotonic
 from typing import TYPE_CHECKING, Literal, TypeVar
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from quorepo.rpc.edge.imports.source_client import Remote, SourceClient
 
 _T = TypeVar("_T")
+_Id = TypeVar("_Id", bytes, LfsFile)
 Lane = Literal["question", "download", "first download"]
 
 VERDICT_S = 60.0
@@ -42,6 +44,7 @@ _REFUSALS_MAX, _REFUSALS_S = 60, 60.0  # of one asker in one folder
 _BURST, _PAUSE_S = 4, 1.0  # a few listings start at once, and then one in each pause
 _PREFIXES_MAX, _PREFIX_BYTES_MAX, _LISTINGS_MAX = 5000, 1000, 64
 _COST_MAX, _SESSION_COST = 500_000, 20  # in refs, of about 500 bytes each
+_OLDER_COST_MAX, _CONFIRMED_MAX = 50_000, 20_000  # the forge is asked again about the rest
 _THREADS: dict[Lane, int] = {"question": 16, "download": 16, "first download": 8}
 _LFS_BATCH = 100  # the most that GitHub takes
 
@@ -50,7 +53,11 @@ class Listing:
     """The forge's refs under some prefixes, as far as the folder follows them."""
 
     def __init__(self, prefixes: Iterable[bytes], began: float, view: RefsView) -> None:
-        self.prefixes, self.began, self.view = tuple(prefixes), began, view
+        self.prefixes: list[bytes] = []  # sorted, and none begins with another
+        for prefix in sorted(prefixes):
+            if not (self.prefixes and prefix.startswith(self.prefixes[-1])):
+                self.prefixes.append(prefix)
+        self.began, self.view, self.cost = began, view, len(view.table) + len(self.prefixes)
         self.names: dict[bytes, list[bytes]] = {}  # by value
         for name, oid, _ in view.refs:
             self.names.setdefault(oid, []).append(name)
@@ -58,9 +65,17 @@ class Listing:
             self.names.setdefault(view.detached_head, [])
         self.is_followed = False  # by the stored refs
 
-    def covers(self, prefixes: Iterable[bytes]) -> bool:
-        """Whether it has every ref that begins with one of these."""
-        return all(each == HEAD or each.startswith(self.prefixes) for each in prefixes)
+    def covers(self, prefix: bytes) -> bool:
+        """Whether it has every ref that begins so."""
+        after = bisect_right(self.prefixes, prefix)
+        return prefix == HEAD or (after > 0 and prefix.startswith(self.prefixes[after - 1]))
+
+
+def unlisted(oids: set[bytes], listings: Iterable[Listing]) -> set[bytes]:
+    """Returns the objects that are no ref's value. Its cost does not grow with the refs."""
+    for listing in listings:
+        oids = oids.difference(listing.names)  # with several arguments, it would read them all
+    return oids
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -129,32 +144,39 @@ class Session:
         self.refusal: SourceFailed | None = None  # the forge's last word, if that was a no
         self.warning = ""  # from a reader who got old refs, until the forge answers again
         self._listings: list[Listing] = []  # the newest first
-        self._confirmed: dict[bytes | LfsFile, float] = {}
+        self._confirmed: dict[bytes | LfsFile, float] = {}  # the newest last
         self._calls: SharedCalls[None] = SharedCalls()
+        self._batches: SharedCalls[set[LfsFile]] = SharedCalls()
         self._rounds: SharedCalls[Listing] = SharedCalls()
         self._round, self._wanted = 0, set[bytes]()  # of the listing that has not begun
 
     @property
     def cost(self) -> int:
         """Its share of the memory, in refs."""
-        refs = sum(len(each.view.refs) + len(each.prefixes) for each in self._listings)
+        refs = sum(each.cost for each in self._listings)
         return min(_SESSION_COST + refs + len(self._confirmed), _COST_MAX // 2)
 
     def listings(self) -> list[Listing]:
         """Returns the listings that still count, the newest first."""
         return [each for each in self._listings if each.began > monotonic() - self._life_s]
 
-    def confirmed(self) -> set[bytes | LfsFile]:
-        """Returns the objects and LFS files that the forge has lately confirmed by id."""
+    def confirmed(self, keys: Iterable[_Id]) -> set[_Id]:
+        """Returns those objects or LFS files that the forge has lately confirmed by id."""
         since = monotonic() - self._life_s
-        self._confirmed = {key: at for key, at in self._confirmed.items() if at > since}
-        return set(self._confirmed)
+        return {key for key in keys if self._confirmed.get(key, since) > since}
+
+    def last_confirmed(self, count: int) -> set[bytes]:
+        """Returns the objects among so many of the latest confirmations."""
+        latest = itertools.islice(reversed(self._confirmed), count)
+        return self.confirmed(key for key in latest if isinstance(key, bytes))
 
     async def check(self, asker: str) -> Remote:
         """Requires a recent yes of the forge. A no counts against the asker's budget."""
         if self.refusal and monotonic() < self._refused_at + _REFUSAL_S:
             raise copy.deepcopy(self.refusal)
-        if self._remote is None or monotonic() > self._allowed_at + self._life_s:
+        # A redirect ends as soon as a new repository takes the path.
+        life_s = self.options.max_age_s if self._remote and self._remote.is_moved else self._life_s
+        if monotonic() > self._allowed_at + life_s:
             await self._calls.run(None, lambda _: self._check(asker), lambda _: None)
         assert self._remote is not None
         return self._remote
@@ -177,12 +199,13 @@ class Session:
                 raise
 
         self._remote = await self._ask(discover)
-        self._allowed_at, self.refusal = began, None
+        if began > self._refused_at:
+            self._allowed_at, self.refusal = began, None
 
-    async def listing(self, prefixes: Collection[bytes], max_age_s: float) -> Listing:
-        """Returns a listing that covers the prefixes, and that began at most so long ago."""
+    async def listing(self, prefixes: Collection[bytes], since: float) -> Listing:
+        """Returns a listing that covers the prefixes, and that began after that time."""
         for known in self.listings():
-            if known.began > monotonic() - max_age_s and known.covers(prefixes):
+            if known.began > since and all(map(known.covers, prefixes)):
                 return known
         self._wanted.update(prefix[:_PREFIX_BYTES_MAX] for prefix in prefixes)
         return await self._rounds.run(self._round, lambda _: self._list(), lambda _: None)
@@ -202,8 +225,12 @@ class Session:
 
         new = await self._ask(ask)
         if began > self._refused_at:
-            old = [o for o in self.listings() if o.began > began or not new.covers(o.prefixes)]
-            self._listings = sorted([new, *old], key=lambda each: -each.began)[:_LISTINGS_MAX]
+            kept, room = [new], _OLDER_COST_MAX
+            for old in self.listings()[:_LISTINGS_MAX]:
+                is_replaced = old.began < began and all(map(new.covers, old.prefixes))
+                if not is_replaced and (len(kept) == 1 or (room := room - old.cost) >= 0):
+                    kept.append(old)
+            self._listings = sorted(kept, key=lambda each: -each.began)
             self._allowed_at = max(self._allowed_at, began)
             self._sessions.keep(self)
         return new
@@ -217,7 +244,7 @@ class Session:
 
     async def confirm(self, oids: Collection[bytes]) -> None:
         """Raises NotFound unless the forge would send these objects. It need send none."""
-        if new := frozenset(oids) - self.confirmed():
+        if new := frozenset(oids) - self.confirmed(oids):
             fetch = functools.partial(self.fetch, new, new, lambda: len, "question")
             await self._calls.run(new, lambda _: fetch(), lambda _: None)
 
@@ -236,27 +263,27 @@ class Session:
 
     async def lfs_files(self, files: Sequence[LfsFile]) -> set[LfsFile]:
         """Returns those of the files that the forge would send."""
-        known = self._confirmed.get
-        new = tuple(f for f in files if known(f, -math.inf) < monotonic() - self._life_s)
-        if new:
-            await self._calls.run(new, lambda _: self._confirm_files(new), lambda _: None)
-        return set(files) - {file for file in new if file not in self._confirmed}
+        served = self.confirmed(files)
+        new = tuple(file for file in files if file not in served)
+        for start in range(0, len(new), _LFS_BATCH):
+            served |= await self._confirm_files(new[start : start + _LFS_BATCH])
+        return served
 
-    async def _confirm_files(self, files: Sequence[LfsFile]) -> None:
-        for file in files:
-            self._confirmed.pop(file, None)
-
-        async def confirm(some: Sequence[LfsFile]) -> None:
+    async def _confirm_files(self, files: tuple[LfsFile, ...]) -> set[LfsFile]:
+        async def ask(_tell: object) -> set[LfsFile]:
             began = monotonic()
-            served = await self._ask(lambda client: client.lfs_files(some), is_verdict=False)
-            self._note_confirmed((file for file in some if file.oid in served), began)
+            oids = await self._ask(lambda client: client.lfs_files(files), is_verdict=False)
+            self._note_confirmed(served := {file for file in files if file.oid in oids}, began)
+            return served
 
-        for start in range(0, len(files), _LFS_BATCH):
-            await confirm(files[start : start + _LFS_BATCH])
+        return await self._batches.run(files, ask, lambda _: None)
 
     def _note_confirmed(self, keys: Iterable[bytes | LfsFile], began: float) -> None:
         if began > self._refused_at:
-            self._confirmed.update(dict.fromkeys(keys, began))
+            for key in itertools.islice(keys, _CONFIRMED_MAX):
+                self._confirmed[key] = max(began, self._confirmed.pop(key, began))
+            if len(self._confirmed) > 2 * _CONFIRMED_MAX:
+                self._confirmed = dict(list(self._confirmed.items())[-_CONFIRMED_MAX:])
             self._sessions.keep(self)
 
     async def _ask(

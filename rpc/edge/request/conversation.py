@@ -20,6 +20,7 @@ class Conversation:
         self._push: tuple[str, str] | None = None
         self._push_until = -math.inf
         self.owes_confirmation = False  # it got capabilities without a read index
+        self.listed_at = -math.inf  # when it last asked a cache for refs
 
     def begin(self) -> bool:
         """Notes a request; returns whether it is the first."""

@@ -1,6 +1,8 @@
 """A folder on demand: its readers get what the forge would give them, for less of its work."""
 
+import asyncio
 import json
+import math
 import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +17,8 @@ from support.lfs_http import Lfs, named
 from support.lfs_pointers import pointer
 from support.waiting import PATIENCE_S, eventually
 
+from quorepo.rpc.config.git_settings import GitSection
+from quorepo.rpc.edge.lfs.content import LfsFile
 from quorepo.rpc.edge.mirrors import cache_filling, forge_sessions, runner
 from quorepo.types import MirrorFolder
 
@@ -166,6 +170,124 @@ def test_a_refused_ref_has_a_status_and_holds_up_no_other(old, cache, work):
     eventually(lambda: not refused())
 
 
+def test_an_explicit_fsck_setting_holds_until_it_is_taken_back(api, old, cache, work):
+    cache()
+    odd_commit(old, "refs/heads/odd", author="a<a@example.org>")
+    edge = api.under_test.edge
+    edge.verifier.fsck.take(GitSection(fsck={"": {"missingSpaceBeforeEmail": "error"}}))
+    try:
+        assert "missingSpaceBeforeEmail" in refusal(work, old.here, "odd")
+    finally:
+        edge.verifier.fsck.take(edge.config.git)
+    work.git("fetch", old.here, "odd")
+
+
+def test_a_new_credential_restarts_no_download(old, cache, team, tmp_path):
+    cache()
+    go_on = threading.Event()
+    old.hook = lambda handler: b"want " in handler.body and not go_on.wait(PATIENCE_S)
+    with ThreadPoolExecutor(2) as pool:
+        first = pool.submit(git, "clone", old.here, str(tmp_path / "first"))
+        eventually(lambda: downloads(old))
+        old.client.mirrors.resume(f"{team}/", authorization="Bearer new")
+        second = pool.submit(git, "clone", old.here, str(tmp_path / "second"))
+        eventually(lambda: sum(header == "Bearer new" for _, header in old.served.seen) > 1)
+        go_on.set()
+    assert (first.exception(), second.exception(), downloads(old)) == (None, None, 1)
+
+
+def test_urls_of_azure_devops_get_no_suffix(api, old, cache, team, work):
+    bare_clone(old.bare, old.served.root / "shop/_git/app")
+    cache()
+    work.git("fetch", api.under_test.url(f"{team}/shop/_git/app"), old.first)
+    assert not any(".git" in path for path, _ in old.served.seen)
+
+
+def session_of(api, old):
+    refs_of(old.here)
+    caches = api.under_test.edge.caches
+    return caches.sessions.of(caches.folders.mirror_at(old.path))
+
+
+def test_readers_share_a_listing_that_began_after_they_arrived(api, old, cache):
+    cache()
+    session, held, go_on = session_of(api, old), threading.Event(), threading.Event()
+    old.asked.clear()
+    old.hook = lambda handler: not held.is_set() and (held.set() or not go_on.wait(PATIENCE_S))
+
+    async def read(*prefixes):
+        return await asyncio.gather(*(session.listing([each], math.inf) for each in prefixes))
+
+    with ThreadPoolExecutor(1) as pool:
+        early = pool.submit(api.under_test.do, read(b"refs/"))
+        assert held.wait(PATIENCE_S)
+        one, other = api.under_test.do(read(b"refs/heads/topic", b"refs/tags/"))
+        go_on.set()
+    assert one is other is not early.result()[0]
+    assert (len(one.view.refs), len(old.asked)) == (3, 2)
+
+
+def test_a_busy_session_stays_small(api, old, cache, monkeypatch):
+    monkeypatch.setattr(forge_sessions, "_CONFIRMED_MAX", 5)
+    monkeypatch.setattr(forge_sessions, "_OLDER_COST_MAX", 5)
+    cache()
+    session, contents = session_of(api, old), [b"%d" % number for number in range(350)]
+    serve_lfs(old, *contents)
+    files = [LfsFile(bytes.fromhex(named(each)["oid"]), len(each)) for each in contents]
+    assert api.under_test.do(session.lfs_files(files)) == set(files)
+    for number in range(6):
+        api.under_test.do(session.listing([b"refs/tags/", b"refs/pull/%d" % number], math.inf))
+    assert 0 < len(session.confirmed(files)) <= 10
+    assert len(session.listings()) == 3
+
+
+def test_only_new_ids_get_refs_and_the_latest_are_the_haves(api, old, cache, work, monkeypatch):
+    monkeypatch.setattr(cache_filling, "_MINUTE_MS", 1)
+    monkeypatch.setattr(cache_filling, "_BY_ID_HAVES", 1)
+    cache()
+    commits = [odd_commit(old, "refs/pull/1/merge", entry=name) for name in "xyz"]
+    for commit in commits:
+        work.git("fetch", "--no-tags", old.here, commit)
+    assert [f"have {each}".encode() in old.asked[-1] for each in commits] == [False, True, False]
+    old.client.mirrors.resume(old.path.removesuffix("sha1"), authorization="Bearer new session")
+    blob = old.git("rev-parse", "main:a").stdout.strip()
+    WorkTree(work.path / "other").git("fetch", "--no-tags", old.here, blob)
+    assert list(stored(api, old).values()) == commits
+
+
+def test_a_fetch_brings_the_tags_that_another_node_has_listed(api, old, cache, work):
+    cache()
+    work.git("fetch", old.here, "main:before")
+    old.git("tag", "--annotate", "--message=two", "v2", "main")
+    body = f"003ewant {old.first} include-tag\n00000009done\n".encode()
+    lfs = Lfs(api.under_test.address, old.path)
+    headers = {**lfs.headers, "Content-Type": "application/x-git-upload-pack-request"}
+    reply = lfs.ask("POST", f"/{old.path}.git/git-upload-pack", body=body, headers=headers).body
+    assert b"PACK\0\0\0\2\0\0\0\5" in reply  # a commit, a tree, a file and two tags
+
+
+def test_a_redirect_ends_when_a_new_repository_takes_the_path(old, cache):
+    cache()
+    bare_clone(old.bare, old.served.root / "moved.git")
+    commit = advance(old)
+    old.hook = lambda h: (
+        "sha1" in h.path and not answer(h, 301, Location=h.path.replace("sha1", "moved"))
+    )
+    assert refs_of(old.here)[MAIN] == old.first
+    old.hook = lambda handler: False
+    assert refs_of(old.here)[MAIN] == commit
+
+
+def test_a_listing_that_ends_after_its_header_is_no_empty_repository(old, cache, work):
+    cache()
+    body, kind = (
+        b"001e# service=git-upload-pack\n0000",
+        "application/x-git-upload-pack-advertisement",
+    )
+    old.hook = lambda handler: not answer(handler, 200, body, Content_Type=kind)
+    assert "within its answer" in refusal(work, old.here)
+
+
 def test_rules_and_quotas_hold_also_for_a_fetch_by_id(old, cache, team, work):
     cache()
     old.client.rules.set(f"{team}/", "main", max_file_bytes=100)
@@ -203,9 +325,9 @@ def test_one_fault_is_repeated_and_a_pause_holds_for_all_repositories(old, cache
     assert len(old.asked) == 1
 
 
-def test_lfs_files_come_when_they_are_asked_for(api, old, cache, work, endpoint, team, tmp_path):
-    cache()
-    files, sent = {named(each)["oid"]: each for each in (b"old", b"new", b"raw", b"packed")}, []
+def serve_lfs(old, *contents):
+    """Returns the list of the files that were asked for. The file b"old" fails."""
+    files, sent = {named(each)["oid"]: each for each in contents}, []
 
     def serve(handler):
         last = handler.path.rpartition("/")[2]
@@ -219,7 +341,28 @@ def test_lfs_files_come_when_they_are_asked_for(api, old, cache, work, endpoint,
             answer(handler, 500 if files[last] == b"old" else 200, files[last])
         return last == "batch" or last in files
 
-    old.hook, lfs = serve, Lfs(api.under_test.address, old.path)
+    old.hook = serve
+    return sent
+
+
+def test_a_cache_that_becomes_a_complete_folder_gets_its_lfs_files(api, old, cache, work, team):
+    cache()
+    sent = serve_lfs(old, b"former", b"latest")
+    for content in b"former", b"latest":
+        advance(old, files={"a.bin": pointer(content)})
+    work.git("fetch", old.here, "main")
+    assert (sent, old.client.repositories.size(old.path).is_partial) == ([], True)
+    old.client.mirrors.remove(f"{team}/")
+    cache(on_demand=False)
+    assert (old.synced(), sorted(sent)) == ({}, [b"former", b"latest"])
+    assert Lfs(api.under_test.address, old.path).download(b"former") == b"former"
+    assert not old.client.repositories.size(old.path).is_partial
+
+
+def test_lfs_files_come_when_they_are_asked_for(api, old, cache, work, endpoint, team, tmp_path):
+    cache()
+    files = b"old", b"new", b"raw", b"packed"
+    sent, lfs = serve_lfs(old, *files), Lfs(api.under_test.address, old.path)
     for content in b"old", b"new":
         advance(old, files={"a.bin": pointer(content)})
     work.git("fetch", old.here, "main")
@@ -230,7 +373,7 @@ def test_lfs_files_come_when_they_are_asked_for(api, old, cache, work, endpoint,
         advance(old, files={"a.bin": pointer(content), ".gitattributes": "*.bin filter=lfs"})
         body = lfs.ask("GET", f"/{old.path}.git/{target}", headers=lfs.headers).body
         assert (content in body, b"sha256:" in body) == (True, False), body[:500]
-    assert sorted(sent) == sorted(files.values())
+    assert sorted(sent) == sorted(files)
     bundle = "repo", "bundle", old.path, str(tmp_path / "bundle")
     for command in bundle, ("mirror", "remove", f"{team}/"), ("mirror", "remove", old.path):
         done = cli_runner(tmp_path, endpoint)(*command, QUOREPO_TOKEN=TOKEN)
