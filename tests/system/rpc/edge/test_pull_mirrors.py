@@ -1,13 +1,16 @@
 """Mirrors on real nodes. All that needs no Raft is in tests/edge/mirrors."""
 
 import datetime
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from support.changing_forge import compare_with_forge
 from support.demo import Demo
-from support.git import refs_of
+from support.git import clone, git, refs_in, refs_of
 from support.http_backend import backend, bare_clone
 from support.importing import hanging
+from support.ssh import make_key, needs_openssh, with_key
 from support.waiting import PATIENCE_S, eventually
 
 from quorepo import Client, errors
@@ -27,8 +30,38 @@ def source(work, tmp_path):
 
 
 def connect(demo):
-    eventually(lambda: demo.status()["level"] >= 12, what="level 12")
+    eventually(lambda: demo.status()["level"] >= 13, what="level 13")
     return Client([node.grpc for node in demo.nodes.values()], token=demo.token)
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    with Demo(tmp_path_factory.mktemp("shared") / "demo", *OPEN) as demo:
+        yield demo
+
+
+@pytest.fixture
+def demo(shared):
+    shared.make_whole()
+    return shared
+
+
+def add_cache(client, source, path, **options):
+    folder = MirrorFolder(wait_s=PATIENCE_S, on_demand=True, refuse_stale=True)
+    client.mirrors.add(path, source.url(""), "pull", folder=folder, **options)
+
+
+def hold_downloads(source):
+    """Returns the list of the requests for objects, and the event that they wait for."""
+    asked, go_on = [], threading.Event()
+
+    def hold(handler):
+        if b"want " in handler.body:
+            asked.append(handler.body)
+            go_on.wait(PATIENCE_S)
+
+    source.instead = hold
+    return asked, go_on
 
 
 def test_another_node_takes_over_from_a_killed_one(source, tmp_path):
@@ -45,8 +78,74 @@ def test_another_node_takes_over_from_a_killed_one(source, tmp_path):
         assert refs_of(demo.url(mirror.status.node, "app")) == refs_of(url)
 
 
-def test_all_nodes_of_a_folder_are_fresh_and_outlive_the_leader(source, work, tmp_path):
-    with Demo(tmp_path / "demo", *OPEN) as demo, connect(demo) as client:
+@pytest.mark.parametrize("decides", [False, True], ids=["stored credential", "forge decides"])
+def test_all_nodes_of_a_cache_give_what_a_changing_forge_gives(demo, tmp_path, decides):
+    with connect(demo) as client:
+        seed = int(decides)
+        compare_with_forge(demo, client, tmp_path / f"seed{seed}", seed, 5, decides=decides)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2, 12))
+def test_and_with_more_seeds(demo, tmp_path, seed):
+    with connect(demo) as client:
+        compare_with_forge(demo, client, tmp_path / f"seed{seed}", seed, 20, decides=bool(seed % 2))
+
+
+def test_all_nodes_of_a_cache_share_its_first_download(demo, source, work, tmp_path):
+    downloads, go_on = hold_downloads(source)
+    with connect(demo) as client, ThreadPoolExecutor(3) as pool:
+        add_cache(client, source, "once/")
+        jobs = [pool.submit(clone, demo.url(n, "once/app"), tmp_path / n) for n in demo.nodes]
+        eventually(lambda: downloads and len(source.seen) > 6, what="each node has its listing")
+        go_on.set()
+        assert {refs_in(job.result())["refs/heads/main"] for job in jobs} == {work.head()}
+    assert len(downloads) == 1
+
+
+@pytest.mark.slow  # the lease must run out
+def test_a_cache_outlives_the_node_that_downloads(demo, source, work, tmp_path):
+    downloads, go_on = hold_downloads(source)
+    with connect(demo) as client, ThreadPoolExecutor(2) as pool:
+        add_cache(client, source, "killed/")
+        victim, other = demo.leader(1), demo.follower(1)
+        lost = pool.submit(clone, demo.url(victim, "killed/app"), tmp_path / "lost")
+        eventually(lambda: downloads)
+        before = len(source.seen)
+        job = pool.submit(clone, demo.url(other, "killed/app"), tmp_path / "job")
+        eventually(lambda: len(source.seen) >= before + 2, what="the other node has its listing")
+        demo.kill(victim)
+        go_on.set()
+        assert lost.exception()
+        assert refs_in(job.result())["refs/heads/main"] == work.head()
+    demo.make_whole()
+    clone(demo.url(victim, "killed/app"), tmp_path / "again")
+    assert len(downloads) == 2
+
+
+@pytest.mark.slow
+@needs_openssh
+def test_a_learner_fills_a_cache_over_http_and_ssh(source, work, tmp_path):
+    make_key(key := tmp_path / "key")
+    source.authorization = "Bearer stored"
+    with Demo(tmp_path / "demo", *OPEN, "--ssh-key", f"{key}.pub") as demo, connect(demo) as client:
+        demo.wait_until_whole()
+        demo.cli("node", "demote", "n3", "--yes")
+        (learner,) = (node for node in demo.status()["nodes"] if node["member"] == "learner")
+        add_cache(client, source, "f/", authorization=source.authorization)
+        for url in f"ssh://git@{learner['ssh']}/f/app", demo.url("n3", "f/app"):
+            for version in "protocol.version=0", "protocol.version=2":
+                job = tmp_path / work.commit("more")
+                work.git("push", str(source.root / "app.git"), "main")
+                git("-c", version, "clone", "--depth=1", url, str(job), environment=with_key(key))
+                assert refs_in(job)["refs/heads/main"] == work.head()
+                commit = work.commit("by id")
+                work.git("push", "--force", str(source.root / "app.git"), "main:refs/pull/1/head")
+                git("-c", version, "fetch", "origin", commit, cwd=job, environment=with_key(key))
+
+
+def test_all_nodes_of_a_folder_are_fresh_and_outlive_the_leader(demo, source, work):
+    with connect(demo) as client:
         client.mirrors.add("f/", source.url(""), "pull", folder=MirrorFolder(wait_s=PATIENCE_S))
 
         def clones_see_a_new_commit(names):
