@@ -53,8 +53,7 @@ class Forge:
 
     def __init__(self, root, rng):
         self.root, self.rng, self.numbers = root, rng, itertools.count(1)
-        self.commits, self.revoked, self.token = [], "", "Bearer never"
-        self.revoke()
+        self.commits = []
         self.recreate()
 
     def git(self, *arguments, text=""):
@@ -135,10 +134,10 @@ class Forge:
             self.git("config", f"uploadpack.{key}", "true")
         for _ in range(3):
             self._commit("HEAD", *self.commits[-1:])
-        self.former_token = self.token
+        self.revoke()  # for a minute, a token still gets what the forge has shown to it
 
     def revoke(self):
-        self.revoked, self.token = self.token, f"Bearer job{next(self.numbers)}"
+        self.token = f"Bearer job{next(self.numbers)}"
 
 
 class Comparison:
@@ -194,8 +193,8 @@ class Comparison:
                 not self._git(n, "ls-remote", _ORIGIN, token=token).returncode for n in self.nodes
             ]
 
-        self.sound.authorization = self.forge.token
-        assert not any(admitted(self.forge.revoked))
+        revoked, self.sound.authorization = self.sound.authorization, self.forge.token
+        assert not any(admitted(revoked or "Bearer never valid"))
         if not self.decides:
             self.client.mirrors.resume(f"{self.folder.name}/", authorization=self.forge.token)
         eventually(lambda: all(admitted(self.forge.token)), what="all nodes know the folder")
@@ -203,9 +202,10 @@ class Comparison:
     def _commands(self, kind):
         forge, choice = self.forge, self.rng.choice
         some = choice(["--depth=1", "--filter=blob:none", "--filter=tree:0", "--no-tags"])
-        # For a minute, a token may still get what the forge has shown to it.
-        gone = forge.former[-2:] if forge.token != forge.former_token else []
-        oid, ref = choice([*forge.commits[-6:], *gone, "1" * 40]), choice([*refs_in(forge.bare)])
+        oid, ref = (
+            choice([*forge.commits[-6:], *forge.former[-2:], "1" * 40]),
+            choice([*refs_in(forge.bare)]),
+        )
         new = "init", f"remote add origin {_ORIGIN}"
         return {
             "clone": [f"clone {choice(['', '--single-branch'])} {_ORIGIN} ."],

@@ -247,7 +247,7 @@ class CacheRead:
                 with contextlib.suppress(NotFound, NotTaken):
                     await self._bring(set(request.client_shallow))
             view = await self._selected()
-            if self._session.options.forge_decides:
+            if self._session.options.forge_decides or request.depth == INFINITE_DEPTH:
                 seen = await self._fills.reached(view, {*request.haves, *request.client_shallow})
                 # A client that has sent any have expects acknowledgements, not a pack.
                 no_object = tuple(bytes(len(oid)) for oid in request.haves[:1])

@@ -174,7 +174,7 @@ def test_an_explicit_fsck_setting_holds_until_it_is_taken_back(api, old, cache, 
     cache()
     odd_commit(old, "refs/heads/odd", author="a<a@example.org>")
     edge = api.under_test.edge
-    edge.verifier.fsck.take(GitSection(fsck={"": {"missingSpaceBeforeEmail": "error"}}))
+    edge.verifier.fsck.take(GitSection(fsck={old.path: {"missingSpaceBeforeEmail": "error"}}))
     try:
         assert "missingSpaceBeforeEmail" in refusal(work, old.here, "odd")
     finally:

@@ -96,6 +96,9 @@ def test_all_nodes_of_a_cache_share_its_first_download(demo, source, work, tmp_p
     downloads, go_on = hold_downloads(source)
     with connect(demo) as client, ThreadPoolExecutor(3) as pool:
         add_cache(client, source, "once/")
+        for node in demo.nodes.values():  # a node knows the folder after this read
+            with Client([node.grpc], token=demo.token) as one:
+                assert list(one.mirrors.list("once/"))
         jobs = [pool.submit(clone, demo.url(n, "once/app"), tmp_path / n) for n in demo.nodes]
         eventually(lambda: downloads and len(source.seen) > 6, what="each node has its listing")
         go_on.set()
