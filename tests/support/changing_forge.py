@@ -170,7 +170,9 @@ class Comparison:
         elif fault == "hang up":
             handler.close_connection = True
         else:
-            time.sleep(0.3 if fault == "slow" else 0)
+            until, count = time.monotonic() + 0.5, len(self.sound.seen) + 3
+            while fault == "slow" and len(self.sound.seen) < count and time.monotonic() < until:
+                time.sleep(0.01)  # later requests overtake this one
             relay(handler, self.sound.address, is_cut=fault == "cut")
         return True
 
