@@ -35,10 +35,10 @@ class VisibleObjects:
         return len(self._found)
 
     def __contains__(self, oid: object) -> bool:
-        """Whether a tip reaches the object `oid`, which must exist."""
+        """Whether a tip reaches the object. It may be newer than this walk's packs."""
         if oid in self._found:
             return True
-        if not isinstance(oid, bytes):
+        if not isinstance(oid, bytes) or oid not in self._reader.objects:
             return False
         kind = self._reader.objects.object_type(oid)
         if kind == TAG:

@@ -33,6 +33,7 @@ def test_visible_objects_are_exactly_the_closure_of_the_tips(stored: StoredRepos
     objects = stored.objects()
     everything = sorted({oid for pack in objects.packs for oid in pack.iter_oids()})
     visible = VisibleObjects(CommitReader(objects), tips)
+    assert bytes(len(tips[0])) not in visible  # as an object of a later pack
     assert {oid for oid in everything if oid in visible} == expected
     assert len(everything) > len(expected)
 
