@@ -1,7 +1,7 @@
 """Turns an agent's changes to files into their new contents. Must not know the API."""
 
-from collections.abc import Callable
-from typing import Annotated
+from collections.abc import Callable, Mapping, Sequence
+from typing import Annotated, Literal
 
 from mcp.server.mcpserver.exceptions import ToolError
 from pydantic import AliasChoices, BaseModel, BeforeValidator, ConfigDict, Field
@@ -31,31 +31,61 @@ class Change(BaseModel):
     delete: bool | None = Field(default=None, description="Deletes the file or folder.")
 
 
+class Choice(Change):
+    """A conflict's resolution: old_text with new_text, or text, or delete, or side."""
+
+    side: Literal["", "ours", "theirs"] | None = Field(
+        default=None,
+        description="Takes the whole file of the branch (ours) or of the source (theirs), and "
+        "drops all changes of the other side to it.",
+    )
+
+
+def _fields(texts: Mapping[str, str | None]) -> set[str]:
+    """Returns the fields that a map sets if it reads as one change, or else none."""
+    try:
+        return Change.model_validate(texts).model_fields_set
+    except ValueError:
+        return set()
+
+
 def _listed(value: object) -> object:
     """Accepts also a map from each path to its text, or to None for a deletion."""
     if not isinstance(value, dict):
         return value
     if not all(isinstance(text, str | None) for text in value.values()):
         raise ValueError("this is no map from paths to texts; send a list of changes")
+    if _fields(value) - {"path", "text"}:
+        raise ValueError("a map's keys are file names; send a list even for one change: [{...}]")
     return [{"path": path, "text": text, "delete": text is None} for path, text in value.items()]
 
 
+def _listed_choices(value: object) -> object:
+    """Does `_listed`, but refuses a map whose text may be meant as a choice."""
+    for text in value.values() if isinstance(value, dict) else ():
+        if str(text).lower().lstrip("-") in ("ours", "theirs", "delete"):
+            raise ValueError(
+                f"{text!r} would become the file's text; send a list, in which each entry has "
+                'path and one of side ("ours" or "theirs"), delete (true) and text'
+            )
+    return _listed(value)
+
+
 Changes = Annotated[list[Change], BeforeValidator(_listed)]
+Choices = Annotated[list[Choice], BeforeValidator(_listed_choices)]
 
 
 def misread_warnings(changes: list[Change]) -> list[str]:
     """Returns a warning if the paths are the fields of one change that was sent without a list."""
-    if len(changes) < 2:
-        return []
-    try:
-        Change.model_validate({change.path: change.text for change in changes})
-    except ValueError:
+    if len(_fields({change.path: change.text for change in changes})) < 2:
         return []
     names = ", ".join(repr(change.path) for change in changes)
     return [f"{names} were taken as file names; if you meant one change, undo this and send a list"]
 
 
-def new_contents(changes: list[Change], read: Callable[[str], bytes]) -> dict[str, bytes | None]:
+def new_contents(
+    changes: Sequence[Change], read: Callable[[str], bytes]
+) -> dict[str, bytes | None]:
     """Returns each path's content after all changes; None for a deletion. Raises ToolError."""
     contents: dict[str, bytes | None] = {}
     for change in changes:

@@ -2,6 +2,7 @@
 
 import functools
 import json
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -25,6 +26,8 @@ Pass request_id only when an error asks for it."""
 _NEXT_STEPS = {
     "mode": "edit the files behind it, or use apply_patch to replace it or to set its target",
     "allow_empty": "the files have this content already",
+    "allow_markers": "resolve each conflict of the file, and remove all its markers",
+    "allow_unrelated_histories": "check the source; only the command and the API can merge these",
 }
 
 
@@ -77,7 +80,9 @@ def _as_text(tool: Callable[..., Answer]) -> Callable[..., str]:
             return json.dumps(tool(**arguments), ensure_ascii=False, default=_text)
         except ApiError as error:
             message = f"{error.reason}: {error}"
-            if step := _NEXT_STEPS.get(error.metadata.get("needs_field", "")):
+            advised = re.search(r"\bset (allow_\w+)", error.next_step)
+            field = error.metadata.get("needs_field", advised[1] if advised else "")
+            if step := _NEXT_STEPS.get(field):
                 message = message.removesuffix(error.next_step) + step
             if isinstance(error, MergeConflict):
                 paths = [_text(conflict.path) for conflict in error.conflicts]

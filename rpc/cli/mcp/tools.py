@@ -14,7 +14,7 @@ from pydantic import Field, NonNegativeInt
 
 from quorepo import Client
 from quorepo.errors import ApiError, MergeConflict, NotFound
-from quorepo.rpc.cli.mcp.edits import Changes, misread_warnings, new_contents
+from quorepo.rpc.cli.mcp.edits import Changes, Choices, misread_warnings, new_contents
 from quorepo.rpc.cli.mcp.reports import Answer, changed_files, committed, conflict_lines, merged
 from quorepo.rpc.client.codecs import blob_oid
 from quorepo.rpc.client.literals import MergeMode
@@ -27,6 +27,10 @@ _PAGE_ROWS = 100
 _PAGE_COMMITS = 20
 _PAGE_BYTES = 32 * 1024
 _LINE_CHARACTERS = 300
+_LEFT_OUT = (
+    b"[patch left out: %s]\n"
+    b"[the file or its patch exceeds api.diff_file_bytes_max; use read_file on both revisions]\n"
+)
 _TYPES = {0o100755: "executable", 0o120000: "symlink"}
 
 
@@ -79,7 +83,8 @@ class Reads:
     ) -> Answer:
         """Reads a text file, or its lines from start_line to end_line (by default 100 lines).
 
-        Lines count from 1. offset counts bytes. Name a commit to get all pages of one version.
+        Lines count from 1. offset counts bytes from the start of the file.
+        Name a commit to get all pages of one version.
         """
         entry = self.client.commits.entry(repository, path, revision)
         chunks = self.client.blobs.read(repository, blob_oid(entry))
@@ -134,10 +139,20 @@ class Reads:
         return answer
 
     def log(
-        self, repository: str, revision: str = "HEAD", paths: tuple[str, ...] = (), page: str = ""
+        self,
+        repository: str,
+        revision: str = "HEAD",
+        paths: tuple[str, ...] = (),
+        page: str = "",
+        follow: bool = False,
     ) -> Answer:
-        """Lists commits, the newest first; with paths, only those that changed them."""
-        rows = self.client.commits.list(repository, revision, paths=paths, page_size=_PAGE_COMMITS)
+        """Lists commits, the newest first; with paths, only those that changed them.
+
+        A file's history stops at its last rename, unless you give only that path and set follow.
+        """
+        rows = self.client.commits.list(
+            repository, revision, paths=paths, follow=follow, page_size=_PAGE_COMMITS
+        )
         answer = _page(rows, page, _commit)
         if answer["items"] or answer["next_page"] or page:
             return answer
@@ -166,7 +181,7 @@ class Reads:
             ):
                 yield file.patch
                 if file.patch_left_out:
-                    yield b"[patch left out: %s]\n" % (file.change.new_path or file.change.old_path)
+                    yield _LEFT_OUT % (file.change.new_path or file.change.old_path)
 
         answer = _text_page(chunks(), offset)
         if answer["text"] or offset:
@@ -295,7 +310,7 @@ class Writes:
         source_repository: str = "",
         mode: MergeMode = "",
         message: str = "",
-        resolutions: Changes | None = None,
+        resolutions: Choices | None = None,
         expected_oid: str | None = None,
         request_id: str | None = None,
     ) -> Answer:
@@ -319,11 +334,7 @@ class Writes:
             # Text that was merged from older commits would silently drop the newer changes.
             if not expected_oid or not re.fullmatch("[0-9a-f]{40}|[0-9a-f]{64}", source):
                 raise ToolError("resolutions need full commit ids as expected_oid and source")
-            choices = [
-                Resolution(path, "delete") if text is None else Resolution(path, "content", text)
-                for path, text in new_contents(resolutions, read).items()
-            ]
-            resolved = Resolved(expected_oid, source, choices)
+            resolved = Resolved(expected_oid, source, list(_resolutions(resolutions, read)))
         try:
             made = self.client.operations.merge(
                 repository,
@@ -366,26 +377,51 @@ class Writes:
         raise ToolError(f"no recent change moved {name} to {expected_oid}; list_refs shows its id")
 
 
+def _resolutions(choices: Choices, read: Callable[[str], bytes]) -> Iterator[Resolution]:
+    for one in choices:
+        if one.side:
+            if one.old_text or one.new_text or one.text or one.delete:
+                raise ToolError(f"{one.path!r} has a side and another change; give only one")
+            yield Resolution(one.path.removeprefix("./"), one.side)
+    for path, text in new_contents([one for one in choices if not one.side], read).items():
+        yield Resolution(path, "delete") if text is None else Resolution(path, "content", text)
+
+
 def _page(rows: Listing[_Row], token: str, show: Callable[[_Row], Answer]) -> Answer:
     page = next(rows.pages(token))
     return {"items": [show(row) for row in page.items], "next_page": page.next_token or None}
 
 
 def _line_page(chunks: Iterable[bytes], first: int, last: int, offset: int) -> Answer:
-    """Returns one page of a range of lines. The offset counts from the start of the range."""
+    """Returns one page of a range of lines, from the file's byte `offset` on.
+
+    The page ends with a whole line, unless its first line is longer than a page.
+    """
     if last < first:
         raise ToolError(f"end_line {last} is before start_line {first}")
-    kept, line, total = bytearray(), 1, 0
+    kept, line, total, size, begin, start = bytearray(), 1, 0, 0, 0, first
     for chunk in chunks:
         for piece in io.BytesIO(chunk):
-            if first <= line <= last and len(kept) <= offset + _PAGE_BYTES:
-                kept += piece
-            total = line
+            if first <= line <= last and len(kept) <= _PAGE_BYTES:
+                if not kept:
+                    begin, start = max(size, offset), line
+                kept += piece[max(0, offset - size) :]
+            total, size = line, size + len(piece)
             line += piece.endswith(b"\n")
     if first > max(total, 1):
         raise ToolError(f"start_line is {first}, but the file has {total} lines")
-    span: Answer = {"start_line": first, "end_line": min(last, total), "total_lines": total}
-    return _text_page([bytes(kept)], offset) | span
+    if offset and not kept:
+        raise ToolError(f"offset counts bytes of the file, and {offset} is past these lines")
+    used = len(kept)
+    if used > _PAGE_BYTES:
+        page = kept[:_PAGE_BYTES]
+        used = page.rfind(b"\n") + 1 or codecs.utf_8_decode(page, "replace", False)[1]
+    end = min(total, start + kept.count(b"\n", 0, used - 1))
+    answer = _text_page([bytes(kept[:used])], 0)
+    if used < len(kept):
+        step = f"the page is full; for the rest, repeat the call with offset {begin + used}"
+        answer |= {"next_offset": begin + used, "next_step": step}
+    return answer | {"start_line": start, "end_line": end, "total_lines": total}
 
 
 def _text_page(chunks: Iterable[bytes], offset: int) -> Answer:

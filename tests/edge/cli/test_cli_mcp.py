@@ -170,7 +170,9 @@ async def test_one_line_and_its_conflict_cost_a_few_kilobytes(client, app):
         assert len(json.dumps([found, read, side, conflict])) < 6000
         merge = {"branch": "main", "source": side["commit"], "expected_oid": ours["commit"]}
         half = edit("setting_1 ", "x ")["files"]
-        assert "marker" in await call("merge", resolutions=half, fails=True, **merge)
+        refusal = await call("merge", resolutions=half, fails=True, **merge)
+        assert "remove all its markers" in refusal
+        assert "allow_markers" not in refusal
         marked = conflict.partition("big, line 6900:\n")[2]
         await call("merge", resolutions=edit(marked, "both\n")["files"], **merge)
         lines = BIG.splitlines(keepends=True)
@@ -236,10 +238,55 @@ async def test_arguments_are_understood_or_explained(client, app):
             assert "taken as file names" in made["warnings"][0]
         assert "content already" in await call("commit", files={"text": "{}"}, fails=True, **commit)
         deletion = {"path": "big", "delete": True}
-        assert "send a list" in await call("commit", files=deletion, fails=True, **commit)
+        for files in (deletion, *edit("6900)", "1)")["files"]):
+            assert "send a list" in await call("commit", files=files, fails=True, **commit)
         for files in ([one], {"new": None}):
             made = await call("commit", files=json.dumps(files), **commit)
             assert (made["file_count"], made["warnings"]) == (1, [])
+
+
+async def test_a_resolution_takes_a_side_and_never_commits_its_name(client, app):
+    async with in_process(client) as agent:
+        call, merge = caller(agent, app), {"branch": "main"}
+        for branch, name in [("side", "source"), ("main", "expected_oid")]:
+            files = dict.fromkeys("abc", branch)
+            merge[name] = (await call("commit", branch=branch, message="M", files=files))["commit"]
+        a, b = {"path": "a", "side": "ours"}, {"path": "b", "side": "theirs"}
+        c = {"path": "c", "text": "ours", "side": ""}
+        for wrong, cause in [
+            ({"a": "ours", "b": "x", "c": "x"}, "send a list"),
+            ([a | {"text": "x"}, b, c], "only one"),
+            ([a, b, c, {"path": "a", "text": "x"}], "INVALID_ARGUMENT"),
+        ]:
+            assert cause in await call("merge", resolutions=wrong, fails=True, **merge)
+        await call("merge", resolutions=[a, b, c], **merge)
+        assert [client.blobs.file(app, path).data for path in "abc"] == [b"main", b"side", b"ours"]
+
+
+async def test_a_page_names_the_lines_that_it_has(client, app):
+    write(client, app, wide=("a\n" + "€" * 15000).encode(), empty=b"")
+    async with in_process(client) as agent:
+        call, lines = caller(agent, app), BIG.splitlines(keepends=True)
+        span = {"path": "big", "start_line": 3000, "end_line": 4000}
+        one = await call("read_file", **span)
+        two = await call("read_file", offset=one["next_offset"], **span)
+        assert (one["text"] + two["text"], two["next_offset"]) == ("".join(lines[2999:4000]), None)
+        for page in (one, two):
+            assert page["text"] == "".join(lines[page["start_line"] - 1 : page["end_line"]])
+        rest = await call("read_file", path="big", offset=one["next_offset"])
+        assert rest["text"].startswith(two["text"])
+        assert "past these lines" in await call("read_file", offset=len(BIG), fails=True, **span)
+        one = await call("read_file", path="wide", start_line=2)
+        two = await call("read_file", path="wide", start_line=2, offset=one["next_offset"])
+        assert (one["text"] + two["text"], one["end_line"]) == ("€" * 15000, 2)
+        assert (await call("read_file", path="empty", start_line=1))["text"] == ""
+
+
+async def test_a_diff_says_why_it_leaves_a_patch_out(client, app):
+    write(client, app, big=BIG.encode() * 4)
+    async with in_process(client) as agent:
+        answer = await caller(agent, app)("diff", base="main~1", head="main")
+        assert "exceeds api.diff_file_bytes_max" in answer["text"]
 
 
 class TestDuringAnUpgrade:
@@ -248,6 +295,14 @@ class TestDuringAnUpgrade:
         """A node of its own, because the level concerns all tests."""
         with serving_api(tmp_path / "data") as api:
             yield api
+
+    async def test_log_follows_a_rename_from_level_13(self, api, client, app):
+        async with in_process(client) as agent:
+            call = caller(agent, app)
+            await call("commit", branch="main", message="Move", files={"big": None, "new": BIG})
+            assert len((await call("log", paths="new"))["items"]) == 1
+            raise_level(api.under_test)
+            assert len((await call("log", paths="new", follow=True))["items"]) == 2
 
     async def test_an_ambiguous_patch_is_refused_from_level_13(self, api, client, app):
         patch = {"message": "M", "patch": "--- a/dos\n+++ b/dos\n@@ -2,2 +2 @@\n a\r\n-b\r"}
