@@ -34,9 +34,7 @@ async def first_message(
     try:
         while not (await asyncio.wait({reading}, timeout=patience_s()))[0]:
             if not await works():
-                nothing = grpc.aio.Metadata()
-                code = grpc.StatusCode.DEADLINE_EXCEEDED
-                raise grpc.aio.AioRpcError(code, nothing, nothing, "it said nothing")
+                raise _timed_out()
         return reading.result()
     finally:
         reading.cancel()
@@ -48,19 +46,29 @@ def first_message_sync(
     patience_s: Callable[[], float] | None,
     works: Callable[[], bool],
 ) -> Any:
-    """Does `first_message` for a blocking call, which raises its cancellation if given up."""
+    """Does `first_message` for a blocking call."""
     if patience_s is None:
         return next(messages, None)
-    is_over = threading.Event()
+    is_over, gave_up = threading.Event(), threading.Event()
 
     def watch() -> None:
         while not is_over.wait(patience_s()):
             if not works():
+                gave_up.set()
                 call.cancel()
                 return
 
     threading.Thread(target=watch, name="first message", daemon=True).start()
     try:
         return next(messages, None)
+    except grpc.RpcError as error:
+        if gave_up.is_set() and call.code() == grpc.StatusCode.CANCELLED:
+            raise _timed_out() from error
+        raise
     finally:
         is_over.set()
+
+
+def _timed_out() -> grpc.aio.AioRpcError:
+    nothing, code = grpc.aio.Metadata(), grpc.StatusCode.DEADLINE_EXCEEDED
+    return grpc.aio.AioRpcError(code, nothing, nothing, "the time to wait for it was over")

@@ -499,13 +499,16 @@ def test_tls_with_the_right_certificates_only(tmp_path: Path) -> None:
 async def test_a_stream_that_never_begins_is_asked_of_the_next_node_and_ends_in_time() -> None:
     times: dict[str, Any] = {"timeout_s": 1.0, "attempt_timeout_s": 0.4}
     with running(2) as nodes:
-        with connected(nodes, **times) as client, pytest.raises(errors.Unavailable):
+        with (
+            connected(nodes, **times) as client,
+            pytest.raises(errors.Unavailable, match="time to wait for it was over"),
+        ):
             list(client.blobs.read("r", "f"))
         asked = [len(node.requests) for node in nodes]
         assert min(asked) >= 1
         addresses = [node.address for node in nodes]
         async with aio.Client(addresses, token="t", **times) as other:
-            with pytest.raises(errors.Unavailable):
+            with pytest.raises(errors.Unavailable, match="time to wait for it was over"):
                 [chunk async for chunk in other.blobs.read("r", "f")]
         assert all(len(node.requests) > before for node, before in zip(nodes, asked, strict=True))
 
