@@ -124,6 +124,7 @@ class Credential(_message.Message):
     EXPIRE_TIME_FIELD_NUMBER: _builtins.int
     LAST_USE_DAY_FIELD_NUMBER: _builtins.int
     FINGERPRINT_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """16 hex digits"""
     label: _builtins.str
@@ -131,6 +132,8 @@ class Credential(_message.Message):
     """2030-01-31, in UTC; empty: never used"""
     fingerprint: _builtins.str
     """of a key, as `ssh-keygen -l` or gpg shows it"""
+    problem: _builtins.str
+    """why an OpenPGP key cannot sign now, with the cure"""
     @_builtins.property
     def create_time(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -146,10 +149,11 @@ class Credential(_message.Message):
         expire_time: _timestamp_pb2.Timestamp | None = ...,
         last_use_day: _builtins.str = ...,
         fingerprint: _builtins.str = ...,
+        problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "fingerprint", b"fingerprint", "id", b"id", "label", b"label", "last_use_day", b"last_use_day"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "fingerprint", b"fingerprint", "id", b"id", "label", b"label", "last_use_day", b"last_use_day", "problem", b"problem"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

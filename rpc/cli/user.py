@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -139,6 +139,7 @@ def show(name: str, settings: Settings) -> None:
                 emit_rows(document[kind], "table", columns)
 
     emit(document, settings.output, tables)
+    _note_problems(user.keys)
     if more := user.integration_count - len(user.integrations):
         note(f"warning: {more} more integrations; see the lists of callbacks, webhooks and mirrors")
 
@@ -296,7 +297,14 @@ def credential_document(found: Credential) -> dict[str, Any]:
         "expires": _expires(found),
         "last_use_day": found.last_use_day or None,
         **({"fingerprint": found.fingerprint} if found.fingerprint else {}),
+        **({"problem": found.problem} if found.problem else {}),
     }
+
+
+def _note_problems(keys: Iterable[Credential]) -> None:
+    for found in keys:
+        if found.problem:
+            note(f"warning: key {found.id} counts for no new commit: {found.problem}")
 
 
 @click.group("token", cls=CommandGroup)
@@ -421,6 +429,7 @@ def list_keys(name: str, settings: Settings) -> None:
     with api_client(settings) as client:
         keys = client.users.get(name).keys
     emit_rows([credential_document(found) for found in keys], settings.output, KEY_COLUMNS)
+    _note_problems(keys)
 
 
 @key.command("remove")

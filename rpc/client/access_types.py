@@ -67,6 +67,7 @@ class Callback:
     problem: str = added("")  # why it is stopped
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class Credential:
     """The cluster's record of a token or an SSH key."""
@@ -77,6 +78,7 @@ class Credential:
     expire_time: datetime | None  # None: never
     last_use_day: str  # 2030-01-31, in UTC; empty: never used
     fingerprint: str  # of a key
+    problem: str = added("")  # why an OpenPGP key cannot sign now, with the cure
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

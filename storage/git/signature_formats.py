@@ -27,6 +27,8 @@ _SSH_KEY_OFFSET = 14  # after the magic, the version and the key's length (PROTO
 _CURVE_OFFSET = 7  # after a key's version, time, algorithm and the OID's length (RFC 9580, 5.5)
 _UNSUPPORTED_CURVES = {"2b24030302080101": "Brainpool", "2b8104000a": "secp256k1"}  # by OID
 _SKEW_S = 30 * 60  # what Sequoia tolerates
+_EXTEND = "extend it with `gpg --quick-set-expire KEY 1y [SUBKEY]`, and run `quorepo user key add`"
+_NEW_SUBKEY = "add one with `gpg --quick-add-key KEY ed25519 sign`, and upload the key again"
 _NEW_KEY = "make another key: gpg --quick-generate-key ADDRESS ed25519"
 
 
@@ -131,10 +133,41 @@ def _revocations(certificate: bytes) -> dict[str, list[bytes]]:
     return found
 
 
-@functools.lru_cache(maxsize=64)
+def standing_of(certificate: bytes) -> tuple[float, str]:
+    """Returns the Unix time at which expiry or revocation ends an OpenPGP key's signing, and the
+    cause and the cure if it cannot sign now."""
+    pgp, revoked = _sequoia(), revoked_keys(certificate)
+    primary, ends = _expiries(certificate)
+    if left := [end for key_id, end in ends.items() if key_id not in revoked]:
+        end = min(primary, max(left))
+        return end, "" if end > time.time() else f"it or its signing subkey is expired; {_EXTEND}"
+    packets = (packet for found in _revocations(certificate).values() for packet in found)
+    dates = filter(None, (pgp.Sig.from_bytes(packet).created for packet in packets))
+    end = min(expiry_of(certificate), max((one.timestamp() for one in dates), default=math.inf))
+    if pgp.Cert.from_bytes(certificate).is_revoked:
+        return end, f"it is revoked; {_NEW_KEY}"
+    return end, f"its signing subkey is {'revoked' if ends else 'missing'}; {_NEW_SUBKEY}"
+
+
+def why_ended(key_id: str, certificates: Sequence[bytes]) -> str:
+    """Why a commit's OpenPGP (sub)key counts no longer; empty if it still counts."""
+    if any(key_id in revoked_keys(one) for one in certificates):
+        return f"its key {key_id} is revoked"
+    if all(expiry_of(one, key_id) <= time.time() for one in certificates):
+        return f"its key {key_id} is expired; {_EXTEND}"
+    return ""
+
+
 def expiry_of(certificate: bytes, key_id: str = "") -> float:
     """The Unix time at which an OpenPGP (sub)key expires, or infinity. Without `key_id`, it is
-    the time at which the last key that may sign expires. pysequoia knows only the primary key's."""
+    the time at which the last key that may sign expires."""
+    primary, ends = _expiries(certificate)
+    return min(primary, max((ends[one] for one in ends if key_id in ("", one)), default=math.inf))
+
+
+@functools.lru_cache(maxsize=64)
+def _expiries(certificate: bytes) -> tuple[float, dict[str, float]]:
+    """The primary key's expiry, and that of each signing key, which pysequoia does not know."""
     pgp = _sequoia()
     parsed = pgp.Cert.from_bytes(certificate)
     key, *packets = pgp.packet.PacketPile.from_bytes(bytes(parsed))
@@ -145,13 +178,14 @@ def expiry_of(certificate: bytes, key_id: str = "") -> float:
         elif packet.key_flags and packet.signature_created:
             bindings.append((key, packet))
     bindings.sort(key=lambda pair: pair[1].signature_created)
-    ends: list[float] = []
+    ends: dict[str, float] = {}
     for key, newest in {pair[0].key_id: pair for pair in bindings}.values():
-        if newest.key_flags.signing and key_id in ("", key.key_id.upper()):
+        if newest.key_flags.signing:
             period = newest.key_validity_period
-            ends.append((key.key_created + period).timestamp() if period else math.inf)
+            end = (key.key_created + period).timestamp() if period else math.inf
+            ends[key.key_id.upper()] = end
     primary: float = parsed.expiration.timestamp() if parsed.expiration else math.inf
-    return min(primary, max(ends, default=math.inf))
+    return primary, ends
 
 
 def public_key_of(private_key: bytes) -> str:

@@ -20,11 +20,11 @@ from quorepo.storage.errors import Unavailable
 from quorepo.storage.git.commit_signatures import split_commit, with_signature
 from quorepo.storage.git.signature_formats import (
     is_openpgp,
-    revoked_keys,
     sign,
     signer_of,
     unsupported_form,
     verifies,
+    why_ended,
 )
 from quorepo.storage.git.walk import commits_between
 from quorepo.storage.history.rule_jobs import NewPack, open_with_new
@@ -152,9 +152,9 @@ def signature_problem(objects: PackSet, oid: bytes, keyring: Keyring) -> str:
         if not is_openpgp(signature):  # as `ssh-keygen -l` shows it
             key = "SHA256:" + base64.b64encode(bytes.fromhex(key)).decode().rstrip("=")
         return f"its key {key} is unknown or expired, or its user is disabled"
-    if is_openpgp(signature) and any(key in revoked_keys(one) for one in keyring[key]):
-        return f"its key {key} is revoked"
-    return "its signature is bad, or its key is expired or too weak"
+    if is_openpgp(signature) and (problem := why_ended(key, keyring[key])):
+        return problem
+    return "its signature is bad, or its key is too weak or was not valid at the signature's date"
 
 
 def is_by_server(commit: bytes) -> bool:

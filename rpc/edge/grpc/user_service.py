@@ -38,7 +38,12 @@ from quorepo.storage.errors import (
     NotFound,
     Rejected,
 )
-from quorepo.storage.git.signature_formats import expiry_of, merged, read_certificate, revoked_keys
+from quorepo.storage.git.signature_formats import (
+    merged,
+    read_certificate,
+    revoked_keys,
+    standing_of,
+)
 from quorepo.v1 import access_pb2, user_pb2, user_pb2_grpc
 
 _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
@@ -93,7 +98,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         for row in self._directory.rows(access_lookups.user, request.user):
             user = self._user(row)
             for found in await self._directory.many_rows(access_lookups.credentials_of, row.name):
-                credential = _credential(found._replace(expires_ms=await self._expiry_ms(found)))
+                credential = await self._with_standing(found)
                 (user.keys if found.kind == "key" else user.tokens).append(credential)
             owned = await self._integrations.of_user(row.name)
             user.integrations.extend(map(self._integrations.message, owned[:_PAGE_SIZE_MAX]))
@@ -106,18 +111,19 @@ class UserService(user_pb2_grpc.UserServiceServicer):
             )
         raise NotFound(f"user {request.user!r} does not exist", next_step="see quorepo user list")
 
-    async def _expiry_ms(self, row: CredentialRow) -> int:
-        """Returns the earlier of a credential's expiry and its OpenPGP key's own; 0 for never."""
+    async def _with_standing(self, row: CredentialRow) -> user_pb2.Credential:
+        """Returns a credential, with its OpenPGP key's problem and own end, if that is earlier."""
+        message = _credential(row)
         if len(row.digest) != OPENPGP_DIGEST_BYTES:
-            return row.expires_ms
-        end_ms = row.expires_ms or math.inf
+            return message
         rows = await self._directory.many_rows(access_lookups.certificate_of, row.user, row.digest)
         for stored, _ in rows:
             # A node that lacks Sequoia or cannot read the key must still list it for removal.
             with contextlib.suppress(Rejected, RuntimeError):
-                own_s = await self._states.in_thread(partial(expiry_of, stored))
-                end_ms = min(end_ms, own_s * 1000)
-        return 0 if end_ms == math.inf else int(end_ms)
+                end_s, message.problem = await self._states.in_thread(partial(standing_of, stored))
+                if end_s * 1000 < (row.expires_ms or math.inf):
+                    message.expire_time.FromSeconds(int(end_s))
+        return message
 
     async def ListUsers(
         self, request: user_pb2.ListUsersRequest, context: Context
@@ -219,9 +225,12 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         stored, expires_ms = rows[0] if rows else (b"", 0)
         if stored:
             key.certificate = await self._states.in_thread(lambda: merged(stored, key.certificate))
+        warnings = await self._states.in_thread(lambda: _key_warnings(key.certificate))
         try:
             if stored in (b"", key.certificate):  # apply tells a repeated request from a duplicate
-                return await self._add_another(request, context, key, "")
+                made = await self._add_another(request, context, key, "")
+                made.change.warnings.extend(warnings)
+                return made
             await self._directory.require_level(
                 KEY_UPDATE_LEVEL,
                 "a key cannot be updated before the upgrade is finished, so the stored key stays "
@@ -235,9 +244,8 @@ class UserService(user_pb2_grpc.UserServiceServicer):
             key.replaces = hashlib.sha256(stored).digest()
             key.label, key.expires_ms = request.label, expires_ms
             change = entries.ChangeAccess(add_credential=key)
-            revoked = await self._states.in_thread(lambda: revoked_keys(key.certificate))
             made = await self._add(request, context, change, key, "")
-            made.change.warnings.extend(f"key {one} is revoked" for one in revoked)
+            made.change.warnings.extend(warnings)
             return made
         except AlreadyExists as error:
             if stored != key.certificate:
@@ -411,6 +419,13 @@ def _openpgp_key(request: user_pb2.AddKeyRequest) -> entries.AddCredential:
         certificate=found.content,
         key_ids=found.key_ids,
     )
+
+
+def _key_warnings(certificate: bytes) -> list[str]:
+    warnings = [f"key {one} is revoked" for one in revoked_keys(certificate)]
+    if problem := standing_of(certificate)[1]:
+        warnings.append(f"this key counts for no new commit: {problem}")
+    return warnings
 
 
 def _credential(row: CredentialRow) -> user_pb2.Credential:

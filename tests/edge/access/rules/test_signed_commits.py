@@ -417,10 +417,11 @@ def problem(admin, user, work, push):
 def test_an_expired_subkey_counts_only_after_it_is_extended(gpg, user, endpoint, tmp_path, problem):
     run = functools.partial(runner(tmp_path, endpoint), QUOREPO_TOKEN=TOKEN)
     then, fingerprint = nine_days_old_key(gpg, "1y", "1d")
-    run("user", "key", "add", user.user, gpg("--export"))
+    assert "is expired" in run("user", "key", "add", user.user, gpg("--export")).stderr
+    assert "is expired" in run("user", "key", "list", user.user).stderr
     old = then("--export-secret-keys")
-    assert "its key is expired" in problem(then)
     *_, subkey, _ = pysequoia.packet.PacketPile.from_bytes(gpg("--export").encode())
+    assert f"its key {subkey.key_id.upper()} is expired; extend it" in problem(then)
     expired = f"{subkey.key_created + timedelta(days=1):%Y-%m-%d}"
     assert expired in run("user", "key", "list", user.user).stdout
     gpg("--quick-set-expire", fingerprint, "2y")
@@ -476,7 +477,22 @@ def test_nothing_undoes_a_revocation(api, admin, user, gpg, problem, chosen, mon
         add(old)
     go_back(gpg, fingerprint, secret)
     assert "revoked" in problem(then)
-    assert admin.users.get(user.user).keys[-1].label == "mine"
+    listed = admin.users.get(user.user).keys[-1]
+    assert listed.label == "mine"
+    assert listed.problem.startswith("its signing subkey is revoked" if chosen else "it is revoked")
+    assert listed.expire_time <= datetime.now(UTC)
+
+
+def test_a_revoked_subkey_is_reported_and_gives_no_expiry(admin, user, gpg, problem):
+    _, fingerprint = nine_days_old_key(gpg, "0", "1y")
+    answers = "key 2\nrevkey\ny\n1\n\ny\nsave\n"
+    gpg("--command-fd=0", "--no-tty", "--edit-key", fingerprint, text=answers)
+    assert "--quick-add-key" in admin.users.add_key(user.user, gpg("--export")).change.warnings[-1]
+    gpg("--quick-add-key", fingerprint, "ed25519", "sign", "30d")
+    admin.users.add_key(user.user, gpg("--export"))
+    listed = admin.users.get(user.user).keys[-1]
+    assert (listed.problem, (listed.expire_time - datetime.now(UTC)).days) == ("", 29)
+    assert not problem(gpg)
 
 
 def test_a_refused_key_is_told_its_cause_and_cure(admin, user, gpg, problem):
