@@ -11,6 +11,7 @@ import contextvars
 import dataclasses
 import functools
 import logging
+import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 
@@ -47,6 +48,8 @@ Wants = Mapping[bytes, Sequence[bytes]]  # objects, each with the forge's refs o
 
 BY_ID = b"refs/quorepo-cache/"  # followed by the minute, in Unix time, and the id
 _MINUTE_MS, _DAY_MS, _BY_ID_DAYS, _BY_ID_MAX, _BY_ID_HAVES = 60_000, 86_400_000, 7, 1000, 500
+_NUMBERED = re.compile(rb"refs/(?!heads/|tags/|quorepo-cache/)[^/]+/(\d{1,20})")
+_NUMBERED_MAX = 10_000
 _LEASE_MS, _POLL_S = 15_000, 0.05
 _RETRY_S, _LASTING_S = 60.0, 86400.0
 _TASKS_MAX, _LFS_PROCESSES_MAX, _ATTEMPTS_MAX = 1000, 4, 3
@@ -356,13 +359,16 @@ class Fill:
         await self.note(lambda s: _with_refused(s, [r for r in s.left_alone if not is_over(r[0])]))
 
     async def sweep(self) -> None:
-        """Deletes the old refs of objects that came by id, and forgets faults of a day ago."""
-        view, now_ms = await self._view(), self._now_ms()
+        """Deletes the refs that jobs have left behind, and forgets faults of a day ago."""
+        view, now_ms, may_delete = await self._view(), self._now_ms(), self._mirror.overwrite
         oldest = b"%s%d" % (BY_ID, (now_ms - _BY_ID_DAYS * _DAY_MS) // _MINUTE_MS)
 
         def deletions() -> list[RefChange]:
-            rows = view.refs_view().table.starting_with(BY_ID)
-            return [RefChange(name, None, oid) for name, oid, _ in rows if name < oldest]
+            old = [name for name in view.refs if BY_ID <= name < oldest]
+            # No listing covers the ref of a finished pipeline again, so none would delete it.
+            found = filter(None, map(_NUMBERED.match, view.refs if may_delete else ()))
+            old += [one.string for one in sorted(found, key=lambda m: int(m[1]))[:-_NUMBERED_MAX]]
+            return [RefChange(name, None, view.refs[name]) for name in old]
 
         await self._set(view, deletions)
         if self._mirror.state.error_ms < now_ms - _DAY_MS:

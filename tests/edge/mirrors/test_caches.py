@@ -126,6 +126,18 @@ def test_a_commit_that_no_ref_reaches_comes_by_id_and_is_let_go(api, old, cache,
     assert old.asked == []  # an idle repository costs the forge nothing
 
 
+def test_refs_of_old_pipelines_do_not_pile_up(api, old, cache, work, monkeypatch):
+    monkeypatch.setattr(runner, "_TEND_S", 0.05)
+    monkeypatch.setattr(runner, "_SPREAD_S_MAX", 0)
+    cache()
+    for ref in (refs := ["refs/pipelines/9", "refs/pipelines/10", "refs/heads/1"]):
+        advance(old, ref)
+    work.git("fetch", "--no-tags", old.here, *refs)
+    assert set(stored(api, old)) == set(refs)
+    monkeypatch.setattr(cache_filling, "_NUMBERED_MAX", 1)
+    eventually(lambda: set(stored(api, old)) == set(refs[1:]))
+
+
 def test_patterns_of_refs_also_limit_ids(old, cache, work):
     cache(refs=["main"])
     advance(old)
