@@ -74,20 +74,22 @@ def find_moves(
     return {path: move for path, move in search.moves.items() if path in others}
 
 
-def left_behind(
-    history: History, tree: bytes, changes: Sequence[Change], others: Sequence[Change]
-) -> dict[bytes, list[bytes]]:
-    """Returns, by folder, the files that `others` add to folders that `changes` move on the way to
-    `tree`. A folder has moved if it is gone, and a new file has the name or the content of one of
-    its files."""
+def moved_folders(changes: Sequence[Change]) -> set[bytes]:
+    """Returns the folders that lost a file whose name or content a new file has."""
     added = [c.new for c in changes if c.old is None and c.new]
     names, oids = {_name(new.path) for new in added}, {new.oid for new in added}
     removed = (c.old for c in changes if c.new is None and c.old)
     moved = (old.path for old in removed if old.oid in oids or _name(old.path) in names)
-    folders = {folder for path in moved for folder in _folders_above(path) if folder}
+    return {folder for path in moved for folder in folders_above(path) if folder}
+
+
+def left_behind(
+    history: History, tree: bytes, folders: Collection[bytes], others: Sequence[Change]
+) -> dict[bytes, list[bytes]]:
+    """Returns, by folder, the files that `others` add to `moved_folders` that `tree` lacks."""
     found: dict[bytes, list[bytes]] = defaultdict(list)
     for path in (change.path for change in others if folders and change.old is None):
-        folder = next((one for one in _folders_above(path) if one in folders), None)
+        folder = next((one for one in folders_above(path) if one in folders), None)
         if folder and history.entry(tree, folder.split(b"/")) is None:
             found[folder].append(path)
     return found
@@ -122,9 +124,9 @@ class _Search:
         if not targets or not any(self._wanted(sources)):
             return
         for path, move in self.moves.items():
-            above = _folders_above(path)
+            above = folders_above(path)
             if move.is_certain:
-                self._hints.update(zip(above, _folders_above(move.targets[0].path), strict=False))
+                self._hints.update(zip(above, folders_above(move.targets[0].path), strict=False))
             else:
                 self._hints.update((folder, None) for folder in above)
         try:
@@ -323,7 +325,7 @@ def _folder(path: bytes) -> bytes:
     return path.rpartition(b"/")[0]
 
 
-def _folders_above(path: bytes) -> Iterator[bytes]:
+def folders_above(path: bytes) -> Iterator[bytes]:
     """Yields the folders of a path, from the nearest to the root."""
     while path:
         yield (path := _folder(path))

@@ -1,8 +1,9 @@
 """Finds which commits of a rebase or a landing the target has already, or once had.
 
 git skips a commit if the target ever had its patch, and so drops a change that is made again on
-purpose. Here only the target's present tree decides what is skipped; its history gives a warning.
-Only a rebase that conflicts is tried again without the `copies`.
+purpose. Here only the target's present tree decides what is skipped; its history gives a warning,
+and shows where a new file has moved. Only a rebase that conflicts is tried again without
+the `copies`.
 """
 
 from __future__ import annotations
@@ -13,12 +14,14 @@ import itertools
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
-from quorepo.storage.history.changed_paths import Side, changed_paths
+from quorepo.storage.history.changed_paths import Change, PathFilter, Side, changed_paths
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery, commits_of
-from quorepo.storage.operations.conflicts import Conflict
+from quorepo.storage.operations.conflicts import Conflict, named
 from quorepo.storage.operations.content_merges import Contents
 from quorepo.storage.operations.new_objects import NewObjects
+from quorepo.storage.operations.rewriting import Entry, rewritten
+from quorepo.storage.operations.target_moves import ExactPaths, TargetMoves
 from quorepo.storage.operations.threeway import ThreeWay
 from quorepo.storage.packs.packfile import TREE
 from quorepo.storage.packs.read_budget import TooMuchWork
@@ -62,7 +65,12 @@ class Replay:
         if index < self._skipped_until:
             return None
         warned = len(trees.warnings)
-        made = trees.merge(before, tree, after)
+        made = self._merge(trees, before, tree, after)
+        if moved := self._moved_additions(before, tree, after):
+            trees.warnings.append(
+                f"commit {commit.hex()[:12]} does not add {named(list(moved))} again: the target "
+                f"took that, and moved it to {named(list(moved.values()))}"
+            )
         if made == tree:
             return None
         # A search from every commit would be quadratic. This way at most two searches fail.
@@ -115,7 +123,7 @@ class Replay:
             differing.difference_update(self._growth(commit))
             if differing:
                 continue
-            made = self._trials.merge(start, tree, end)
+            made = self._merge(self._trials, start, tree, end)
             if made == tree:
                 # The sum hides a commit that takes back an earlier one, which `tree` may have.
                 steps = map(self._before, commits[1:count])
@@ -129,39 +137,103 @@ class Replay:
         after = tree_of(commit)
         for first, growth in {self._commits[0]: self._total, commit: self._growth(commit)}.items():
             before = self._before(first)
-            for old in self._changers.get(next(iter(growth), b""), ()):
-                if not (self._merges_left and growth.items() <= self._growth(old).items()):
-                    continue
+            moved = {self._moves.new_paths.get(path, path): size for path, size in growth.items()}
+            alike = dict.fromkeys(
+                old
+                for wanted in (growth, moved)
+                for old, grown in self._changers.get(next(iter(wanted), b""), {}).items()
+                if wanted.items() <= grown.items()
+            )
+            for old in list(alike)[: self._merges_left]:
                 self._merges_left -= 1
                 had = self._has(tree_of(old), before, after)
                 if had and not self._has(tree_of(self._onto), before, after):
                     self.warnings.append(
-                        f"commit {commit.hex()[:12]} undoes a revert: the target had its change "
-                        f"in {old.hex()[:12]}, and took it back later"
+                        f"commit {commit.hex()[:12]} undoes a revert, or repeats what has moved: "
+                        f"the target had its change in {old.hex()[:12]}, and no longer has it at "
+                        "that place"
                     )
                     return
 
     @functools.cached_property
-    def _changers(self) -> dict[bytes, list[bytes]]:
+    def _changers(self) -> dict[bytes, dict[bytes, Growth]]:
         """The target's latest own commits, newest first, by the paths that they change."""
         query = LogQuery((self._onto,), (self._known,), first_parent=True)
         commits = commits_of(History(self._objects.packs), query)
-        found = defaultdict(list)
-        limited = History(self._objects.packs, budget=_SEARCH_STEPS_MAX)
+        found: dict[bytes, dict[bytes, Growth]] = defaultdict(dict)
+        whole, narrow = (History(self._objects.packs, budget=_SEARCH_STEPS_MAX) for _ in range(2))
+        only = ExactPaths([*self._moves.versions, *self._moves.new_paths.values()])
         with contextlib.suppress(TooMuchWork):
             for commit in commits:
-                limited.spend()
-                for path in self._growth(commit, limited):
-                    found[path].append(commit)
+                try:
+                    whole.spend()
+                    growth = self._growth(commit, whole)
+                except TooMuchWork:  # a large move must not hide the commits before it
+                    narrow.spend()
+                    growth = self._measured(self._changes(commit, narrow, only))
+                for path in growth:
+                    found[path][commit] = growth
         return found
 
+    @functools.cached_property
+    def _moves(self) -> TargetMoves:
+        history, start = self._objects.history, self._before(self._commits[0])
+        changes = (change for commit in self._commits for change in self._changes(commit, history))
+        return TargetMoves(history, start, self._objects.tree_of(self._onto), changes)
+
+    @functools.cached_property
+    def _taken(self) -> dict[bytes, bytes]:
+        """The new paths of the files that the commits add, and the target took and then moved."""
+        moves, tree_of = self._moves, self._objects.tree_of
+        start, onto = self._before(self._commits[0]), tree_of(self._onto)
+        removed = defaultdict(list)
+        for path, versions in moves.versions.items():
+            if not (moves.at(start, path) or moves.at(onto, path)):
+                olds = list(self._changers.get(path, ()))
+                # Before an earlier removal, the path held another file.
+                held = itertools.takewhile(bool, (moves.at(tree_of(old), path) for old in olds[1:]))
+                if not versions.isdisjoint(held):
+                    removed[olds[0]].append(path)
+        found: dict[bytes, bytes] = {}
+        for old, paths in removed.items():
+            found |= moves.follow(self._before(old), tree_of(old), paths)
+        moves.new_paths |= found
+        return found
+
+    def _moved_additions(self, before: bytes, tree: bytes, after: bytes) -> dict[bytes, bytes]:
+        """Returns where `tree` has the `_taken` files that are new in `after`."""
+        at = self._moves.at
+        changes = changed_paths(self._objects.history, before, after) if self._taken else []
+        return {
+            change.path: new
+            for change in changes
+            if change.old is None and (new := self._taken.get(change.path))
+            if at(tree, new) and not (at(tree, change.path) or at(before, new) or at(after, new))
+        }
+
+    def _merge(
+        self, trees: ThreeWay, before: bytes, tree: bytes, after: bytes
+    ) -> bytes | list[Conflict]:
+        """Merges a change into `tree`, with its new files at the paths that `tree` has for them."""
+        if moved := self._moved_additions(before, tree, after):
+            files: dict[bytes, Entry | None] = dict.fromkeys(moved)
+            for change in changed_paths(self._objects.history, None, after, ExactPaths(moved)):
+                assert change.new is not None
+                files[moved[change.path]] = change.new.mode, change.new.oid
+            renamed, in_the_way = rewritten(self._objects, after, files)
+            after = after if in_the_way else renamed
+        return trees.merge(before, tree, after, known=self._moves)
+
     def _has(self, tree: bytes, before: bytes, after: bytes) -> bool:
-        return self._trials.merge(before, tree, after) == tree
+        return self._merge(self._trials, before, tree, after) == tree
 
     def _differing(self, tree: bytes, made: bytes | list[Conflict]) -> set[bytes]:
-        if isinstance(made, bytes):
-            return {change.path for change in changed_paths(self._objects.history, tree, made)}
-        return {conflict.path for conflict in made}
+        """Returns the paths that a merge changes or refuses, with their old paths."""
+        found: Sequence[Change | Conflict] = (
+            changed_paths(self._objects.history, tree, made) if isinstance(made, bytes) else made
+        )
+        paths = {one.path for one in found}
+        return paths | {old for old, new in self._moves.new_paths.items() if new in paths}
 
     def _before(self, commit: bytes) -> bytes:
         parents = self._objects.parents_of(commit)
@@ -169,14 +241,20 @@ class Replay:
 
     def _growth(self, commit: bytes, history: History | None = None) -> Growth:
         if commit not in self._growths:
-            history, objects = history or self._objects.history, self._objects
-            before = self._before(commit) if objects.parents_of(commit) else None
-            changes = changed_paths(history, before, objects.tree_of(commit))
-            history.spend(len(changes))
-            self._growths[commit] = {
-                change.path: self._size(change.new) - self._size(change.old) for change in changes
-            }
+            changes = self._changes(commit, history or self._objects.history)
+            self._growths[commit] = self._measured(changes)
         return self._growths[commit]
+
+    def _changes(
+        self, commit: bytes, history: History, only: PathFilter | None = None
+    ) -> list[Change]:
+        before = self._before(commit) if self._objects.parents_of(commit) else None
+        changes = changed_paths(history, before, self._objects.tree_of(commit), only)
+        history.spend(len(changes))
+        return changes
+
+    def _measured(self, changes: Sequence[Change]) -> Growth:
+        return {change.path: self._size(change.new) - self._size(change.old) for change in changes}
 
     def _size(self, side: Side | None) -> int:
         return self._objects.size(side.oid) if side and side.is_regular else 0

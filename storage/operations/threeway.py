@@ -28,9 +28,16 @@ from quorepo.storage.operations.conflicts import (
 )
 from quorepo.storage.operations.content_merges import Contents
 from quorepo.storage.operations.line_merges import merge_lines
-from quorepo.storage.operations.moves import Move, RenameBudget, find_moves, left_behind
+from quorepo.storage.operations.moves import (
+    Move,
+    RenameBudget,
+    find_moves,
+    left_behind,
+    moved_folders,
+)
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.rewriting import Entry, rewritten
+from quorepo.storage.operations.target_moves import TargetMoves
 from quorepo.storage.packs.packfile import BLOB
 
 _KIND, _FILE, _LINK = 0o170000, 0o100000, 0o120000
@@ -59,6 +66,7 @@ class ThreeWay:
         theirs: bytes,
         resolved: Resolved | None = None,
         texts: Texts | None = None,
+        known: TargetMoves | None = None,
     ) -> bytes | list[Conflict]:
         """The id of the merged tree, or what conflicts, in the order of the paths.
 
@@ -66,7 +74,7 @@ class ThreeWay:
         Raises InvalidArgument or Rejected if `resolved` does not settle the conflicts.
         """
         merge = _Merge(self._objects, self._contents, ours, ours, is_base=False)
-        tree = merge.run(ancestor, theirs, self._budget)
+        tree = merge.run(ancestor, theirs, self._budget, known)
         self.warnings += merge.warnings
         if resolved is not None:
             return merge.completed(resolved)
@@ -106,29 +114,34 @@ class _Merge:
         self._moved_alike: dict[tuple[int, int], bool] = {}
         self._results: dict[bytes, Entry | None] = {}
 
-    def run(self, ancestor: bytes, theirs: bytes, budget: RenameBudget) -> bytes:
+    def run(
+        self, ancestor: bytes, theirs: bytes, budget: RenameBudget, known: TargetMoves | None = None
+    ) -> bytes:
         """Merges the trees and returns the result's id. With conflicts, the tree is incomplete."""
-        trees = (self._ours, theirs)
-        lists = [changed_paths(self._history, ancestor, tree) for tree in trees]
+        history, ours = self._history, self._ours
+        of_theirs = changed_paths(history, ancestor, theirs)
+        narrowed = known.narrowed(ancestor, ours, theirs, of_theirs) if known else None
+        of_ours = narrowed[0] if narrowed else changed_paths(history, ancestor, ours)
+        lists = of_ours, of_theirs
         changes = [{change.path: change for change in found} for found in lists]
         for side, found in enumerate(lists, _OURS):
             for change in found:
                 sides = self._paths.setdefault(change.path, [_entry(change.old)] * 3)
                 sides[side] = _entry(change.new)
         self._before = {path: sides[_OURS] for path, sides in self._paths.items()}
-        mine, others = (
-            find_moves(self._history, tree, found, other, budget)
-            for tree, found, other in zip(trees, lists, reversed(changes), strict=True)
-        )
+        mine = narrowed[1] if narrowed else find_moves(history, ours, of_ours, changes[1], budget)
+        others = find_moves(history, theirs, of_theirs, changes[0], budget)
         self._moves = [*mine.items(), *others.items()]
         for path in sorted(mine.keys() | others.keys()):
             self._follow(path, mine.get(path), others.get(path))
         self._resolve()
+        left = {} if narrowed else left_behind(history, ours, moved_folders(of_ours), of_theirs)
+        left |= known.left_behind(ancestor, of_theirs) if known else {}
+        left |= left_behind(history, theirs, moved_folders(of_theirs), of_ours)
         self.warnings = [
             f"one side moved the folder {shown(folder)}, but what the other side added stays "
             f"there: {named(paths)}"
-            for tree, found, other in zip(trees, lists, reversed(lists), strict=True)
-            for folder, paths in left_behind(self._history, tree, found, other).items()
+            for folder, paths in left.items()
         ]
         tree, in_the_way = self._written()
         for path in in_the_way:

@@ -296,6 +296,16 @@ def test_a_new_commit_with_a_reverted_patch_lands_with_a_warning(project):
     assert project.log()[0] == "mine"
 
 
+def test_a_file_that_the_branch_took_and_moved_does_not_land_again(project):
+    project.moved({"same": "1"})
+    project.work.git("mv", "same", "moved")
+    project.work.git("commit", "-m", "move")
+    project.landed()
+    project.fork("mine", {"same": "1"})
+    assert "moved it to 'moved'" in project.land().stderr
+    assert project.log()[0] == "move"
+
+
 def test_a_commit_that_a_force_push_removed_neither_counts_as_landed_nor_returns(project):
     project.moved()
     secret = project.fork("mine")

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from support.git import git
@@ -17,8 +18,9 @@ from support.repositories.moved_files import commit_of, moved_files
 from support.repositories.packing import PackStore, git_bytes
 
 from quorepo.storage.errors import InvalidArgument, Rejected
+from quorepo.storage.history import changed_paths
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.operations import merging, moves
+from quorepo.storage.operations import merging, moves, replays
 from quorepo.storage.operations.conflicts import Resolution, Resolved
 from quorepo.storage.operations.new_objects import NewObjects
 
@@ -59,6 +61,13 @@ class Merging:
         """The tree."""
         spec = {"ours": self.oid(ours), "theirs": self.oid(theirs), "mode": "commit"}
         tip, objects = self.run("merge", **spec)
+        return tip if tip == CONFLICT else objects.tree_of(bytes.fromhex(tip)).hex()
+
+    def rebase(self, target: str = "target", topic: str = "topic") -> str:
+        """The tree."""
+        onto = self.oid(target)
+        spec = {"ours": self.oid(topic), "onto": onto, "upstream": onto, "commits_max": 99}
+        tip, objects = self.run("rebase", **spec)
         return tip if tip == CONFLICT else objects.tree_of(bytes.fromhex(tip)).hex()
 
     def merge_of_git(self, ours: str = "ours", theirs: str = "theirs") -> str:
@@ -284,6 +293,85 @@ def test_a_rebase_skips_only_what_the_target_still_has(tmp_path, target, topic, 
     assert warning in made.warnings if warning else not made.warnings
 
 
+def branches(folder, base, **trees):
+    """Each branch starts at `base`, and has a commit for each of its trees."""
+    lines = commit_of("base", 1, 0, base)
+    for name, steps in trees.items():
+        for mark, files in enumerate(steps, 2):
+            lines += commit_of(
+                name, mark, mark - 1, files | ({} if name == "topic" else {"z": b"z"})
+            )
+    return Merging(folder, b"\n".join(lines) + b"\n")
+
+
+def under(folder, **files):
+    files = {f"{number}": b"%d" % number for number in range(100)} | {"f": TEXT} | files
+    return {f"{folder}/{name}": text for name, text in files.items()}
+
+
+SRC, LIB, ADDED = under("src"), under("lib"), under("src", n=MAKE)
+MOVED, GROWN = under("lib", n=MAKE), MAKE + b"more\n"
+LEFT = {"src/new": b"n", "src/sub/new": b"m"}
+REPLAYS = {  # the target, the topic, the result if it is not the target's tree, the warning
+    "file": ([ADDED, under("src", m=MAKE)], [ADDED], None, "moved it to 'src/m'"),
+    "twice": ([ADDED, under("src", m=MAKE), MOVED], [ADDED], None, "moved it to 'lib/n'"),
+    "edit": ([ADDED, MOVED], [ADDED, under("src", n=GROWN)], under("lib", n=GROWN), "'lib/n'"),
+    "empty": (
+        [ADDED | {"src/e": b""}, MOVED | {"lib/e": b""}],
+        [ADDED | {"src/e": b""}],
+        None,
+        "'lib/e'",
+    ),
+    "squash": (
+        [under("src", n=GROWN), under("lib", n=GROWN)],
+        [ADDED, under("src", n=GROWN)],
+        None,
+        "skipped",
+    ),
+    "namesake": (
+        [under("src", n=GROWN), under("lib", n=GROWN)],
+        [ADDED],
+        under("lib", n=GROWN) | {"src/n": MAKE},
+        "stays there",
+    ),
+    "removed": ([ADDED, under("src", m=MAKE), SRC], [ADDED], ADDED, "undoes a revert"),
+    "twin": ([ADDED, SRC, SRC | {"m": MAKE}], [ADDED], ADDED | {"m": MAKE}, "undoes a revert"),
+    "line": (
+        [under("src", f=TEXT + b"e\n"), under("src", f=b"e\n" + TEXT)],
+        [under("src", f=TEXT + b"e\n")],
+        under("src", f=b"e\n" + TEXT + b"e\n"),
+        "revert, or repeats what has moved",
+    ),
+    "revert": (
+        [LIB, under("lib", f=EDITED), LIB],
+        [under("src", f=EDITED)],
+        under("lib", f=EDITED),
+        "undoes a revert",
+    ),
+    "left": ([LIB], [under("src", new=b"n"), SRC | LEFT], LIB | LEFT, "'src/sub/new'"),
+}
+
+
+@pytest.mark.parametrize("case", REPLAYS)
+def test_a_rebase_follows_what_the_target_moved(tmp_path, monkeypatch, case):
+    monkeypatch.setattr(replays, "_SEARCH_STEPS_MAX", 150)  # less than the folder's move takes
+    target, topic, result, warning = REPLAYS[case]
+    made = branches(tmp_path, SRC, target=[SRC, *target], topic=topic, right=[result or target[-1]])
+    assert made.rebase() == made.oid("right^{tree}")
+    assert warning in made.warnings
+    assert ("revert" in made.warnings) == ("revert" in warning)
+
+
+def test_a_rebase_does_not_compare_a_moved_folder_for_each_commit(tmp_path, monkeypatch):
+    edits = [
+        {f"{new}{n}": b"e" for n in range(count + 1) for new in ("", "n")} for count in range(20)
+    ]
+    made = branches(tmp_path, SRC, target=[LIB], topic=[under("src", **one) for one in edits])
+    monkeypatch.setattr(changed_paths, "Change", compared := mock.Mock(wraps=changed_paths.Change))
+    assert made.rebase() == made.merge_of_git("target", "topic") != CONFLICT
+    assert 0 < compared.call_count < 4 * len(SRC | LIB)
+
+
 def compare(folder: Path, seed: int, count: int) -> None:
     """Ours is git's tree; a conflict that git does not have is rare, and the reverse is none."""
     made = Merging(folder, moved_files(seed, count))
@@ -293,6 +381,7 @@ def compare(folder: Path, seed: int, count: int) -> None:
         ours, gits = made.merge(*sides), made.merge_of_git(*sides)
         assert ours in (gits, CONFLICT), (seed, sides)
         needless += ours != gits
+        assert made.rebase(*sides) in (gits, ours), (seed, sides)
     assert needless <= 2 + count // 20
 
 

@@ -1,0 +1,113 @@
+"""Remembers what the target of a rebase or a landing moved, so that the merge of each commit reads
+only the paths that the commit changes. git remembers renames during a rebase too."""
+
+from __future__ import annotations
+
+import functools
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from posixpath import basename, dirname, join
+
+from quorepo.storage.history.changed_paths import Change, PathFilter, changed_paths
+from quorepo.storage.history.history_source import History
+from quorepo.storage.operations.moves import (
+    Move,
+    RenameBudget,
+    find_moves,
+    folders_above,
+    left_behind,
+    moved_folders,
+)
+
+
+class ExactPaths(PathFilter):
+    """Matches the files at the given paths, and files that stand in place of their folders."""
+
+    def __init__(self, paths: Collection[bytes]) -> None:
+        self._folders = {folder for path in paths for folder in folders_above(path)}
+        self._files = self._folders.union(paths)
+
+    def matches(self, path: bytes) -> bool:
+        return path in self._files
+
+    def enters(self, folder: bytes) -> bool:
+        return folder in self._folders
+
+
+class TargetMoves:
+    """The moves from tree `start` to tree `onto` that concern the replayed `changes`."""
+
+    def __init__(
+        self, history: History, start: bytes, onto: bytes, changes: Iterable[Change]
+    ) -> None:
+        self._history, self._start, self._onto = history, start, onto
+        self._budget = RenameBudget()
+        self._diff = functools.lru_cache(2)(functools.partial(changed_paths, history))
+        self.versions: dict[bytes, set[bytes | None]] = defaultdict(set)  # that the changes make
+        edited, foreign = set[bytes](), set[bytes]()
+        for change in changes:
+            path, made = change.path, self.versions[change.path]
+            if change.old and change.old.oid not in made and change.old.oid != self.at(start, path):
+                foreign.add(path)  # a merge brought it in, so it may be another file
+            if change.new:
+                made.add(change.new.oid)
+                edited.add(path)
+        self.new_paths = self._find(start, onto, edited - foreign)
+
+    def at(self, tree: bytes, path: bytes) -> bytes | None:
+        """Returns the id of the file or folder at a path."""
+        entry = self._history.entry(tree, path.split(b"/"))
+        return entry[1] if entry else None
+
+    def follow(self, before: bytes, after: bytes, paths: Collection[bytes]) -> dict[bytes, bytes]:
+        """Returns where the target has the files that one of its commits moved from `paths`."""
+        found = self._find(before, after, paths)
+        # An empty file, or one of several equal files, goes with its neighbours.
+        folders = {dirname(old): dirname(new) for old, new in found.items()}
+        for old in paths:
+            new = join(folders.get(dirname(old), dirname(old)), basename(old))
+            if self.at(before, old) == self.at(after, new) and not self.at(before, new):
+                found.setdefault(old, new)
+        later = self._find(after, self._onto, found.values())
+        return {old: later.get(new, new) for old, new in found.items()}
+
+    def narrowed(
+        self, ancestor: bytes, ours: bytes, theirs: bytes, changes: Sequence[Change]
+    ) -> tuple[list[Change], dict[bytes, Move]] | None:
+        """Returns our changes and moves that matter to their `changes`; None if the merge must
+        compare the whole trees."""
+        at, touched = self.at, {change.path: change for change in changes}
+        if not all(at(theirs, folder) for folder in moved_folders(changes)):
+            return None  # we may have added files there
+        above = {one for c in changes if c.old is None for one in folders_above(c.path)}
+        if any(at(ancestor, one) and not (at(ours, one) or at(self._start, one)) for one in above):
+            return None  # we may have moved a folder that `start` lacks
+        only = ExactPaths([*touched, *filter(None, map(self.new_paths.get, touched))])
+        mine = changed_paths(self._history, ancestor, ours, only)
+        added = {change.path: change.new for change in mine if change.old is None}
+        moves = {}
+        for path in (c.path for c in mine if c.new is None and c.path in touched):
+            new = added.pop(self.new_paths.get(path, b""), None)
+            if new is None or touched[path].new is None:
+                return None
+            moves[path] = Move((new,), is_certain=True)
+        return mine, moves
+
+    def left_behind(self, ancestor: bytes, changes: Sequence[Change]) -> dict[bytes, list[bytes]]:
+        """Returns, by folder, the files that `changes` add to folders that the target moved."""
+        above = {one for c in changes if c.old is None for one in folders_above(c.path)}
+        gone = {one for one in above if self.at(self._start, one) and not self.at(self._onto, one)}
+        moved = {one for one in gone if self.at(ancestor, one) and one in self._folders}
+        return left_behind(self._history, self._onto, moved, changes)
+
+    @functools.cached_property
+    def _folders(self) -> set[bytes]:
+        return moved_folders(self._diff(self._start, self._onto))
+
+    def _find(self, before: bytes, after: bytes, paths: Iterable[bytes]) -> dict[bytes, bytes]:
+        """Returns the new path of each of `paths` that has moved for certain."""
+        gone = {path for path in paths if self.at(before, path) and not self.at(after, path)}
+        changes = self._diff(before, after) if gone else []
+        edits = {c.path: Change(c.old, c.old) for c in changes if c.path in gone}
+        moves = find_moves(self._history, after, changes, edits, self._budget)
+        return {path: move.targets[0].path for path, move in moves.items() if move.is_certain}
