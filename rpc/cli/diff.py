@@ -46,18 +46,25 @@ def command(
       quorepo diff team/app v1 v2
       quorepo diff team/app main topic --merge-base --name-status
     """
+    from quorepo.errors import LimitExceeded
     from quorepo.types import DiffOptions
 
     as_patch = settings.output == "table" and not name_status
     options = DiffOptions(apply_attributes=apply_attributes)
     found: list[dict[str, Any]] = []
     with api_client(settings) as client:
-        for file in client.diffs.patches(
-            repository, base, head, paths=paths, options=options, from_merge_base=merge_base
-        ):
-            if as_patch:
-                sys.stdout.buffer.write(file.patch)
-            found.append(_document(file.change))
+        try:
+            for file in client.diffs.patches(
+                repository, base, head, paths=paths, options=options, from_merge_base=merge_base
+            ):
+                if as_patch:
+                    sys.stdout.buffer.write(file.patch)
+                found.append(_document(file.change))
+        except LimitExceeded:
+            # A program could take a part of a JSON or YAML list for the whole.
+            if found and name_status and settings.output == "table":
+                _print_rows(found)
+            raise
     if as_patch:
         sys.stdout.buffer.flush()
         if left_out := [c["new_path"] or c["old_path"] for c in found if c["left_out"]]:
@@ -67,8 +74,12 @@ def command(
                 exit_code=EXIT_FAILED,
             )
         return
+    emit(found, settings.output, lambda: _print_rows(found))
+
+
+def _print_rows(found: list[dict[str, Any]]) -> None:
     rows = [[change["status"], change["new_path"] or change["old_path"]] for change in found]
-    emit(found, settings.output, lambda: print_table("", ("status", "path"), rows))
+    print_table("", ("status", "path"), rows)
 
 
 def _document(change: Any) -> dict[str, Any]:

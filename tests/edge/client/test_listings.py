@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.cli import runner
 from support.edge import TOKEN
 from support.grpc_api import Api, serving_api
 from support.lfs_http import add_files_and_locks
@@ -133,3 +134,7 @@ def test_pages_keep_their_size_and_tell_of_a_cut(tmp_path: Path) -> None:
         for whole in (changes, changes.pages()):
             with pytest.raises(errors.LimitExceeded, match=r"api\.diff_files_max"):
                 list(whole)
+        run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
+        cut = run("diff", PATH, "", "main", "--name-status")
+        assert (cut.exit_code, cut.stdout.count("added")) == (1, 210)
+        assert "api.diff_files_max" in cut.stderr
