@@ -269,18 +269,20 @@ class FairSemaphore:
     ) -> None:
         """`what` names the waiters in errors. A caller that waited for `patience_s` may have one of
         the `extra` slots, and no user has two of those. A name that has a slot leaves the extra
-        one to its user's other names."""
+        one to its user's other names. A caller that holds no slot `about` the same thing may
+        have a further one, but not the last."""
         self._free, self._extra_free = count, extra
         self._line: Line[bool] = Line(count + extra, waiting_max, on_refusal)
         self._what = what
         self._patience_s = patience_s
         self._impatient: list[Waiter[bool]] = []
-        self._have_extra: set[str] = set()
+        self._extras = _Tally()
+        self._holders: set[Waiter[bool]] = set()
 
     @contextlib.asynccontextmanager
-    async def slot(self, caller: str) -> AsyncIterator[bool]:
+    async def slot(self, caller: str, about: str = "") -> AsyncIterator[bool]:
         """Holds a slot; yields whether it is extra. Raises Unavailable when too many wait."""
-        waiter = self._line.join(caller)
+        waiter = self._line.join(caller, about)
         self._serve()
         self._line.check_room(waiter, self._what)
         loop = asyncio.get_running_loop()
@@ -300,6 +302,7 @@ class FairSemaphore:
 
     def _forget(self, waiter: Waiter[bool]) -> None:
         self._line.leave(waiter)
+        self._holders.discard(waiter)
         with contextlib.suppress(ValueError):
             self._impatient.remove(waiter)
 
@@ -307,25 +310,35 @@ class FairSemaphore:
         self._line.ended(caller)
         if is_extra:
             self._extra_free += 1
-            self._have_extra.discard(user_of(caller))
+            self._extras.add(caller, -1)
         else:
             self._free += 1
         self._serve()
 
-    def _may_have_extra(self, caller: str) -> bool:
-        user = user_of(caller)
-        return user not in self._have_extra and (caller == user or not self._line.held.of(caller))
+    def _may_have_extra(self, waiter: Waiter[bool]) -> bool:
+        caller, user = waiter.caller, user_of(waiter.caller)
+        if not self._extras.of(user) and (caller == user or not self._line.held.of(caller)):
+            return True
+        if (
+            not waiter.about
+            or self._extra_free == 1
+            or (caller != user and self._extras.of(caller))
+        ):
+            return False
+        return all((one.caller, one.about) != (caller, waiter.about) for one in self._holders)
 
     def _serve(self) -> None:
         while self._free and (waiter := self._line.next()) is not None:
             self._free -= 1
+            self._holders.add(waiter)
             waiter.given.set_result(False)
         for waiter in list(self._impatient):
             if waiter.given.done():
                 self._impatient.remove(waiter)
-            elif self._extra_free and self._may_have_extra(waiter.caller):
+            elif self._extra_free and self._may_have_extra(waiter):
                 self._impatient.remove(waiter)
                 self._extra_free -= 1
-                self._have_extra.add(user_of(waiter.caller))
+                self._extras.add(waiter.caller, 1)
+                self._holders.add(waiter)
                 self._line.take(waiter)
                 waiter.given.set_result(True)

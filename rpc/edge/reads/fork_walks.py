@@ -47,7 +47,7 @@ class ForkWalks:
 
     async def _ask_worker(self, view: RepositoryView, oids: list[bytes]) -> None:
         reads = self._reads
-        async with self._questions.one() as workers:
+        async with self._questions.one(view.path) as workers:
             values, repository = await reads.states.in_thread(
                 lambda: (reads.forks.values(view), view.describe())
             )

@@ -318,7 +318,7 @@ class HistoryReads:
         timeout_limit: str,
         progress: Callable[[str], None] | None = None,
     ) -> _T:
-        async with self._questions.one() as workers:
+        async with self._questions.one(view.path) as workers:
             repository = await self._reads.states.in_thread(view.describe)
             try:
                 return await workers.run(job, repository, timeout_s, progress)

@@ -2,9 +2,9 @@
 
 Owns how many answer at a time. One worker of the node, if there are several, is left to pushes and
 fetches. A question that has waited a second for the other workers gets its own process, unless its
-caller already has such a process. So one user's slow questions, such as regular expressions, cannot
-take all capacity. Callers without a credential get a small share of the workers. Must not know
-what is asked.
+caller already has such a process; a question about another repository may get a second. So one
+user's slow questions, such as regular expressions, cannot take all capacity. Callers without a
+credential get a small share of the workers. Must not know what is asked.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from quorepo.storage.limits import StorageLimits
 from quorepo.storage.workers.shares import FairSemaphore
 from quorepo.storage.workers.worker_pool import WorkerPool
 
-_OWN_PROCESSES: Final = 2  # at a time; each costs half a second of CPU, and 20 MB
+_OWN_PROCESSES: Final = 3  # at a time; each costs half a second of CPU, and 20 MB
 _PATIENCE_S: Final = 1.0
 
 
@@ -55,14 +55,14 @@ class QuestionWorkers:
         )
 
     @contextlib.asynccontextmanager
-    async def one(self) -> AsyncIterator[WorkerPool]:
+    async def one(self, repository: str = "") -> AsyncIterator[WorkerPool]:
         """Waits for a worker for one question. Raises Unavailable if too many wait already."""
         async with contextlib.AsyncExitStack() as stack:
             workers, user = self._workers, user_served()
             with Phase("queue"):
                 if user == ANYONE:
                     await stack.enter_async_context(self._strangers.slot(user))
-                if await stack.enter_async_context(self._semaphore.slot(user)):
+                if await stack.enter_async_context(self._semaphore.slot(user, repository)):
                     around = workers.around
                     workers = WorkerPool(1, self._limits, 1, account=cpu_account, around=around)
                     stack.push_async_callback(workers.close)

@@ -388,7 +388,7 @@ class Operations:
                 api.read_timeout_s, or what the caller's deadline left of it.
         """
         try:
-            async with self._questions.one() as workers:
+            async with self._questions.one(view.path) as workers:
                 fsck = self._fsck.policy(view.path).overrides
                 job = CheckMerge(operation, self._merge_folder(), texts, fsck)
                 return await workers.run(job, view.describe(), timeout_s)

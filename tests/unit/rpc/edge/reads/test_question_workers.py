@@ -45,3 +45,25 @@ async def test_the_cpu_of_a_question_with_a_process_of_its_own_is_counted(monkey
     workers.charge_running_jobs()
     assert pool.call_args.kwargs["account"] is question_workers.cpu_account
     pool.return_value.charge_running_jobs.assert_called_once()
+
+
+async def test_slow_questions_about_one_repository_hold_up_no_other_and_no_other_user(monkeypatch):
+    monkeypatch.setattr(question_workers, "_PATIENCE_S", 0)
+    pool = mock.create_autospec(question_workers.WorkerPool)
+    monkeypatch.setattr(question_workers, "WorkerPool", pool)
+    workers, working, end = questions(2), [], asyncio.Event()
+
+    async def ask(user, repository):
+        monkeypatch.setattr(question_workers, "user_served", lambda: user)
+        async with workers.one(repository):
+            working.append(repository)
+            await end.wait()
+
+    async with asyncio.timeout(30), asyncio.TaskGroup() as group:
+        for repository in ["big"] * 4 + ["tiny", "third"]:
+            group.create_task(ask("ada", repository))
+        group.create_task(ask("bob", "bobs"))
+        while "bobs" not in working:
+            await asyncio.sleep(0)
+        assert working == ["big", "big", "tiny", "bobs"]
+        end.set()
