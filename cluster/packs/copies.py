@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import re
 import time
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import Any, NamedTuple
@@ -120,7 +121,10 @@ class Copies:
     def causes(self) -> str:
         """Returns why each replica lacks the file."""
         causes = dict.fromkeys(self.running, "no answer in time") | self.failures
-        return "; ".join(f"{one}: {causes[one]}" for one in sorted(causes.keys() - self.holders))
+        return "; ".join(
+            f"{one.partition('@')[0]}: {brief_cause(str(causes[one]))}"
+            for one in sorted(causes.keys() - self.holders)
+        )
 
     async def wait(self) -> None:
         """Waits a moment for a copy to end, and then updates."""
@@ -181,3 +185,10 @@ class Copies:
 
 def _address(replica: log_pb2.Replica) -> PeerAddress:
     return PeerAddress(replica.node, replica.peer_address)
+
+
+def brief_cause(failure: str) -> str:
+    """Returns why a copy failed, for a client: without the peer's address and gRPC's own text."""
+    if re.search(r"failed to connect|errors resolving|DNS resolution|ipv[46]:", failure):
+        return "not reachable"
+    return re.sub(r"^peer \S+ at \S+ (unavailable: )?", "", failure)

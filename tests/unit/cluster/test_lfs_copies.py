@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from quorepo.cluster.lfs_copies import LfsCopies
+from quorepo.cluster.packs.copies import brief_cause
 from quorepo.cluster.proposals import ProposalDriver
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.layout import GroupLayout
@@ -120,3 +121,10 @@ async def test_an_upload_is_refused_as_soon_as_no_majority_takes_it(peers: Peers
     peers.full = {"leader", "other"}
     with pytest.raises(Unavailable, match="leader: no room; other: no room"):
         await peers.tell(SIZE // 2)
+
+
+def test_a_client_reads_why_a_copy_failed_without_the_text_of_grpc():
+    failed = "peer n2 at n2:7423: unavailable: "
+    raw = "failed to connect to all addresses; last error: UNKNOWN: ipv4:10.99.0.2:7423: refused"
+    assert brief_cause(failed + raw) == "not reachable"
+    assert brief_cause(failed + "it is stopping") == "it is stopping"
