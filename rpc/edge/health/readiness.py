@@ -6,6 +6,8 @@ give up when no node is ready. /readyz reports every obstacle that a git client 
 
 A node that was away, stopped or paused, still knows a leader and has not heard yet what was
 committed meanwhile. So it counts as caught up only once a read index was confirmed and applied.
+A node that has served before may still lack a pack that is arriving. One that has just started may
+not, because a rolling restart stops the next node once this one is ready.
 """
 
 from __future__ import annotations
@@ -60,6 +62,7 @@ class Readiness:
         self._monotonic = monotonic
         self._looked_at = float("-inf")
         self._caught_up = False
+        self._confirmed_terms: list[int] = []
         self._asking = asyncio.Lock()
         self._answer: Service | None = None
         self._answered_at = float("-inf")
@@ -89,9 +92,12 @@ class Readiness:
                 self._stale_reads.is_superseded = bool(status.condition.superseded_by)
                 await self._node_reports.report_to_core(status, stopping=self.is_leaving)
                 ready = status.ready and not self.is_leaving
-            if ready and not self._caught_up:
-                await self._core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S)
-                self._caught_up = self._node_reports.has_served = True
+                # A new leader serves nothing until a majority has its whole log.
+                terms = [group.term for group in status.groups]
+                if ready and not (self._caught_up and terms == self._confirmed_terms):
+                    await self._confirm(partial=self._node_reports.has_served)
+                    self._caught_up = self._node_reports.has_served = True
+                    self._confirmed_terms = terms
         except QuorepoError:
             ready = False
         if not ready:
@@ -144,12 +150,14 @@ class Readiness:
         if not found.clones or own.serves_without_majority:
             return found
         try:  # as every clone and push does first
-            lag = (await self._core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S, True))[
-                GROUP_STORAGE
-            ].lag
-            # While a large pack arrives, the node serves the other repositories.
-            if lag and (EVERY_SCOPE in lag.repository_ids or not lag.is_copying):
-                await self._core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S)
+            await self._confirm(partial=True)
         except QuorepoError as error:
             return Service(name, clones=False, pushes=False, why=error.message)
         return found
+
+    async def _confirm(self, *, partial: bool) -> None:
+        """Waits for a read index. Raises Unavailable."""
+        lag = (await self._core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S, partial))[GROUP_STORAGE].lag
+        # While a large pack arrives, the node serves the other repositories.
+        if lag and (EVERY_SCOPE in lag.repository_ids or not lag.is_copying):
+            await self._core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S)

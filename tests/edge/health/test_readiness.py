@@ -3,6 +3,8 @@
 import pytest
 from support.raw_http import request
 
+from quorepo.internal.v1 import core_pb2
+
 
 def ready(server, query=""):
     answer = request(server, "GET", f"/readyz{query}", authorized=False)
@@ -23,6 +25,19 @@ def test_a_node_with_a_leader_is_ready_and_one_without_is_not(server):
         assert ready(server, "?service=git-upload-pack")[0] == 503
     finally:
         server.core.has_leader = True
+    assert ready(server)[0] == 200
+
+
+@pytest.mark.parametrize(("is_copying", "status"), [(True, 200), (False, 503)])
+def test_a_copying_node_is_ready_again_after_an_election(server, monkeypatch, is_copying, status):
+    assert ready(server)[0] == 200
+    lag = core_pb2.GroupLag(repository_ids=["large"], is_copying=is_copying)
+    monkeypatch.setattr(server.core, "lag", lag)
+    monkeypatch.setattr(server.core, "has_leader", False)
+    assert ready(server)[0] == 503
+    server.core.has_leader = True
+    assert ready(server)[0] == status
+    server.core.lag = None
     assert ready(server)[0] == 200
 
 
