@@ -35,6 +35,7 @@ log = logging.getLogger(__name__)
 
 NEXT_STEP_KEY = "next-step-bin"  # in the trailing metadata of a call that the core refuses
 NO_MAJORITY_STEP = "quorepo cluster health"  # what to do where no leader answers
+AWAITS_COPY = "the leader waits for a voter that is still copying earlier writes"
 BEHIND = "the leader answers, but this node has not caught up with the latest writes"
 MESSAGE_BYTES_MAX: Final = 16 * 1024 * 1024
 # A proposal with a shorter timeout has its client's deadline, and does not wait for transfers.

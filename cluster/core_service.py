@@ -16,6 +16,7 @@ from quorepo.cluster.backup.archive.core_feed import ArchiveFeed
 from quorepo.cluster.backup.archive.faults import ArchiveRefused
 from quorepo.cluster.backup.site.fence import Fence
 from quorepo.cluster.core_calls import (
+    AWAITS_COPY,
     BEHIND,
     MESSAGE_BYTES_MAX,
     NEXT_STEP_KEY,
@@ -277,7 +278,10 @@ class CoreService(core_pb2_grpc.CoreServicer):
                         raise Unavailable(BEHIND) from error
                     problem = str(error) or problem
             await asyncio.sleep(min(_RETRY_INTERVAL_S, max(left, 0)))
-        raise Unavailable(f"group {group} has no leader that a majority confirms ({problem})")
+        if self._driver and group in self._stores and (nodes := self._driver.copying_voters(group)):
+            raise Unavailable(f"{AWAITS_COPY} ({', '.join(nodes)})")
+        cause = "" if problem == Read.late else f" ({problem})"
+        raise Unavailable(f"group {group} has no leader that a majority confirms{cause}")
 
     def _lag_message(self, group: int, lag: Lag) -> core_pb2.GroupLag:
         return core_pb2.GroupLag(

@@ -216,12 +216,19 @@ class ProposalDriver:
         """Whether files that this replica lacks are arriving."""
         return time.monotonic() < self._stager.fetched_at(group) + _FETCH_PAUSE_S
 
-    def _is_catching_up(self, group: int) -> bool:
-        """Whether there is a leader, and this replica or a voter is behind but makes progress."""
+    def copying_voters(self, group: int) -> list[str]:
+        """Returns the voters that are behind but make progress; none without a leader."""
         status, since = self._host.status(group), time.monotonic() - _FETCH_PAUSE_S
         voters = (r.node for r in status.replicas if r.votes and r.connected)
-        return status.leader is not None and (
-            self.is_fetching(group) or any(self.advanced_at(one, group) > since for one in voters)
+        nodes = sorted(one for one in voters if self.advanced_at(one, group) > since)
+        if status.role == "follower" and self.is_fetching(group):
+            nodes.append("this node")
+        return nodes if status.leader else []
+
+    def _is_catching_up(self, group: int) -> bool:
+        """Whether there is a leader, and this replica or a voter is behind but makes progress."""
+        return self._host.status(group).leader is not None and (
+            self.is_fetching(group) or bool(self.copying_voters(group))
         )
 
     async def _attempt_patiently(self, group: int, payload: bytes, ends: float) -> Proposal:

@@ -591,6 +591,7 @@ class NodeCondition(_message.Message):
     LAG_MS_FIELD_NUMBER: _builtins.int
     PREFERRED_LEADERS_FIELD_NUMBER: _builtins.int
     SILENT_PEERS_FIELD_NUMBER: _builtins.int
+    COPYING_FIELD_NUMBER: _builtins.int
     disk_free_bytes: _builtins.int
     disk_free_inodes: _builtins.int
     """Files that may still be made; not set: the file system makes inodes as it needs them."""
@@ -610,6 +611,8 @@ class NodeCondition(_message.Message):
     """of the file system; 0: the node runs an older quorepo"""
     lag_ms: _builtins.int
     """for how long it has known of a commit that it has not applied"""
+    copying: _builtins.bool
+    """bytes of files that it lacks have arrived in the last ten seconds"""
     @_builtins.property
     def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeLink]:
         """to the members that answer it"""
@@ -638,10 +641,11 @@ class NodeCondition(_message.Message):
         lag_ms: _builtins.int = ...,
         preferred_leaders: _abc.Iterable[_builtins.str] | None = ...,
         silent_peers: _abc.Iterable[_builtins.str] | None = ...,
+        copying: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "clock_offset_ms", b"clock_offset_ms", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "clock_offset_ms", b"clock_offset_ms", "copying", b"copying", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015

@@ -177,6 +177,7 @@ def _condition(condition: Any) -> dict[str, Any]:
         "lease_problem": condition.lease_problem or None,
         "round_trips_ms": {link.peer: link.round_trip_ms for link in condition.links},
         "lag_ms": condition.lag_ms,
+        "copying": condition.copying,
         "preferred_leaders": list(condition.preferred_leaders),
     }
 
@@ -296,6 +297,8 @@ def node_state(node: dict[str, Any], document: dict[str, Any]) -> str:
     if not node["ready"] and node["phase"] == "serving":  # it would, and takes part in all groups
         leaderless = any(group["leader"] is None for group in document["groups"])
         state = "no leader" if leaderless else "catching up"
+        if not leaderless and _is_current_leader(node["name"], document["groups"]):
+            state = "waits for a majority"
     if node.get("serves_without_majority"):
         state = f"{'behind or ' if node['ready'] else ''}no majority: old clones only"
     if (node.get("condition") or {}).get("lease_problem"):
@@ -305,6 +308,16 @@ def node_state(node: dict[str, Any], document: dict[str, Any]) -> str:
     if node["draining"] and node["phase"] not in ("draining", "drained"):
         state += ", to be drained"
     return state
+
+
+def _is_current_leader(name: str, groups: list[dict[str, Any]]) -> bool:
+    """Whether a node leads a group, and has applied the commits of all groups."""
+    return any(group["leader"] == name for group in groups) and all(
+        replica["applied_index"] >= group["commit_index"]
+        for group in groups
+        for replica in group["replicas"]
+        if replica["node"] == name
+    )
 
 
 def _member(node: dict[str, Any], document: dict[str, Any]) -> str:

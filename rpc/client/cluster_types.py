@@ -115,6 +115,7 @@ class NodeCondition:
     lag_ms: int = added(0)  # for how long it has known of a commit that it has not applied
     preferred_leaders: tuple[str, ...] = added(())
     silent_peers: tuple[str, ...] = added(())  # members that do not answer its calls
+    copying: bool = added(False)  # files that it lacks are arriving
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from quorepo.rpc.cli.common.options import Settings, common_options
 from quorepo.rpc.cli.common.output import emit_done, note
 from quorepo.rpc.cli.common.unit_options import Duration
 
+_LAGS = "ready, but no node may stop while a voter is behind"
 _POLL_INTERVAL_S = 0.3
 _KNOWN_AFTER_S = 15.0  # the cluster has heard of most joining nodes by then
 
@@ -32,6 +33,8 @@ _KNOWN_AFTER_S = 15.0  # the cluster has heard of most joining nodes by then
 def wait(settings: Settings, node: str, limit_s: float) -> None:
     """Waits until the node serves: it belongs to the cluster, has a leader and has caught up.
 
+    For a voter, it also waits while another voter lags so that no node could be stopped next.
+
     Nodes that are still starting are asked again. Exit code 3: the node does not serve in time; 1:
     15 seconds after the first answer, no node and no join token has this name.
 
@@ -45,7 +48,7 @@ def wait(settings: Settings, node: str, limit_s: float) -> None:
     while True:
         found, state, answered = _look(settings, node)
         now = time.monotonic()
-        if found is not None and found.reachable and found.ready:
+        if found is not None and found.reachable and found.ready and not state.startswith(_LAGS):
             break
         if answered and first_answer is None:
             first_answer = now
@@ -58,8 +61,9 @@ def wait(settings: Settings, node: str, limit_s: float) -> None:
                 exit_code=EXIT_FAILED,
             )
         if now >= started + limit_s:
+            what = "still waits" if state.startswith(_LAGS) else "does not serve"
             raise Failure(
-                f"{node} does not serve after {limit_s:g} s: {state}; nothing was changed",
+                f"{node} {what} after {limit_s:g} s: {state}; nothing was changed",
                 next_step="quorepo cluster health",
                 exit_code=EXIT_UNAVAILABLE,
             )
@@ -89,6 +93,7 @@ def _look(settings: Settings, node: str) -> tuple[Any, str, bool]:
     """The node as the cluster sees it now, what it does instead of serving, and whether any node
     answered. Raises Failure when waiting cannot help."""
     from quorepo.rpc.cli.status import ask_status, node_state, status_document
+    from quorepo.rpc.edge.health.judgement import awaited_voters
 
     try:
         status = ask_status(settings)
@@ -99,6 +104,8 @@ def _look(settings: Settings, node: str) -> tuple[Any, str, bool]:
     found = next((one for one in status.nodes if one.name == node), None)
     if found is None:
         return None, "the cluster does not know it yet", True
+    if found.ready and found.member == "voter" and (awaited := awaited_voters(status)):
+        return found, f"{_LAGS} ({', '.join(awaited)})", True
     document = status_document(status)
     (state,) = [node_state(one, document) for one in document["nodes"] if one["name"] == node]
     return found, state, True

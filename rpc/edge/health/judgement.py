@@ -20,6 +20,7 @@ from quorepo.cluster.disk.identity import (
     WAITS_FOR_REPLACE,
 )
 from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, MEND_THE_RECORD
+from quorepo.cluster.members.lag import is_lagging
 from quorepo.cluster.state.commands import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.edge.health.problem import Problem, Severity
@@ -30,6 +31,7 @@ from quorepo.rpc.edge.health.procedures import (
     leave_old_cluster,
 )
 from quorepo.rpc.edge.health.slowness import (
+    copy_text,
     dead_links,
     lagging_nodes,
     misplaced_leader,
@@ -45,7 +47,7 @@ Verdict = Literal["healthy", "degraded", "unavailable"]
 # What a problem is called by programs: the field `kind`, the label of quorepo_health_problems.
 KINDS = (
     *("no_group", "no_majority", "no_leader", "out_of_service", "second_cluster"),
-    *("superseded", "no_lease"),
+    *("superseded", "no_lease", "majority_behind", "nothing_served"),
     *("next_failure", "node_silent", "node_not_ready", "disk_full", "disk_stalled", "clock_off"),
     *("packs_missing", "replica_behind", "learner_behind", "disconnected", "versions"),
     *("link_slow", "link_long", "node_slow", "leader_misplaced"),
@@ -64,6 +66,7 @@ _MEANINGS = {
 }
 _DEGRADED_MEANINGS = {  # the worst first
     "tier_lost": "stored files are lost, and their repositories cannot be read",
+    "majority_behind": "pushes wait for a voter that is behind",
     "tier_full": "some nodes refuse pushes",
     "tier_loads_fail": "reads of cold repositories have failed",
     "tier_failing": "the tier fails, so cold repositories may not be served",
@@ -77,6 +80,8 @@ _NOT_SERVED = frozenset(
         "no_group",
         "no_majority",
         "no_leader",
+        "majority_behind",
+        "nothing_served",
         "out_of_service",
         "superseded",
         "no_lease",
@@ -181,11 +186,14 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
     ]
     problems = sorted(found, key=lambda problem: _ORDER.index(problem.severity))
     has_leaders = all(group.leader for group in status.groups)
-    services = (
+    services = [
         service_of(node, offsets_s.get(node.name, 0.0), has_leaders=has_leaders)
         for node in status.nodes
         if _member(node)
-    )
+    ]
+    if services and not any(one.clones for one in services) and _verdict(problems) != "unavailable":
+        step = "after a start or an election, wait a few seconds; otherwise see the other problems"
+        problems.insert(0, Problem("nothing_served", "critical", "no node serves", step))
     refusing = refusing_pushes(status.tier)
     return Judgement(
         _verdict(problems),
@@ -686,6 +694,12 @@ class _Votes:
     voters: Sequence[str]
     silent: Sequence[str]
     idle: Sequence[str]  # answer, and store nothing
+    lagging: Sequence[str]  # work, but acknowledge nothing new until they have caught up
+
+    @property
+    def spare(self) -> int:
+        """How many more voters may fail without stopping commits."""
+        return self.working - len(self.lagging) - self.majority
 
     @property
     def majority(self) -> int:
@@ -698,7 +712,8 @@ class _Votes:
     def __str__(self) -> str:
         reachable = f"{len(self.voters)} voters, {len(self.voters) - len(self.silent)} reachable"
         idle = f", {', '.join(self.idle)} stores nothing" if self.idle else ""
-        return f"{reachable}{idle}, majority {self.majority}"
+        lagging = f", {', '.join(self.lagging)} behind" if self.lagging else ""
+        return f"{reachable}{idle}{lagging}, majority {self.majority}"
 
 
 def _votes(group: cluster_pb2.GroupStatus, status: cluster_pb2.GetStatusResponse) -> _Votes:
@@ -712,7 +727,21 @@ def _votes(group: cluster_pb2.GroupStatus, status: cluster_pb2.GetStatusResponse
         and (node := nodes.get(replica.node)) is not None
         and (node.condition.disk_full or node.condition.write_stalled_ms or node.problem)
     ]
-    return _Votes([replica.node for replica in voters], silent, idle)
+    lagging = [
+        replica.node
+        for replica in voters
+        if replica.node in nodes.keys() - {*silent, *idle, group.leader}
+        and is_lagging(
+            nodes[replica.node].condition.lag_ms, replica.match_index, group.commit_index
+        )
+    ]
+    return _Votes([replica.node for replica in voters], silent, idle, lagging)
+
+
+def awaited_voters(status: cluster_pb2.GetStatusResponse) -> list[str]:
+    """Returns the lagging voters that must catch up before another voter may stop."""
+    votes = (_votes(group, status) for group in status.groups)
+    return sorted({name for one in votes if one.spare <= 0 for name in one.lagging})
 
 
 def _answers(replica: cluster_pb2.ReplicaStatus, status: cluster_pb2.GetStatusResponse) -> bool:
@@ -749,6 +778,11 @@ def _of_group(
             "an election takes seconds: quorepo status -W; if none is found, the nodes cannot "
             "reach each other: quorepo doctor --config FILE on each",
         )
+    elif votes.lagging and votes.spare <= 0:
+        if votes.spare < 0:
+            yield _majority_behind(group.leader, votes, status)
+        step = f"stop no other voter before {', '.join(votes.lagging)} has caught up"
+        yield Problem("next_failure", "warning", f"tolerates no further failure ({votes})", step)
     elif votes.working == votes.majority and len(votes.voters) > 1:
         away = [*votes.silent, *votes.idle]
         yield Problem(
@@ -765,6 +799,28 @@ def _of_group(
     for replica in group.replicas:
         if _answers(replica, status):
             yield from _of_replica(replica, group, status)
+
+
+def _majority_behind(leader: str, votes: _Votes, status: cluster_pb2.GetStatusResponse) -> Problem:
+    """Returns the problem that commits wait for a lagging voter. A new leader's reads do too."""
+    awaited = " or ".join(
+        f"{node.name}, which is behind and {copy_text(node)}"
+        for node in status.nodes
+        if node.name in votes.lagging
+    )
+    reads = any(node.name == leader and service_of(node).clones for node in status.nodes)
+    steps = [
+        *(f"start {name}" for name in votes.silent),
+        *(f"make the disk of {name} work again" for name in votes.idle),
+        f"wait until {', '.join(votes.lagging)} has caught up",
+    ]
+    return Problem(
+        "majority_behind",
+        "warning" if reads else "critical",
+        f"the leader {leader} waits for {awaited}: "
+        + ("pushes wait too" if reads else "no push, no up-to-date read"),
+        f"{', or '.join(steps)}; nothing acknowledged is lost meanwhile",
+    )
 
 
 def _of_a_lone_voter(name: str, status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
@@ -824,9 +880,13 @@ def _next_failure(status: cluster_pb2.GetStatusResponse) -> str:
     votes = [_votes(group, status) for group in status.groups]
     if not votes:
         return "nothing is served even now"
-    worst = min(votes, key=lambda one: one.working - one.majority)
-    spare = worst.working - worst.majority
-    if spare < 0 or any(not group.leader for group in status.groups):
+    worst = min(votes, key=lambda one: one.spare)
+    spare = worst.spare
+    if (
+        any(one.working < one.majority for one in votes)
+        or any(not group.leader for group in status.groups)
+        or not any(service_of(node).clones for node in status.nodes)
+    ):
         return "pushes and up-to-date clones have stopped already"
     if any(node.condition.superseded_by for node in status.nodes):
         return "pushes have stopped already"
@@ -834,8 +894,10 @@ def _next_failure(status: cluster_pb2.GetStatusResponse) -> str:
         if any(node.member == "learner" for node in status.nodes):
             return f"without {worst.voters[0]} pushes stop, until a learner takes over"
         return f"without {worst.voters[0]} nothing is served, and its disk has the only copy"
+    if spare < 0:
+        return f"pushes wait already, for {', '.join(worst.lagging)}"
     if spare == 0:
-        working = [v for v in worst.voters if v not in (*worst.silent, *worst.idle)]
+        working = [v for v in worst.voters if v not in (*worst.silent, *worst.idle, *worst.lagging)]
         return f"without any one of {', '.join(working)} pushes and up-to-date clones stop"
     going_on = "pushes and clones go on"
     if refusing := refusing_pushes(status.tier):

@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
+from quorepo.cluster.members.lag import LAG_MS_MAX
 from quorepo.cluster.peer.distances import RoundTrips, majority_distances_ms
 from quorepo.rpc.edge.health.problem import Problem
 from quorepo.v1 import cluster_pb2
 
-_LAG_MS_MAX = 10_000
 _LONG_MS = 500
 _FAR_MS = 50  # a leader is far if it needs this much more than twice the best voter's round trip
 
@@ -63,7 +63,7 @@ def lagging_nodes(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
     for node in status.nodes:
         condition = node.condition
         is_explained = condition.disk_full or condition.write_stalled_ms or node.phase != "serving"
-        if condition.lag_ms < _LAG_MS_MAX or is_explained:
+        if condition.lag_ms < LAG_MS_MAX or is_explained:
             continue
         leaders = sorted({group.leader for group in status.groups} - {node.name, ""})
         links = "".join(f"the link between {leader} and {node.name}, " for leader in leaders)
@@ -71,10 +71,15 @@ def lagging_nodes(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
             "node_slow",
             "warning",
             f"{node.name} has not applied what was committed {condition.lag_ms / 1000:.0f} s ago: "
-            "requests there may wait",
+            f"requests there may wait; it {copy_text(node)}",
             f"after a large push, it catches up by itself. Otherwise check {links}the disk of "
             f"{node.name} and its load",
         )
+
+
+def copy_text(node: cluster_pb2.NodeStatus) -> str:
+    """Says whether the copy of a lagging node is moving."""
+    return "is copying files, with progress" if node.condition.copying else "is receiving no files"
 
 
 def misplaced_leader(

@@ -83,6 +83,7 @@ def condition_message(
         ],
         silent_peers=own.silent_peers,
         lag_ms=own.lag_ms,
+        copying=any(group.fetching for group in view.groups),
         preferred_leaders=own.preferred_leaders,
     )
 

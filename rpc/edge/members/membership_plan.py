@@ -10,6 +10,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Iterable, Sequence
 
+from quorepo.cluster.members.lag import is_lagging
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.v1 import cluster_pb2
@@ -28,6 +29,7 @@ class MemberOf:
     reachable: bool
     may_lead: bool
     leads: bool = False
+    lags: bool = False  # a voter that acknowledges nothing new until it has caught up
     full: bool = False  # holds the log, and so every pack that is not named as missing
     missing: frozenset[bytes] = frozenset()
 
@@ -43,6 +45,7 @@ def members_of(status: core_pb2.CoreStatus, group: core_pb2.CoreGroupStatus) -> 
         for found in view.groups
         if found.group == group.group
     }
+    lags_ms = {view.replica_id: view.condition.lag_ms for view in status.views}
     members = []
     for replica in sorted(group.replicas, key=lambda r: (r.node, r.replica_id)):
         view = own.get(replica.replica_id)
@@ -55,6 +58,11 @@ def members_of(status: core_pb2.CoreStatus, group: core_pb2.CoreGroupStatus) -> 
                 reachable=replica.reachable,
                 may_lead=replica.may_lead,
                 leads=replica.role == "leader",
+                lags=replica.role == "voter"
+                and replica.votes
+                and is_lagging(
+                    lags_ms.get(replica.replica_id, 0), replica.match_index, group.commit_index
+                ),
                 # At most a thousand missing packs are named: a replica that lacks more is not
                 # counted on.
                 full=near and view is not None and view.packs_missing <= len(view.missing_digests),
@@ -237,6 +245,13 @@ def transfer_plan(
         del plan.impossible[:]
         plan.impossible.append(_no_node(to_node))
         return plan
+    for view in status.views:
+        preferred = view.condition.preferred_leaders
+        if view.node == to_node and preferred and to_node not in preferred:
+            plan.warnings.append(
+                f"cluster.preferred_leaders names {', '.join(preferred)}: {to_node} hands the "
+                "leadership back as soon as a preferred node is well"
+            )
     wanted = set(groups)
     kept = [group for group in plan.groups if group.group in wanted]
     del plan.groups[:]
@@ -268,6 +283,7 @@ def _plan(
         after = change(members)
         plan.groups.append(_group_plan(action, group.group, members, after))
         _judge(plan, plan.groups[-1], action)
+        _judge_lag(plan, group.group, members, after)
     return plan
 
 
@@ -294,9 +310,32 @@ def _quorum(members: Sequence[MemberOf]) -> cluster_pb2.QuorumState:
         voters=len(voters),
         reachable=reachable,
         majority=majority,
-        tolerates=reachable - majority,
+        # A negative number means that there is no majority, and a lagging voter still votes.
+        tolerates=min(reachable - majority, max(0, _spare(members))),
         may_lead=sum(m.may_lead and m.reachable for m in voters),
     )
+
+
+def _spare(members: Sequence[MemberOf]) -> int:
+    """How many more voters may fail without stopping commits."""
+    voters = [m for m in members if m.votes]
+    return sum(m.reachable and not m.lags for m in voters) - (len(voters) // 2 + 1)
+
+
+def _judge_lag(
+    plan: cluster_pb2.MembershipPlan,
+    group: int,
+    before: Sequence[MemberOf],
+    after: Sequence[MemberOf],
+) -> None:
+    lagging = ", ".join(m.node for m in after if m.votes and m.lags)
+    if not lagging:
+        return
+    behind = f"group {group}: {lagging} is behind; until it has caught up,"
+    if _spare(after) < 0 <= _spare(before):
+        plan.refusals.append(f"{behind} this change would stop pushes, and perhaps reads")
+    elif _spare(after) <= 0:
+        plan.warnings.append(f"{behind} stopping another voter stops pushes, and perhaps reads")
 
 
 def _lost(before: Sequence[MemberOf], after: Sequence[MemberOf]) -> frozenset[bytes]:

@@ -12,7 +12,7 @@ import math
 import time
 from collections.abc import Sequence
 
-from quorepo.cluster.core_calls import BEHIND, CATCH_UP_S_MAX, NO_MAJORITY_STEP
+from quorepo.cluster.core_calls import AWAITS_COPY, BEHIND, CATCH_UP_S_MAX, NO_MAJORITY_STEP
 from quorepo.cluster.raft.interface import EVERY_SCOPE
 from quorepo.rpc.edge.core_client.client import BehindFullDisk, Core, Position
 from quorepo.rpc.edge.request.phases import Phase
@@ -26,6 +26,7 @@ OVERLAP_AFTER_S = 0.02
 
 _FAR_S = 0.01  # a confirmation within one site is quicker
 _KEEPALIVE_S = READ_INDEX_TIMEOUT_S  # no sooner, so that a wait without progress can end in a 503
+_CAUSE_S = 0.25  # the core ends a long wait this much sooner, so that its cause arrives in time
 _COPYING_KNOWN_S = 3.0  # a learner asks every second
 _PAUSE_S_MIN, _PAUSE_S_MAX = 0.005, 0.25
 
@@ -84,6 +85,8 @@ class Confirmations:
             why = error.message if isinstance(error, Unavailable) else "no answer"
             if why == BEHIND:
                 raise _behind() from error
+            if why.startswith(AWAITS_COPY):
+                raise Unavailable(why, next_step=NO_MAJORITY_STEP) from error
             raise Unavailable(
                 f"no leader could confirm this request within {timeout_s:g} s ({why})",
                 next_step=NO_MAJORITY_STEP,
@@ -135,6 +138,8 @@ class Confirmations:
 
     async def _ask_core(self, waiting: Sequence[None], timeout_s: float) -> Sequence[Position]:
         asked_at = time.monotonic()
+        if timeout_s > READ_INDEX_TIMEOUT_S / 2:
+            timeout_s -= _CAUSE_S
         position = (await self._core.read_index(self._groups, timeout_s, True))[self._groups[-1]]
         self._took_s.append(time.monotonic() - asked_at)
         self.fresh_until = max(self.fresh_until, asked_at + FRESH_S)

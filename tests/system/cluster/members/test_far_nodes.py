@@ -70,7 +70,7 @@ def test_a_node_connects_at_a_round_trip_of_a_second_and_is_slow_but_not_silent(
 
 
 @pytest.mark.parametrize(
-    ("far", "kinds"), [("n1", {"link_slow"}), ("n3", {"link_slow", "node_slow"})]
+    ("far", "kinds"), [("n1", {"link_slow"}), ("n3", {"link_slow", "node_slow", "next_failure"})]
 )
 def test_a_narrow_link_is_named_at_the_leader_and_at_a_follower(tmp_path, far, kinds):
     work = WorkTree(tmp_path / "work")
@@ -91,3 +91,33 @@ def test_a_dead_link_between_two_followers_is_named_at_the_leader(tmp_path):
         assert "between n2 and n3 is down" in wait_for_problems(sites, "n1", "disconnected")
         sites.let_speak("n2", "n3")
         wait_for_problems(sites, "n1")
+
+
+def test_the_tools_tell_the_truth_when_the_leader_dies_during_a_slow_copy(tmp_path):
+    def is_ready(name):
+        curl = ("curl", "-f", "--noproxy", "*", "--cacert", str(sites.ca()))
+        return not sites.client(*curl, f"https://{name}:7420/readyz", check=False).returncode
+
+    work = WorkTree(tmp_path / "work")
+    work.commit("small")
+    with cluster_at_sites(tmp_path) as sites:
+        sites.git("-C", str(work.path), "push", sites.url("n1", "quiet"), "main")
+        work.commit("large", {"noise": os.urandom(50_000_000)})
+        sites.link("n1 n2 | n3", rtt_s=0.01, mbit=2, queue_s=0.03)
+        sites.git("-C", str(work.path), "push", sites.url("n1", "app"), "main")
+        eventually(lambda: "any one of n1, n2 " in judge(status(sites, "n1")).next_failure)
+        assert "n3 is behind" in sites.cli("n1", "node", "drain", "n1", "--dry-run").stderr
+
+        sites.kill("n1")
+        eventually(lambda: judge(status(sites, "n2")).problems[0].kind == "majority_behind")
+        for name in ("n2", "n3"):
+            refused = sites.git("ls-remote", sites.url(name, "quiet"), check=False)
+            assert "the leader waits for a voter that is still copying" in refused.stderr
+        health = sites.cli("n2", "cluster", "health", check=False)
+        assert health.returncode == 3
+        assert "the leader n2 waits for n3, which is behind and is copying" in health.stdout
+        assert "next: start n1" in health.stdout
+
+        sites.serve("n1")
+        eventually(lambda: is_ready("n3"))
+        assert status(sites, "n3").nodes[2].condition.lag_ms > 10_000

@@ -81,6 +81,22 @@ def test_a_node_without_a_leader_is_called_that(run: Run, monkeypatch: pytest.Mo
     assert "serving" not in line
 
 
+def test_a_leader_is_not_said_to_catch_up(run, monkeypatch):
+    tell(monkeypatch, answer(node("n1", ready=False), leader="n1"))
+    assert "waits for a majority" in run("status").stdout
+
+
+def test_wait_holds_a_rolling_restart_while_another_voter_lags(run, monkeypatch):
+    status = answer(node("n1"), node("n2"), node("n3", condition={"lag_ms": 64_000}), leader="n1")
+    for replica in status.groups[0].replicas:
+        replica.votes = replica.reachable = True
+    tell(monkeypatch, status)
+    held = run("node", "wait", "n2", "--for", "0")
+    assert (held.exit_code, "is behind (n3)" in held.stderr) == (3, True)
+    status.nodes[2].condition.lag_ms = 0
+    assert run("node", "wait", "n2", "--for", "0").exit_code == 0
+
+
 def test_wait_returns_when_the_node_serves(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     tell(monkeypatch, answer(node("n1")), answer(node("n1"), node("n2", ready=False)),
          answer(node("n1"), node("n2")))  # fmt: skip

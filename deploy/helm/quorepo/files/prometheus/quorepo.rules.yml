@@ -32,12 +32,12 @@ groups:
       # A cut-off node reports the same while the others serve. QuorepoNodeDoesNotServe covers that case.
       - alert: QuorepoGroupWithoutLeader
         expr: >-
-          max by (job, kind) (quorepo_health_problems{kind=~"no_majority|no_leader"}) > 0
+          max by (job, kind) (quorepo_health_problems{kind=~"no_majority|no_leader|majority_behind|nothing_served"}) > 0
           unless on (job) max by (job) (quorepo_ready) == 1
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} has {{ if eq $labels.kind \"no_majority\" }}no majority{{ else }}no leader{{ end }}: no push and no up-to-date clone is answered"
+          summary: "{{ $labels.job }} has {{ if eq $labels.kind \"no_majority\" }}no majority{{ else if eq $labels.kind \"no_leader\" }}no leader{{ else }}no node that serves{{ end }}: no push and no up-to-date clone is answered"
           action: "quorepo cluster health names the nodes to start; nothing acknowledged is lost meanwhile. Only when their disks are gone for good: quorepo cluster recover"
       - alert: QuorepoPushesFail
         expr: >-

@@ -442,3 +442,42 @@ def test_a_dead_link_is_named_once_both_ends_report_it():
     status.nodes[2].condition.silent_peers.append("n2")
     (problem,) = judge(status).problems
     assert problem.what == "the link between n2 and n3 is down, though both answer n1"
+
+
+COPYING = all_of(condition(2, lag_ms=64_000, copying=True), replica(2, match_index=4990))
+
+
+@pytest.mark.parametrize(
+    ("voters", "change", "next_failure"),
+    [
+        (3, COPYING, "without any one of n1, n2 pushes and up-to-date clones stop"),
+        (5, COPYING, ONE_MAY_FAIL),
+        (3, all_of(COPYING, condition(2, lag_ms=3000)), ONE_MAY_FAIL),
+        (3, all_of(COPYING, replica(2, match_index=5000)), ONE_MAY_FAIL),
+        (3, all_of(COPYING, down(1)), "pushes wait already, for n3"),
+    ],
+)
+def test_a_voter_whose_log_lags_for_long_is_no_spare(voters, change, next_failure):
+    change(status := picture(voters))
+    assert judge(status).next_failure == next_failure
+
+
+@pytest.mark.parametrize(("ready", "verdict"), [(True, "degraded"), (False, "unavailable")])
+def test_a_leader_that_waits_for_a_copy_is_told_with_the_cure(ready, verdict):
+    all_of(COPYING, down(1), node(0, ready=ready), node(2, ready=ready))(status := picture())
+    found = judge(status)
+    assert (found.verdict, "everything" in found.meaning) == (verdict, False)
+    assert "the leader n1 waits for n3, which is behind and is copying" in str(found.problems)
+    assert steps(status, "majority_behind").startswith("start n2, or wait")
+
+
+def test_a_cluster_that_serves_nothing_is_unavailable_whatever_the_cause():
+    all_of(*(node(position, ready=False) for position in range(3)))(status := picture())
+    found = judge(status)
+    assert (found.verdict, found.problems[0].kind) == ("unavailable", "nothing_served")
+
+
+@pytest.mark.parametrize(("copying", "words"), [(True, "with progress"), (False, "no files")])
+def test_a_slow_node_tells_whether_its_copy_moves(copying, words):
+    condition(2, lag_ms=25_000, copying=copying)(status := picture())
+    assert judge(status).problems[0].what.endswith(words)

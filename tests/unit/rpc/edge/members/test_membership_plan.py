@@ -173,3 +173,24 @@ def test_a_node_is_forgotten_unless_it_serves_another_cluster(serves: str, refus
     assert plan.groups[0].before == plan.groups[0].after
     assert not plan.impossible
     assert ["stop it first" in refusal for refusal in plan.refusals] == [True] * refused
+
+
+def test_a_lagging_voter_is_not_counted_on() -> None:
+    status = picture("n1", "n2", "n3", behind=("n3",))
+    assert not drain_plan(status, "n1", draining=True).warnings
+    status.views[2].condition.lag_ms = 64_000
+    drain = drain_plan(status, "n1", draining=True)
+    assert drain.groups[0].arithmetic.endswith("tolerates 0 failures")
+    assert "n3 is behind" in drain.warnings[0]
+    for plan in (remove_plan(status, "n1"), vote_plan(status, "n1", votes=False)):
+        assert "n3 is behind" in plan.refusals[0]
+    for plan in (drain, remove_plan(status, "n3"), vote_plan(status, "n3", votes=False)):
+        assert [*plan.refusals, *plan.impossible] == []
+
+
+def test_a_transfer_warns_that_the_preferred_leaders_will_undo_it() -> None:
+    status = picture("n1", "n2", "n3")
+    for view in status.views:
+        view.condition.preferred_leaders.extend(["n1", "n2"])
+    assert "n3 hands the leadership back" in transfer_plan(status, [1], "n3").warnings[0]
+    assert not transfer_plan(status, [1], "n2").warnings
