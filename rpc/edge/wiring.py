@@ -867,4 +867,5 @@ async def open_edge(
         await edge.workers.start()
         await stack.enter_async_context(edge.job_runner.running(edge.vital_jobs()))
         stack.push_async_callback(edge.imports.close)
+        stack.push_async_callback(edge.caches.fills.close)
         yield edge

@@ -223,6 +223,13 @@ def test_a_loop_that_keeps_lagging_is_told_and_one_pause_is_not(tmp_path):
     check_alerts(tmp_path, node("n1") | {name: "0+14x100"}, fires)
 
 
+def test_a_forge_that_keeps_failing_is_told(tmp_path):
+    name = 'quorepo_forge_requests_total{instance="n1",job="quorepo",result="%s"}'
+    series = node("n1") | {name % "failed": "0+3x100"}
+    check_alerts(tmp_path, series | {name % "ok": "0+100x100"}, {})
+    check_alerts(tmp_path, series, {"QuorepoForgeFails": (10 * MINUTE + 15, None)})
+
+
 def test_a_stuck_webhook_is_told(tmp_path):
     series = node("n1") | problem("n1", "webhook_stuck")
     check_alerts(tmp_path, series, {"QuorepoWebhookStuck": (0, None)})

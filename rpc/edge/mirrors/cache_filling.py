@@ -53,6 +53,7 @@ _NUMBERED_MAX = 10_000
 _LEASE_MS, _POLL_S = 15_000, 0.05
 _RETRY_S, _LASTING_S = 60.0, 86400.0
 _TASKS_MAX, _LFS_PROCESSES_MAX, _ATTEMPTS_MAX = 1000, 4, 3
+_WITHOUT = "tell an admin of this folder, or fetch without the cache"
 _STALE = "cannot lock ref"
 
 
@@ -211,7 +212,7 @@ class Fill:
             known = self._fills.refusals.get((mirror.repository_id, oid))
             if known and known[0] == terms and time.monotonic() < known[1]:
                 await self._session.confirm([oid])  # the reason may quote the object
-                raise NotTaken(known[2], next_step=f"fetch it from {mirror.url}", oid=oid.hex())
+                raise NotTaken(known[2], next_step=_WITHOUT, oid=oid.hex())
         async with self._first_in_turn():
             await self._bisect(wants)
         for listing in self._session.listings()[:1]:
@@ -223,7 +224,8 @@ class Fill:
         """Returns all that a refusal depends on, apart from the objects."""
         pulls, mirror = self._pulls, self._mirror
         rules = rules_for(pulls.permits.directory, self._writer.identity, mirror.resource)
-        return mirror.version, mirror.asked, pulls.verifier.fsck.digest, rules
+        quotas = pulls.lfs_imports.files.quotas.on(mirror.path)
+        return mirror.version, mirror.asked, pulls.verifier.fsck.digest, rules, quotas
 
     @contextlib.asynccontextmanager
     async def _first_in_turn(self) -> AsyncIterator[None]:
@@ -289,7 +291,7 @@ class Fill:
             return replace(_with_refused(state, named), error_ms=self._now_ms())
 
         await self.note(noted)
-        return NotTaken(message, next_step=f"fetch it from {mirror.url}", oid=oid.hex())
+        return NotTaken(message, next_step=_WITHOUT, oid=oid.hex())
 
     async def _take(self, wants: Wants) -> dict[bytes, str]:
         """Stores the wants with one download. Returns the gate's reasons, by refused want."""

@@ -36,7 +36,14 @@ from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.rights import ANONYMOUS
 from quorepo.rpc.edge.request.visits import current_visit, user_served
-from quorepo.storage.errors import NotFound, PermissionDenied, QuorepoError, Rejected, Unavailable
+from quorepo.storage.errors import (
+    NotFound,
+    PermissionDenied,
+    QuorepoError,
+    Rejected,
+    Unauthenticated,
+    Unavailable,
+)
 from quorepo.storage.git.advertise import RefsView
 from quorepo.storage.git.fetch_request import INFINITE_DEPTH, FetchRequest
 from quorepo.storage.git.ref_table import RefRow
@@ -47,7 +54,7 @@ _TAGS = b"refs/tags/"
 BRANCHES_AND_TAGS = (b"refs/heads/", _TAGS)
 _RECENT_S = 10.0  # between a client's listing and its fetch
 _TIPS_BY_ID_MAX = 1000
-_NOTE_READ_MS = 3_600_000
+_NOTE_READ_MS, _NOTE_ERROR_MS = 3_600_000, 600_000
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -142,12 +149,14 @@ class CacheRead:
             with Phase("wait"):
                 yield
         except SourceFailed as error:
-            if not (options.forge_decides or error.status in (404, 410) or mirror.state.is_failing):
-                text = str(error)
-                self._note(lambda s: replace(s, is_failing=True, last_error=text, error_ms=now_ms))
+            if not options.forge_decides:
+                self._note_failure(error)
             if options.refuse_stale or session.refusal or not error.is_outage:
                 count("refused").inc()
-                raise error_for_reader(session.mirror, error) from error
+                told = error_for_reader(session.mirror, error)
+                if isinstance(told, Unauthenticated) and session.mirror.record.authorization:
+                    told = PermissionDenied(str(told))  # git hides the text of a 401 by now
+                raise told from error
             session.warning = f"warning: this mirror may be behind {mirror.url}: {error.message}\n"
         if session.warning:  # over HTTP, only the fetch after a listing can show it
             count("stale").inc()
@@ -158,6 +167,13 @@ class CacheRead:
         is_old = 0 < mirror.state.success_ms < now_ms - _NOTE_READ_MS
         if is_old or mirror.state.is_failing or mirror.is_unread(now_ms, READ_PRECISION):
             self._note(lambda state: used(state, now_ms))
+
+    def _note_failure(self, error: SourceFailed) -> None:
+        """Shows an error in the status. Only a refused credential needs an admin here."""
+        state, now_ms, text = self._mirror.state, self._caches.clock.now_ms(), error.message
+        fails = state.is_failing or (error.is_refusal and error.status in (401, 403))
+        if fails != state.is_failing or state.error_ms < now_ms - _NOTE_ERROR_MS:
+            self._note(lambda s: replace(s, is_failing=fails, last_error=text, error_ms=now_ms))
 
     def _note(self, change: Callable[[State], State]) -> None:
         async def work(fill: Fill) -> None:
@@ -189,7 +205,9 @@ class CacheRead:
             )
         self._listings = sorted({listing, *self._listings}, key=lambda each: -each.began)
         if not listing.is_followed:
-            listing.is_followed, head = True, listing.view.head
+            listing.is_followed, head = True, listing.view.head or b""
+            if head != mirror.state.head and not self._session.options.refuse_stale:
+                self._note(lambda state: replace(state, head=head))
             if (
                 (head and head != view.head and head in view.refs)
                 or await self._in_thread(lambda: bool(outdated(mirror, view, listing)))
@@ -205,10 +223,21 @@ class CacheRead:
         with self._unless_down():
             await self._check()
             return (await self._list(prefixes or [b""])).view
-        stored = await self._in_thread((await self._view()).git_view)
-        if not (table := stored.table.without([BY_ID.rstrip(b"/")])):  # a clone would be empty
-            raise Unavailable(self.warning.removeprefix("warning: ").strip())
-        return dataclasses.replace(stored, refs=table)
+        return await self._stored_refs(set(prefixes or [b""]) - {HEAD, _TAGS})
+
+    async def _stored_refs(self, prefixes: set[bytes]) -> RefsView:
+        """Returns the refs for an outage. Raises Unavailable if what they lack would mislead."""
+        stored, state = await self._in_thread((await self._view()).git_view), self._mirror.state
+        table = stored.table.without([BY_ID.rstrip(b"/")])
+        # The stored HEAD may be just the first branch that somebody has fetched.
+        head = state.head if state.is_partial else stored.head
+        if any(map(BRANCHES_AND_TAGS[0].startswith, prefixes)):
+            lacking = "" if head and table.find(head) else "the default branch"
+        else:
+            lacking = "" if not prefixes or any(map(table.starting_with, prefixes)) else "this ref"
+        if lacking:
+            raise Unavailable(f"the cache does not have {lacking}; {self.warning.strip()}")
+        return RefsView(head or None, None, table, stored.object_format)
 
     async def update(self, prefixes: Collection[bytes], *, exact: bool = False) -> None:
         """Makes the stored refs follow the forge. With `exact`, the prefixes are full names."""

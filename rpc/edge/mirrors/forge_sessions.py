@@ -10,6 +10,7 @@ import copy
 import dataclasses
 import functools
 import itertools
+import logging
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -26,20 +27,23 @@ from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.records import HEAD, Mirror
 from quorepo.rpc.edge.request.slots import FairThreads
 from quorepo.rpc.edge.shared_calls import SharedCalls
-from quorepo.storage.errors import Unavailable
+from quorepo.storage.errors import NotFound, Unavailable
 from quorepo.storage.git.advertise import RefsView
+from quorepo.storage.logs import fields
 
 if TYPE_CHECKING:
     import urllib3
 
     from quorepo.rpc.edge.imports.source_client import Remote, SourceClient
 
+log = logging.getLogger(__name__)
+
 _T = TypeVar("_T")
 _Id = TypeVar("_Id", bytes, LfsFile)
 Lane = Literal["question", "download", "first download"]
 
 VERDICT_S = 60.0
-_REFUSAL_S, _SESSION_S = 10.0, 600.0
+_REFUSAL_S, _SESSION_S, _LOG_S = 10.0, 600.0, 10.0
 _REFUSALS_MAX, _REFUSALS_S = 60, 60.0  # of one asker in one folder
 _BURST, _PAUSE_S = 4, 1.0  # a few listings start at once, and then one in each pause
 _PREFIXES_MAX, _PREFIX_BYTES_MAX, _LISTINGS_MAX = 5000, 1000, 64
@@ -93,6 +97,7 @@ class ForgeSessions:
         self._sessions = TTLCache(_COST_MAX, _SESSION_S, getsizeof=lambda each: each.cost)
         self.refused: TTLCache[tuple[str, str], list[str]] = TTLCache(10_000, _REFUSALS_S)
         self._threads = {lane: FairThreads(n, "forge", daemon=True) for lane, n in _THREADS.items()}
+        self._logged: TTLCache[str, bool] = TTLCache(1000, _LOG_S)  # by host
         self._connections: urllib3.PoolManager | None = None
 
     def of(self, mirror: Mirror) -> Session:
@@ -103,6 +108,12 @@ class ForgeSessions:
         """Remembers a session anew, with its present size."""
         self._sessions[_key(session.mirror)] = session
         return session
+
+    def log_failure(self, mirror: Mirror, cause: str) -> None:
+        """Logs a forge's failure, but not for each of its readers."""
+        if (host := mirror.source.host) not in self._logged:
+            self._logged[host] = True
+            log.warning("forge failed", extra=fields(path=mirror.path, host=host, error=cause))
 
     async def run(self, mirror: Mirror, lane: Lane, call: Callable[[SourceClient], _T]) -> _T:
         """Runs a request in a thread, and obeys the forge's pauses. Raises as `SourceClient`."""
@@ -122,6 +133,9 @@ class ForgeSessions:
                 answer, result = await self._threads[lane].run(lambda: call(client)), "ok"
             except SourceFailed as error:
                 result = "refused" if error.is_refusal else result
+                raise
+            except (NotFound, Unavailable):  # an unknown id, or a spent budget of refusals
+                result = "refused"
                 raise
             finally:
                 client.cancelled.set()
@@ -177,7 +191,8 @@ class Session:
         # A redirect ends as soon as a new repository takes the path.
         life_s = self.options.max_age_s if self._remote and self._remote.is_moved else self._life_s
         if monotonic() > self._allowed_at + life_s:
-            await self._calls.run(None, lambda _: self._check(asker), lambda _: None)
+            second = int(monotonic())  # so that one hung request holds up no later reader
+            await self._calls.run(second, lambda _: self._check(asker), lambda _: None)
         assert self._remote is not None
         return self._remote
 
@@ -314,9 +329,12 @@ class Session:
         except TimeoutError:
             limit = "the folder's --wait" if lane == "question" else "imports.timeout_s"
             words = f"{mirror.source.host} took longer than {limit}"
+            sessions.log_failure(mirror, words)
             raise SourceFailed(words, next_step=TRY_LATER) from None
         except SourceFailed as error:
-            if error.is_refusal and is_verdict:
+            if not error.is_refusal:
+                sessions.log_failure(mirror, error.message)
+            elif is_verdict:
                 self.refusal, self._refused_at = copy.deepcopy(error), monotonic()
                 self._listings, self._confirmed, self._allowed_at = [], {}, -math.inf
             raise

@@ -63,6 +63,7 @@ class State(msgspec.Struct, frozen=True):
     read_ms: int = 0  # in a mirrored folder: when a reader last asked for a run
     behind: Behind | None = None  # as in `Outcome`; 0.7.0 leaves it out
     is_partial: bool = False  # a cache has stored only what its readers asked for
+    head: bytes = b""  # of a cache that serves in outages: the forge's default branch
     leased_ms: int = 0  # of a cache: when a node last said that it makes the first download
 
     @property

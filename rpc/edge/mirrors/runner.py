@@ -211,7 +211,6 @@ class MirrorRunner:
         self._follow([])
         if tasks := [turn.task for turn in self._running.values() if turn.task]:
             await asyncio.wait(tasks)
-        await self.caches.fills.close()
         await self._spares.end_idle(0)
 
     @contextlib.contextmanager

@@ -5,6 +5,7 @@ import json
 import math
 import shutil
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -310,6 +311,8 @@ def test_rules_and_quotas_hold_also_for_a_fetch_by_id(old, cache, team, work):
     assert "cannot take refs/heads/topic" in refusal(work, old.here, "topic")
     bare_clone(old.bare, old.served.root / "other.git")
     assert "rule '*'" in refusal(work, old.here.replace("sha1", "other"))
+    old.client.rules.set(f"{team}/", "*", max_total_bytes=10**9)
+    work.git("fetch", old.here, "topic")
 
 
 @pytest.mark.parametrize(
@@ -324,6 +327,38 @@ def test_only_an_outage_gives_old_refs(old, cache, work, tmp_path, status, refus
     assert (done.returncode == 0, str(status) in done.stderr) == (is_served, True), done.stderr
     if status < 500:
         assert str(status) in refusal(WorkTree(tmp_path / "by id"), old.here, old.first)
+
+
+def test_in_an_outage_no_other_branch_passes_for_the_default(api, old, cache, work, tmp_path):
+    cache()
+    commit = advance(old, "topic")
+    work.git("fetch", "--no-tags", old.here, "topic")
+    fail(old, 503)
+    assert "the default branch" in git("clone", old.here, "new", cwd=tmp_path, check=False).stderr
+    assert "does not have this ref" in refusal(work, old.here, "main")
+    assert "HEAD" in refusal(work, old.here, "HEAD")
+    WorkTree(tmp_path / "job").git("fetch", old.here, "topic", commit)
+
+    def status():
+        return next(iter(old.client.mirrors.list(old.path))).status
+
+    eventually(lambda: refusal(work, old.here) and "503" in status().last_error)
+    assert not status().is_failing  # nobody may read it again, so that would last
+    fail(old, 401)
+    eventually(lambda: refusal(work, old.here) and status().is_failing)
+
+
+def test_a_hung_request_holds_up_no_later_reader(old, cache, monkeypatch):
+    cache()
+    go_on = threading.Event()
+    old.hook = lambda handler: len(old.asked) == 1 and not go_on.wait(PATIENCE_S)
+    with ThreadPoolExecutor() as pool:
+        hung = pool.submit(refs_of, old.here)
+        eventually(lambda: old.asked)
+        monkeypatch.setattr(forge_sessions, "monotonic", lambda: time.monotonic() + 1)
+        assert refs_of(old.here)[MAIN] == old.first
+        assert not hung.done()
+        go_on.set()
 
 
 def test_one_fault_is_repeated_and_a_pause_holds_for_all_repositories(old, cache, work):

@@ -326,6 +326,13 @@ groups:
         annotations:
           summary: "A mirror of {{ $labels.job }} waits for an admin, fails, or leaves refs alone: its copy grows old"
           action: "quorepo mirror status names the mirror and the cause"
+      - alert: QuorepoForgeFails
+        expr: sum by (job) (rate(quorepo_forge_requests_total{result="failed"}[5m])) > 0.2 * sum by (job) (rate(quorepo_forge_requests_total[5m]))
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The forge behind a cache of {{ $labels.job }} fails: jobs fail, or get old refs"
+          action: "the logs of the nodes name the forge and the cause (forge failed)"
       - alert: QuorepoAccessOutdated
         expr: quorepo_access_age_seconds > 300
         labels: {severity: warning}
