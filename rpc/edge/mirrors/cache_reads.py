@@ -231,7 +231,7 @@ class CacheRead:
         table = stored.table.without([BY_ID.rstrip(b"/")])
         # The stored HEAD may be just the first branch that somebody has fetched.
         head = state.head if state.is_partial else stored.head
-        if any(map(BRANCHES_AND_TAGS[0].startswith, prefixes)):
+        if any(map(b"refs/heads/HEAD".startswith, prefixes)):  # all branches, or HEAD by name
             lacking = "" if head and table.find(head) else "the default branch"
         else:
             lacking = "" if not prefixes or any(map(table.starting_with, prefixes)) else "this ref"

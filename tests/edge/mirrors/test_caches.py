@@ -336,7 +336,7 @@ def test_in_an_outage_no_other_branch_passes_for_the_default(api, old, cache, wo
     fail(old, 503)
     assert "the default branch" in git("clone", old.here, "new", cwd=tmp_path, check=False).stderr
     assert "does not have this ref" in refusal(work, old.here, "main")
-    assert "HEAD" in refusal(work, old.here, "HEAD")
+    assert "the default branch" in refusal(work, old.here, "HEAD")
     WorkTree(tmp_path / "job").git("fetch", old.here, "topic", commit)
 
     def status():
