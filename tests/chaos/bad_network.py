@@ -151,6 +151,7 @@ def work(folder: Path, seed: int, seconds: float, owners: int) -> None:
             time.sleep(chance.uniform(0, 4))  # the load between two cuts
             print(f"{time.monotonic() - started:6.1f} s  {cuts.happen()}", flush=True)
         machines.link()
+        machines.wait_ready(*NAMES)  # the clients end by asking each node
         clients.communicate(timeout=_OWNED_S)
         assert clients.returncode == 0, "the clients tell why"
 
