@@ -34,7 +34,11 @@ T = TypeVar("T")
 
 _METRICS = ClusterMetrics(CollectorRegistry())
 _ROOMY = SimpleNamespace(
-    low=lambda: False, free_bytes=lambda: 2**40, total_bytes=lambda: 2**40, reserve_bytes=0
+    low=lambda: False,
+    free_bytes=lambda: 2**40,
+    total_bytes=lambda: 2**40,
+    reserve_bytes=0,
+    look_again=lambda: None,
 )
 
 

@@ -209,6 +209,9 @@ class CachedReplica(SweptReplica):
     def total_bytes(self):
         return self.disk_bytes
 
+    def look_again(self):
+        """Does nothing, because each call measures anew."""
+
     def free_bytes(self):
         files = set()
         with contextlib.suppress(FileNotFoundError):  # an eviction goes on
