@@ -87,7 +87,7 @@ def command(
 
 
 def _failure(error: ApiError, source: Source, settings: Settings) -> click.ClickException:
-    """Words the API's advice for this command."""
+    """Converts an API error to this command's error, with advice for the command line."""
     from quorepo.errors import MergeConflict, NotFound
 
     if "author is required" in str(error):

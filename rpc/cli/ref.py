@@ -361,7 +361,7 @@ def _emit(
 
 
 def change_lines(changes: Sequence[RefChange], count: int) -> str:
-    """A line for each change; `count` includes the changes that are not given."""
+    """Formats a line for each ref change. `count` is the total, which may exceed `changes`."""
     lines = []
     for change in changes:
         old, new = change.old_oid, change.new_oid

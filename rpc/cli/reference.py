@@ -55,7 +55,7 @@ Generated from the `--help` texts by `make generate`; do not edit.
 
 
 def reference() -> str:
-    """The whole document as Markdown."""
+    """Returns the reference of all commands and exit codes, as Markdown."""
     from quorepo.rpc.cli.main import root
 
     codes = "".join(f"| {code} | {meaning} |\n" for code, meaning in EXIT_CODES.items())

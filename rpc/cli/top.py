@@ -175,7 +175,7 @@ def _warnings(activity: Activity) -> list[str]:
 
 
 def _cell(text: str) -> str:
-    """Quotes a user's text, if it could pass for further lines or turn the line around."""
+    """Quotes a user's text, if it could pass for further lines or reverse the text direction."""
     return (text or "-") if text.isprintable() else repr(text)
 
 

@@ -154,7 +154,7 @@ class _Input:
         self._sections = Sections(_REQUEST_BYTES_MAX)
 
     def section(self) -> bytes:
-        """Everything up to a flush, with it; b"" at the end of the input.
+        """Reads pkt-lines up to and including a flush; returns b"" at the end of the input.
 
         Raises:
             _CutOff: the input ends in between.

@@ -38,7 +38,7 @@ _TABLES = {
 
 
 def token_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """The options of a user's new token; the function gets `label` and `ttl_s`."""
+    """Adds the options of a user's new token; the command gets `label` and `ttl_s`."""
     label = click.option("--label", default="", help="What the token is for.")
     ttl = click.option(
         "--ttl",
@@ -279,7 +279,7 @@ def _document(user: User) -> dict[str, Any]:
 
 
 def lifetime(ttl_s: float | None) -> dict[str, Any]:
-    """`--ttl` as arguments of the client."""
+    """Converts `--ttl` to keyword arguments for the client."""
     return {"never_expires": True} if ttl_s == math.inf else {"ttl_s": ttl_s}
 
 

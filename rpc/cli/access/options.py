@@ -18,7 +18,7 @@ _KEY_BYTES_MAX = 256 * 1024
 
 
 def minting_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """The options of a minted token; the function gets `as_name`, `ttl_s` and `also_read`."""
+    """Adds a minted token's options; the command gets `as_name`, `ttl_s` and `also_read`."""
     named = click.option(
         "--as",
         "as_name",

@@ -24,7 +24,7 @@ def emit_change(
 def emit_removal(
     change: AccessChange, document: Mapping[str, Any], output: str, sentence: str
 ) -> None:
-    """`emit_change` that also names, on standard error, what `document["name"]` still reaches."""
+    """Prints a removal, and warns on standard error of the roles that `document["name"]` keeps."""
     name = document["name"]
     left = {
         "remaining": [grant_document(grant) for grant in change.remaining],
@@ -46,7 +46,7 @@ def grant_document(grant: Grant) -> dict[str, str]:
 
 
 def note_behind(change: AccessChange) -> None:
-    """Names those nodes on standard error."""
+    """Warns on standard error of the nodes that the change has not reached yet."""
     if change.nodes_behind:
         nodes = ", ".join(change.nodes_behind)
         note(f"warning: the change is made, but it has not reached {nodes} yet")

@@ -52,7 +52,7 @@ class ArchiveOptions:
             yield archive
 
     def scratch(self) -> contextlib.AbstractContextManager[Path]:
-        """A private folder until the block ends."""
+        """Provides a private temporary folder, which is removed when the block ends."""
         return scratch_folder(self.scratch_parent or Path(tempfile.gettempdir()))
 
 
@@ -101,7 +101,7 @@ def _failure(error: QuorepoError, exit_code: int) -> Failure:
 
 
 def as_url(text: str) -> str:
-    """A URL stays as it is; a folder becomes a URL."""
+    """Converts a folder's path to a file URL; returns a URL unchanged."""
     is_folder = text and (":/" not in text or Path(text).drive)
     return Path(text).expanduser().resolve().as_uri() if is_folder else text
 

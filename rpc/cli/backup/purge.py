@@ -106,7 +106,7 @@ def command(
 
 
 def _catch_up(settings: Settings, url: StoreUrl) -> bool:
-    """Has the archive's cluster back up now; returns whether that cluster answered.
+    """Asks the cluster that writes this archive to back up now, and returns whether it did.
 
     If so, the archive has its deletions and forks.
     """

@@ -16,7 +16,7 @@ _PREFIX = "quorepo-scratch-"
 
 @contextlib.contextmanager
 def scratch_folder(parent: Path) -> Iterator[Path]:
-    """A private folder until the block ends. It also removes those that other commands left."""
+    """Yields a private temporary folder. First removes those that other commands left behind."""
     for left in parent.glob(f"{_PREFIX}????????.tmp"):
         # An error means that the folder is in use or belongs to another user. An empty folder
         # may be so new that its command has not locked it yet.

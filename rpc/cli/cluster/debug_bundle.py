@@ -151,7 +151,7 @@ class _Bundle:
         return answer
 
     def write(self, path: Path, *, is_packed: bool) -> None:
-        """Raises Failure when it can't be written."""
+        """Writes the bundle as a new tar file, gzipped if `is_packed`. Raises Failure."""
         manifest = {"written": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
                     "contents": sorted(self.files), "missing": self.problems}  # fmt: skip
         self.files["manifest.json"] = json.dumps(manifest, indent=2)
@@ -317,7 +317,7 @@ def _secrets(settings: Settings, config: str | None) -> Iterable[str]:
 
 
 def _words_of(path: Path) -> Iterable[str]:
-    """Each line, and each quoted word of it: a file of users has one token a line."""
+    """Yields a file's lines and their quoted words, because a users file has one token a line."""
     try:
         text = as_utf8(path.read_bytes()[:_SECRET_BYTES_MAX]).decode(errors="replace")
     except OSError:

@@ -100,7 +100,7 @@ def takeover_settings(node: NodeConfig, cause: str, *, without_archive: bool) ->
 
 
 def report_lines(report: Report, node: NodeConfig, *, is_planned: bool = False) -> list[str]:
-    """What the archive adds, and what is lost all the same."""
+    """Formats a takeover's report: what the archive adds, and what is still lost."""
     lines = [f"timeline {report['new_timeline']} follows timeline {report['timeline']}"]
     for one in report["result"]:
         line = f"group {one['group']} goes on after entry {one['log_ends_at']}"

@@ -16,7 +16,7 @@ _ENDINGS = {*_KINDS, "7z", "bz2", "lz", "lz4", "lzma", "rar", "tbz", "tbz2", "tx
 
 
 def kind_of(file: str, kinds: Collection[ArchiveKind]) -> ArchiveKind:
-    """One of `kinds`; tar.gz if the name asks for no format.
+    """Returns the one of `kinds` that a file name's extension asks for; by default tar.gz.
 
     Raises:
         Failure: the name asks for another format.

@@ -28,7 +28,7 @@ _WRITTEN_CONCLUSION = re.compile(r"; (nothing was (?:changed|made|started|tried)
 
 @contextlib.contextmanager
 def api_client(settings: Settings, *, one_node: bool = False) -> Iterator[Client]:
-    """A client of the endpoints of the settings. `one_node` is that of `ClientOptions`.
+    """Yields a client for the settings' endpoints. `one_node` is passed on to `ClientOptions`.
 
     Raises:
         Failure: in place of an error of the client.
@@ -80,8 +80,8 @@ def failure_of(error: ApiError, settings: Settings) -> Failure:
 
 
 def split_message(error: ApiError | QuorepoError) -> tuple[str, str]:
-    """The cause, and the conclusion as the message words it, if it does. Only for printing: a
-    decision takes `error.conclusion`."""
+    """Splits an error's message into its cause and its conclusion, which may be empty. This is only
+    for printing: code decides by `error.conclusion`."""
     message = str(error).removesuffix(f"; {error.next_step}")
     written = _WRITTEN_CONCLUSION.search(message)
     return (message[: written.start()], written[1]) if written else (message, "")

@@ -38,7 +38,7 @@ def from_option(*, needs_path: bool) -> Callable[[Callable[..., Any]], Callable[
 def _parse_person(
     _context: click.Context, _parameter: click.Parameter, value: str | None
 ) -> Signature | None:
-    """An option "Name <email>"."""
+    """Parses an option's value of the form "Name <email>"."""
     from quorepo.types import Signature
 
     if value is None:

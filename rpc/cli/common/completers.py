@@ -38,7 +38,7 @@ def complete_context(
 def complete_repository(
     context: click.Context, _parameter: click.Parameter, incomplete: str
 ) -> list[str]:
-    """Paths of repositories that begin so."""
+    """Returns the repository paths that begin with `incomplete`."""
 
     def ask(client: Client) -> list[str]:
         from quorepo.v1 import repository_pb2
@@ -55,7 +55,7 @@ def complete_repository(
 def complete_node(
     context: click.Context, _parameter: click.Parameter, incomplete: str
 ) -> list[str]:
-    """Names of nodes that begin so."""
+    """Returns the node names that begin with `incomplete`."""
 
     def ask(client: Client) -> list[str]:
         names = (node.name for node in client.cluster.status().nodes)

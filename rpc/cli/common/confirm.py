@@ -16,7 +16,7 @@ from quorepo.rpc.cli.common.failures import EXIT_REFUSED, Failure, NeedsForce
 
 
 def confirm(question: str, *, yes: bool, again: str) -> None:
-    """Asks a safe question on standard error.
+    """Asks the user, on standard error, to confirm a safe action.
 
     Args:
         question: what is going to happen, as a question.

@@ -29,7 +29,7 @@ class Context:
     ca_file: str | None = None
 
     def document(self) -> dict[str, object]:
-        """What is stored, and what `-o json` shows."""
+        """Returns the context as the file stores it and `-o json` shows it."""
         return {
             "endpoints": list(self.endpoints),
             "token_file": self.token_file,
@@ -49,7 +49,7 @@ class Contexts:
         return self.contexts.get(self.current)
 
     def get(self, name: str) -> Context:
-        """Raises Failure, naming the nearest, when there is none of this name."""
+        """Returns the named context. Raises Failure, with the closest name, if there is none."""
         if name not in self.contexts:
             nearest = difflib.get_close_matches(name, self.contexts, n=1)
             hint = f"; did you mean {nearest[0]!r}?" if nearest else ""
@@ -79,7 +79,7 @@ class Contexts:
         return Contexts(rest, "" if self.current == name else self.current)
 
     def save(self) -> None:
-        """Raises Failure when the file can't be written."""
+        """Writes the contexts to their file. Raises Failure if it can't be written."""
         from quorepo.storage.disk.layout import write_durably
 
         path = contexts_path()

@@ -99,7 +99,7 @@ class PointInTime(click.ParamType):  # type: ignore[type-arg] # not generic in o
 
 
 def parse_moment(text: str, now: datetime | None = None, *, deletes: bool = False) -> datetime:
-    """The moment in UTC, of a date or a time ago.
+    """Parses a date, or an age such as "2h ago", into a time in UTC.
 
     Args:
         deletes: what is older gets deleted, so "6m ago" is refused: it may mean months.
@@ -138,7 +138,7 @@ def moment_line(value: datetime) -> str:
 
 
 def typed_at() -> str | None:
-    """The text that this command got as its moment."""
+    """Returns the time that this command was given, as the user typed it."""
     return click.get_current_context().meta.get(_TYPED_AT)
 
 
@@ -193,7 +193,7 @@ def _read(text: str, today: date) -> tuple[datetime, str]:
 
 
 def _name_number(word: str, names: tuple[str, ...]) -> int:
-    """Counts from 1; 0 if the word neither is nor abbreviates one of the names."""
+    """Returns the position, from 1, of the name that the word is or abbreviates; 0 if none."""
     start = word.lower().removesuffix(".")
     return next((n for n, name in enumerate(names, 1) if start[2:] and name.startswith(start)), 0)
 

@@ -98,8 +98,8 @@ class Settings:
 
 
 def config_option(*, required: bool = True) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """`--config` of a command that reads a node's configuration; the function gets `config`,
-    which is None where it is neither given nor `required`."""
+    """Adds `--config`, a node's configuration file. The command gets `config`, which is None if it
+    is neither given nor `required`."""
     return click.option(
         "--config",
         metavar="FILE",
@@ -113,7 +113,7 @@ def config_option(*, required: bool = True) -> Callable[[Callable[..., Any]], Ca
 def output_option(
     function: Callable[..., Any], formats: Sequence[str] = OUTPUT_FORMATS
 ) -> Callable[..., Any]:
-    """`-o` after the subcommand; the function gets `output`, one of `formats`."""
+    """Adds `-o` to a subcommand, which gets `output`, one of `formats`."""
 
     @click.option(
         "-o",
@@ -133,7 +133,7 @@ def output_option(
 def common_options(
     function: Callable[..., Any], formats: Sequence[str] = OUTPUT_FORMATS
 ) -> Callable[..., Any]:
-    """All options of a client command; the function gets `settings`."""
+    """Adds the options that all client commands share; the command gets `settings`."""
 
     @click.option("--context", "cluster", metavar="NAME", help="A cluster by name.")
     @click.option(
@@ -250,5 +250,5 @@ def _has_credentials(given: dict[str, Any]) -> bool:
 
 
 def request_id_bytes(request_id: str | None) -> bytes:
-    """`--request-id` as a request about the members holds it. Empty: the client makes an id."""
+    """Converts `--request-id` for a membership request. If it is empty, the client makes an id."""
     return uuid.UUID(request_id).bytes if request_id else b""

@@ -58,7 +58,7 @@ def emit(document: Any, output: str, as_table: Callable[[], None]) -> None:
 
 
 def emit_one(document: Mapping[str, Any], output: str) -> None:
-    """Prints one thing: as a table, a line for each of its values."""
+    """Prints one document. The table format has a line for each key and its value."""
 
     def lines() -> None:
         width = max(map(len, document), default=0)
@@ -69,7 +69,7 @@ def emit_one(document: Mapping[str, Any], output: str) -> None:
 
 
 def emit_done(document: Mapping[str, Any], output: str, sentence: str) -> None:
-    """Prints what was done: as a table, one sentence."""
+    """Prints the result of an action. The table format shows only `sentence`."""
     emit(document, output, lambda: say(sentence))
 
 
@@ -79,12 +79,12 @@ def note(text: str) -> None:
 
 
 def print_json(value: Any, indent: int | None = 2) -> None:
-    """One JSON document, indented; with None on one line."""
+    """Prints one JSON document; on a single line if `indent` is None."""
     say(json.dumps(value, indent=indent, ensure_ascii=False))  # its strings stay what they were
 
 
 def print_yaml(value: Any) -> None:
-    """One YAML document, in the order of the value's own keys."""
+    """Prints one YAML document, and keeps the order of the keys."""
     import yaml
 
     class Dumper(yaml.SafeDumper):
@@ -111,7 +111,7 @@ def console(*, stderr: bool = False) -> Console:
 
 
 def print_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
-    """A table; columns of numbers are aligned to the right."""
+    """Prints a table, with columns of numbers aligned to the right."""
     draw(table(title, columns, rows))
 
 
@@ -145,7 +145,7 @@ def table(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) 
 
 
 def moment(value: datetime) -> str:
-    """A time as it is printed."""
+    """Formats a time as RFC 3339, in UTC."""
     from google.protobuf.timestamp_pb2 import Timestamp
 
     message = Timestamp()

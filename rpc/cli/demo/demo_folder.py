@@ -215,7 +215,7 @@ def prepare(
 
 
 def _let_in(ssh_key: str | bytes, tokens: Path) -> None:
-    """Makes the owner of a key the user `ssh`, and a host key."""
+    """Adds the admin user `ssh` with this public key to the users file, and writes a host key."""
     from quorepo.rpc.edge.ssh.credentials import host_key
 
     others = [
@@ -381,7 +381,7 @@ def _toml_string(path: Path) -> str:
 
 
 def provide_certificates(folder: Path, nodes: Sequence[str], now: datetime.datetime) -> None:
-    """Makes what `nodes` lack in `folder`. A CA that ends soon takes all certificates with it."""
+    """Issues the certificates that `nodes` lack. Replaces all of them if the CA expires soon."""
     lacking = [node for node in nodes if not _usable(folder, node, now)]
     if not lacking:
         return

@@ -188,7 +188,7 @@ class _Demo:
             )
 
     async def _wait_ready(self) -> str | None:
-        """Empty once every node is ready, else what went wrong; None when told to stop before."""
+        """Waits until all nodes are ready. Returns "" or what went wrong; None if told to stop."""
         self._say(f"quorepo demo: starting {len(self._layout.nodes)} node(s) …")
         stopped = self._stopped_spares()
         if len(stopped) >= len(self._layout.nodes):
@@ -221,7 +221,7 @@ class _Demo:
             await asyncio.gather(stop, *waits, return_exceptions=True)
 
     async def _until_ready(self, node: DemoNode) -> str:
-        """Empty once the node is ready, else why it never will be."""
+        """Waits until the node is ready and returns "", or returns why it never will be."""
         process = self._processes[node.name]
         while process.returncode is None:
             # Calls to a closed port would take a fifth of the CPU time that the nodes start with.

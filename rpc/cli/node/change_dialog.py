@@ -151,7 +151,7 @@ def carry_out(
 
 
 def _safe_step(plan: Any, status: Any) -> str:
-    """How the change keeps the majority; empty if it is refused for another reason."""
+    """Returns advice that lets the change keep the majority; empty if that is not at risk."""
     if all(group.after.tolerates >= 0 for group in plan.groups):
         return ""
     silent = {
@@ -177,7 +177,7 @@ def is_learner(client: Client, node: str) -> bool | None:
 
 
 def _begun_before(client: Client, request_id: str | None) -> Any:
-    """The change that a request began, if it did: a change is called by its request's id."""
+    """Returns the change that this request began, or None. A change has its request's id."""
     from quorepo.v1 import cluster_pb2
 
     if request_id is None:

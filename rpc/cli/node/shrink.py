@@ -114,7 +114,7 @@ def _replicas_of(statefulset: str) -> int:
 
 
 def _surplus(settings: Settings, prefix: str, to: int) -> tuple[list[str], Any]:
-    """The nodes that must go, in order, and the running change if it is of one of them.
+    """Returns the nodes to remove, in order, and the running change if it concerns one of them.
 
     Waits for the voters that stay, because each removal makes the cluster depend more on them.
     """
@@ -147,7 +147,7 @@ def _surplus(settings: Settings, prefix: str, to: int) -> tuple[list[str], Any]:
 
 
 def _in_order(answer: Any, prefix: str, to: int) -> list[str]:
-    """The nodes that must go. Until the silent ones have gone, the majority may need the others."""
+    """Returns the nodes to remove, unreachable ones first: the majority may need the others."""
     members = {n.name: n.member for n in answer.nodes if n.member in ("voter", "learner")}
     if answer.running.node:
         members.setdefault(answer.running.node, "")
@@ -178,7 +178,7 @@ def _in_order(answer: Any, prefix: str, to: int) -> list[str]:
 
 
 def _remove_all(settings: Settings, prefix: str, to: int, first: Sequence[str]) -> list[str]:
-    """Returns the nodes that went. A node that joins meanwhile goes too."""
+    """Removes the surplus nodes, even those that join meanwhile, and returns their names."""
     seen, left = dict.fromkeys(first), list(first)
     failing_since: float | None = None
     while True:

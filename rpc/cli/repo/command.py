@@ -62,7 +62,7 @@ class Mint(TypedDict):
 
 
 def mint_option(function: Callable[..., Any]) -> Callable[..., Any]:
-    """`--mint` and the options of its token; the function gets `mint: Mint | None`."""
+    """Adds `--mint` and the options of its token; the command gets `mint: Mint | None`."""
 
     @click.option(
         "--mint",

@@ -227,7 +227,7 @@ def purge(path: str, repository_id: str, dry_run: bool, yes: bool, settings: Set
 
 
 def tell_forks(plan: Purge | Erasure, what: str) -> None:
-    """Names the repositories that share objects, each with `what` follows from that."""
+    """Prints the repositories that share objects. `what` is the consequence for each of them."""
     for fork in plan.forks:
         deleted = f" (deleted, {fork.repository_id})" if fork.deleted else ""
         click.echo(f"{fork.path}{deleted} shares its objects and {what}", err=True)

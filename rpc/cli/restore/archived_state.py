@@ -53,7 +53,7 @@ class ArchivedRepository:
         return dict(self.group.state.execute(query, (self.row.repository_id,)))
 
     def access_left_behind(self, new_path: str) -> list[str]:
-        """Its grants, rules and callbacks that do not cover a new repository at `new_path`."""
+        """Lists the repository's grants, rules and callbacks that would not cover `new_path`."""
         state, own = self.directory.state, self.row.repository_id
         if not has_format(state, ACCESS_FORMAT):
             return []
@@ -86,7 +86,7 @@ class ArchivedState:
     _groups: dict[int, Rebuilt] = dataclasses.field(default_factory=dict, init=False)
 
     def at(self, moment: Moment, timeline: int = 0) -> ArchivedState:
-        """Another moment of the same archive."""
+        """Returns the state of the same archive at another moment."""
         other = dataclasses.replace(self, moment=moment, timeline=timeline or self.timeline)
         return self if (other.moment, other.timeline) == (self.moment, self.timeline) else other
 
@@ -102,7 +102,7 @@ class ArchivedState:
         return [self.group(number) for number in groups_of(self.archive, self.timeline)]
 
     def whole_group(self, number: int) -> Rebuilt:
-        """Raises ArchiveDamaged if the archive lacks entries before the moment."""
+        """Returns a group's state. Raises ArchiveDamaged if it lacks entries before the moment."""
         if not self.group(number).missing:
             return self.group(number)
         broken = [group for group in self.all_groups() if group.missing]

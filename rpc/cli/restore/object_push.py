@@ -114,7 +114,7 @@ class ObjectPush:
 
 
 def _accepted(report: bytes, count: int) -> set[bytes]:
-    """The refs that a push changed. Raises for each refusal that the API would repeat."""
+    """Returns the refs that a push changed. Raises for a refusal that the API would give too."""
     done, refused = set(), 0
     for line in read_all(report):
         word, _, rest = (line if isinstance(line, bytes) else b"").rstrip(b"\n").partition(b" ")

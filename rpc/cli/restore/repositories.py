@@ -174,7 +174,7 @@ def _report(
 
 
 def _cost(items: Sequence[_Item]) -> tuple[int, int]:
-    """Bytes to fetch, and seconds."""
+    """Returns the bytes that the restores must fetch, and their estimated seconds."""
     plans = [item.plan for item in items if item.plan]
     return sum(p.fetch_bytes for p in plans), math.ceil(sum(p.estimated_s for p in plans))
 

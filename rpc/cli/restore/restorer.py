@@ -168,7 +168,7 @@ def _digest(*values: object) -> str:
 
 
 def fetch_objects(plan: Plan, folder: Path, on_bytes: Callable[[int], None]) -> PackSet:
-    """Raises ArchiveDamaged if the archive cannot give a pack."""
+    """Downloads the plan's packs into `folder` and opens them. Raises ArchiveDamaged."""
     log, object_format = plan.former.group.log, plan.former.object_format
     layout = GroupLayout(folder, log.group)
     layout.quarantine.mkdir(parents=True)

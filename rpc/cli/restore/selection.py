@@ -164,7 +164,7 @@ def _timeline_of(group: Rebuilt, index: int) -> int:
 
 
 def absence(archived: ArchivedState, path: str) -> NotFound:
-    """The error for a path without a repository: it says when there was one, or its name then."""
+    """Builds the error for a missing repository. It says when that existed, or its name then."""
     latest, facts = archived.at(LATEST), []
     step = f"check the path and --timeline; {_IF_RECENT}"
     for _, row in _holders(latest, path):
@@ -194,7 +194,7 @@ def _named(archived: ArchivedState, row: Repository) -> tuple[str, int]:
 
 
 def _holders(latest: ArchivedState, path: str) -> list[tuple[Rebuilt, Repository]]:
-    """The repositories whose last path this is, or else those that left it; the oldest first."""
+    """Returns the repositories last at this path, or else those renamed from it; oldest first."""
     groups = latest.all_groups()
     query = (
         "SELECT repository_id FROM paths WHERE path = :path"

@@ -215,7 +215,7 @@ def refill(settings: Settings, wait: bool, dry_run: bool, yes: bool, **where: An
 
 
 def _await_check(client: Client, place: TierPlace, location: str) -> str:
-    """Returns a sentence once a check of the present epoch has found or written every file."""
+    """Waits until a check of this epoch has found or written every file. Returns what to print."""
     if not (epoch := _page(client, place, _AFTER_ALL_FILES).place.epoch):
         raise Failure("this node is too old for --wait", next_step="upgrade all nodes")
     reported: set[str] = set()
