@@ -112,7 +112,7 @@ class AccessCalls:
     async def commit_demotion(
         self, request: _Request, context: Context, change: ChangeAccess, subject: str
     ) -> tuple[access_pb2.AccessChange, AccessResult]:
-        """`commit` with a warning for each integration that stops with a right of the subject."""
+        """Commits a change of the subject's rights, and warns of each integration that it stops."""
         running = await self._integrations.running_for(subject)
         answer, result = await self.commit(request, context, change)
         with after_commit(request, "which integrations it stops"):
@@ -127,8 +127,7 @@ class AccessCalls:
         subject: str,
         remaining: Callable[[Connection], list[tuple[GrantRow, str]]],
     ) -> access_pb2.AccessChange:
-        """`commit` for a change that takes a right away. The answer names what the subject
-        keeps."""
+        """Commits a change that takes a right away. The answer names what the subject keeps."""
         answer, result = await self.commit_demotion(request, context, change, subject)
         with after_commit(request, f"what {subject!r} keeps"):
             rows = await self._directory.many_rows(remaining)
@@ -208,7 +207,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
     async def RevokeGrant(
         self, request: access_pb2.RevokeGrantRequest, context: Context
     ) -> access_pb2.AccessChange:
-        """Fails if there is no such grant, so that a mistyped path is noticed."""
+        """Revokes a grant. Fails if there is none, so that a mistyped path is noticed."""
         resource = await self._guard.administered(caller(), request.path)
         change = ChangeAccess(set_grant=self._grant(request.subject, resource, ""))
         return await self._revoke(request, context, change, resource)
@@ -265,7 +264,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
     async def ListGrants(
         self, request: access_pb2.ListGrantsRequest, context: Context
     ) -> access_pb2.ListGrantsResponse:
-        """A page in the order of the subjects."""
+        """Returns a page of the grants on and below a path, sorted by subject."""
         resource = await self._guard.administered(caller(), request.path or "/")
         key = PageKey("grants", resource.path, request.subject)
         subject, _, scope = key.key(request.page_token).decode(errors="replace").partition(" ")
@@ -393,7 +392,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
     async def RemoveBinding(
         self, request: access_pb2.RemoveBindingRequest, context: Context
     ) -> access_pb2.AccessChange:
-        """Fails if there is no such binding, so that a mistyped name is noticed."""
+        """Removes a binding. Fails if there is none, so that a mistyped name is noticed."""
         await self._guard.authorize("admin")
         issuer = checked_name(request.issuer_name, "an issuer")
         name = f"{issuer}/{checked_name(request.binding_name, 'a binding')}"
@@ -454,13 +453,13 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
 
 
 def checked_subject(subject: str) -> str:
-    """A user, `@group` or `@anyone`. Raises InvalidArgument."""
+    """Validates and returns a user's name, `@group` or `@anyone`. Raises InvalidArgument."""
     checked_name(subject.removeprefix("@"), "a user or a group")
     return subject
 
 
 def role_message(role: str) -> access_pb2.Role.ValueType:
-    """A role in the words of the API."""
+    """Converts a role's name to the API's enum value."""
     return access_pb2.Role.Value(f"ROLE_{role.upper()}")
 
 

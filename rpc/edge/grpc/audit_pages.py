@@ -50,7 +50,7 @@ class Page:
             self.after, self.silent = self._parsed(request.page_token)
 
     def add(self, scan: Scan, kind: Kind, node: str = "") -> None:
-        """Adds a source of this node."""
+        """Adds the records of a local scan whose paths the caller administers."""
         self._found += [
             (key, (entry, kind, node))
             for key, entry in scan.found
@@ -60,7 +60,7 @@ class Page:
             self._stops.append(scan.stopped_at)
 
     def add_answer(self, node: str, answer: ListAuditRecordsResponse | None) -> None:
-        """Adds the page of another node, which has judged the same caller."""
+        """Adds another node's page, which that node has already filtered for the same caller."""
         if answer is None or [each.name for each in answer.nodes] != [node]:
             self.nodes.append(AuditNode(name=node))
             return
@@ -70,7 +70,7 @@ class Page:
             self._stops.append(self._parsed(answer.next_page_token)[0])
 
     def answer(self, size: int) -> ListAuditRecordsResponse:
-        """Merges the sources into a page. It ends where the first stopped, which may have more."""
+        """Merges the sources into a page, which ends at the earliest point where one stopped."""
         answer = ListAuditRecordsResponse(nodes=sorted(self.nodes, key=lambda node: node.name))
         end, size_bytes = min(self._stops, default=None), 0
         for key, found in sorted(self._found, key=lambda item: item[0]):

@@ -72,7 +72,7 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
     async def _status_after_scan(
         self, context: Context, known: core_pb2.CoreStatus | None = None
     ) -> backup_pb2.BackupStatus:
-        """Waits a moment for a fresh look at the archive, if the call has the time."""
+        """Returns the backup's status, after a new scan of the archive if the deadline allows."""
         wait_s = time_left_s(context, 2 * _SCAN_WAIT_S) / 2
         if known is None or wait_s >= _SCAN_WAIT_S:
             backup_request = archiver_pb2.BackupWish(id=secrets.token_bytes(8))

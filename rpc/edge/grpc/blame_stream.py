@@ -25,7 +25,7 @@ async def blame_messages(
     read_commits: ReadCommits,
     grouped: bool,
 ) -> AsyncIterator[_Response]:
-    """The header, hunks, the trailer; a commit comes with the first hunk that it explains."""
+    """Yields a blame's header, hunks and trailer. Each commit comes with its first hunk."""
     first_part = await anext(parts)
     assert isinstance(first_part, BlameHeader)
     header = _Response.Header(

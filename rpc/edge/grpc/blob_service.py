@@ -94,7 +94,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
     async def ReadBlob(
         self, request: blob_pb2.ReadBlobRequest, context: Context
     ) -> AsyncIterator[blob_pb2.ReadBlobResponse]:
-        """A blob in chunks; writing waits for the client, so a slow one costs one blob of
+        """Streams a blob in chunks. It waits for a slow client, which therefore costs one blob of
         memory."""
         await self._guard.authorize("read", request.repository)
         view = await self._views.open(context, request.repository, request.consistency)

@@ -40,7 +40,7 @@ TOKEN_ID_CHARACTERS = 16  # as the lines of a node that joins have it
 
 
 def describe(change: Change, message: Any) -> None:
-    """Adds what a request, or the header of a stream, says of itself."""
+    """Copies the path and details of a request, or of a stream's header, into its audit record."""
     if isinstance(message, rule_pb2.SetRuleRequest):
         describe(change, message.rule)
     has = message.DESCRIPTOR.fields_by_name
@@ -106,12 +106,12 @@ def _ref_change(update: ref_pb2.RefUpdate) -> RefChange:
 
 
 def _name(name: bytes, kind: str) -> bytes:
-    """The full name, from a full or a short one."""
+    """Expands a short ref name to the full one; a full name stays as it is."""
     return name if name.startswith(b"refs/") else _PREFIXES[kind] + name
 
 
 def answered(change: Change, response: Any) -> None:
-    """Adds what only the answer tells: that nothing had to be done, or could not be."""
+    """Adds to the audit record what only the response tells, such as that nothing changed."""
     if isinstance(response, operation_pb2.MergeResponse):
         if (
             response.outcome == operation_pb2.MergeResponse.OUTCOME_UP_TO_DATE

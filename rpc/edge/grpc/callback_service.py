@@ -71,7 +71,7 @@ class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
     async def RemoveCallback(
         self, request: callback_pb2.RemoveCallbackRequest, context: Context
     ) -> access_pb2.AccessChange:
-        """Fails if there is no such callback, so that a mistyped path is noticed."""
+        """Removes a callback. Fails if there is none, so that a mistyped path is noticed."""
         resource = await self._guard.administered(caller(), request.path)
         policy = self._policy(resource, authenticates=False)
         return (await self._access_calls.commit(request, context, ChangeAccess(set_policy=policy)))[
@@ -89,7 +89,7 @@ class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
     async def ListCallbacks(
         self, request: callback_pb2.ListCallbacksRequest, context: Context
     ) -> callback_pb2.ListCallbacksResponse:
-        """A page in the order of the paths."""
+        """Returns a page of callbacks, sorted by path."""
         resource = await self._guard.administered(caller(), request.path or "/")
         key = PageKey("callbacks", resource.path)
         after = key.key(request.page_token).decode(errors="replace")

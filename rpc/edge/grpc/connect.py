@@ -40,8 +40,8 @@ _OFF = "this node serves no API on its HTTP port: set api.over_http = true, or u
 
 
 def connect_routes(methods: Methods | None) -> list[web.RouteDef]:
-    """A POST for each call but the two-way streams. Without `methods` the node says that it serves
-    none."""
+    """Returns the Connect routes, which serve every call but the two-way streams by POST. Without
+    `methods` they answer that the node serves no calls."""
     served = [
         method
         for method in all_methods()

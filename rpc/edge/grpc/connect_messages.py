@@ -76,7 +76,7 @@ class Codec(HttpBody):
         return (api_json.to_document if self._is_text else json_format.MessageToDict)(message)
 
     async def encoded(self, kind: Any, answer: bytes) -> bytes:
-        """A serialized answer in the client's form."""
+        """Converts a serialized answer to JSON if the client uses JSON; else returns it as is."""
 
         def as_json() -> bytes:
             document = self.document(kind.FromString(answer))
@@ -190,7 +190,7 @@ class Codec(HttpBody):
         return json_format.ParseDict(document, self._kind())
 
     def _prepare(self, descriptor: Any, document: dict[str, Any]) -> None:
-        """Makes up for protobuf's parser, which drops zones and characters that are not base64."""
+        """Preserves time zones and checks base64, as protobuf drops zones and bad characters."""
         api_json.keep_zone(descriptor, document)
         for field in descriptor.fields:
             for key in {field.name, field.json_name} & document.keys():

@@ -32,12 +32,12 @@ def revision_message(view: RepositoryView) -> common_pb2.Revision:
 
 
 def revision_of(revision: log_pb2.Revision) -> common_pb2.Revision:
-    """A revision of the log in the words of the API."""
+    """Converts a revision of the log to its API message."""
     return common_pb2.Revision(incarnation=revision.incarnation, counter=revision.counter)
 
 
 def ref_name(name: bytes, prefix: bytes, limits: StorageLimits, *, is_new: bool = False) -> bytes:
-    """A full name under `prefix`, from a full or a short one.
+    """Expands a short or full ref name to a full name under `prefix`, and validates it.
 
     Raises:
         InvalidArgument: no name that git allows.
@@ -60,7 +60,7 @@ def branch_name(name: bytes, limits: StorageLimits, *, is_new: bool = False) -> 
 
 
 def object_format_message(object_format: ObjectFormat) -> common_pb2.ObjectFormat.ValueType:
-    """The object format in the words of the API."""
+    """Converts an object format to the API's enum value."""
     if object_format is ObjectFormat.SHA256:
         return common_pb2.OBJECT_FORMAT_SHA256
     return common_pb2.OBJECT_FORMAT_SHA1
@@ -128,7 +128,7 @@ class PageKey:
     """
 
     def __init__(self, *question: str | bytes) -> None:
-        """`question`: everything that must be the same on the next page."""
+        """`question` holds the request's values that must be the same on the next page."""
         parts = (
             part.encode("utf-8", "surrogatepass") if isinstance(part, str) else part
             for part in question

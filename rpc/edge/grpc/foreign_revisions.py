@@ -44,7 +44,7 @@ def page_fields(request: Any) -> tuple[str, ...]:
 
 
 def page_start(view: RepositoryView) -> dict[str, Any]:
-    """What the token of a listing begins with."""
+    """Returns the first fields of a page token: offset 0, and the foreign revision's id if any."""
     return {"offset": 0} | ({"foreign": view.foreign.oid.hex()} if view.foreign else {})
 
 
@@ -63,7 +63,7 @@ class ForeignRevisions:
         request: Any,
         token: Mapping[str, Any] | None = None,
     ) -> RepositoryView:
-        """`view` with the request's foreign revision; `view` itself if the request has none.
+        """Adds the request's revision of another repository, if it names one, to the view.
 
         Raises:
             NotFound: the caller sees no such source, or no such revision in it.

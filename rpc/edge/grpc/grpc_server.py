@@ -89,7 +89,7 @@ class GrpcServer:
         self._add_services(methods, services, api)
 
     async def start(self) -> None:
-        """Listens, and from then on tells health what the core says.
+        """Starts listening, and keeps the health service in step with the core's readiness.
 
         Raises:
             ConfigError: the address is taken.
@@ -141,8 +141,8 @@ class GrpcServer:
         return self._server.add_secure_port(self._address, self._tls)
 
     def _readiness_job(self) -> BackgroundJob:
-        """Returns the job by which `readiness` and the whole server (``""``) follow the core:
-        formed, leaders known, and caught up."""
+        """Returns the job that sets the health of `readiness` and of the whole server (``""``) from
+        the core's state: formed, leaders known, and caught up."""
         known: bool | None = None
 
         async def step() -> None:

@@ -297,7 +297,7 @@ class Methods(grpc.GenericRpcHandler):
         return self._proxies.client(address_of(context.peer()), forwarded_for)
 
     def _begin(self, facts: _Facts, request: Any, context: Context) -> Change | None:
-        """The record of a call that may change something; None: it only reads."""
+        """Starts the audit record of a call that may write; returns None if it only reads."""
         if not facts.changes:
             return None
         change = Change(facts.action, _via(request), self._client(context))
@@ -345,7 +345,7 @@ class Methods(grpc.GenericRpcHandler):
         return visit
 
     async def _at_level(self, request: Any) -> Any:
-        """Returns the message or the stream, unless it has an option that a member may not know."""
+        """Returns the request or stream. Raises if an option needs a higher cluster level."""
         first = request
         if not isinstance(request, Message):
             request = Requests(request)

@@ -88,7 +88,7 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
     async def UploadLfsFile(
         self, requests: AsyncIterator[lfs_pb2.UploadLfsFileRequest], context: Context
     ) -> lfs_pb2.UploadLfsFileResponse:
-        """The same upload as over HTTP."""
+        """Receives and stores an LFS file, as an upload over HTTP does."""
         request = ByteRequest(requests, "UploadLfsFile")
         header = await request.header()
         path = normalize_path(header.repository)

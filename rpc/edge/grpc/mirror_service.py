@@ -142,7 +142,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
         )
 
     def _check_seal(self, record: MirrorRecord) -> None:
-        """Requires an admin of `/` where the forge decides: that URL gets the clients' tokens."""
+        """Requires an admin of `/` for `forge_decides`, as the forge gets the clients' tokens."""
         if record.forge_decides:
             self.guard.require(caller(), "admin", EVERYTHING)
             if record.authorization:
@@ -259,7 +259,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
     async def ListMirrors(
         self, request: pb.ListMirrorsRequest, context: Context
     ) -> pb.ListMirrorsResponse:
-        """A page in the order of the paths."""
+        """Returns a page of mirrors, sorted by path."""
         resource = await self.guard.administered(caller(), request.path or "/")
         key = PageKey("mirrors", resource.path)
         path, _, name = key.key(request.page_token).decode(errors="replace").partition("\0")

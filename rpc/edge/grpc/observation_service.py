@@ -67,7 +67,7 @@ class ObservationService(observation_pb2_grpc.ObservationServiceServicer):
     async def CancelRequest(
         self, request: pb.CancelRequestRequest, context: Context
     ) -> pb.CancelRequestResponse:
-        """Returns without waiting for the request's client to get the message."""
+        """Cancels a running request on any node, without waiting until its client is told."""
         await self._guard.authorize("admin")
         name = node_of(request.id)
         if name != self._node.name and not was_passed_on(context):

@@ -92,7 +92,7 @@ def encoded_page(key: PageKey, value: dict[str, Any], view: RepositoryView) -> s
 def decoded_page(
     key: PageKey, token: str, strings: Sequence[str] = (), numbers: Sequence[str] = ()
 ) -> dict[str, Any] | None:
-    """The value of `encoded_page` with its fields of hex and its numbers; None on the first page.
+    """Decodes a page token, and checks its hex `strings` and its `numbers`; None on the first page.
 
     Raises:
         InvalidArgument: not such a token.
@@ -116,7 +116,7 @@ def decoded_page(
 
 
 def unhexed(history: History, values: Sequence[str]) -> list[bytes]:
-    """Ids out of a page token. Raises NotFound when the repository has not (any more) got one."""
+    """Decodes a page token's object ids. Raises NotFound if the repository lacks one."""
     oids = [bytes.fromhex(value) for value in values]
     for oid in oids:
         if len(oid) != history.hash_bytes:
@@ -145,8 +145,8 @@ def tree_start(
 
 
 def fitting(rows: Sequence[Any], encoded_bytes: int | None = None) -> int:
-    """How many of these messages, or names, fit into one answer; at least one. `encoded_bytes`,
-    the size of all, saves the look at each."""
+    """Returns how many of these messages, or names, fit into one answer; at least one. If
+    `encoded_bytes`, their total size, fits, they are not measured one by one."""
     left = ANSWER_BYTES_MAX
     if encoded_bytes is not None and encoded_bytes <= left:
         return len(rows)
@@ -163,7 +163,7 @@ def commit_messages(view: RepositoryView, oids: Sequence[bytes]) -> list[commit_
 
 
 def commit_message(view: RepositoryView, oid: bytes) -> commit_pb2.Commit:
-    """A commit in the words of the API. Reads packs.
+    """Returns a commit as an API message. Reads packs.
 
     Raises:
         NotFound, InvalidArgument
@@ -191,8 +191,8 @@ def cut_commit(commit: commit_pb2.Commit, message_bytes_max: int, header_bytes_m
 
 
 def tag_message(history: History, oid: bytes) -> commit_pb2.Tag:
-    """An annotated tag in the words of the API. Reads packs. Like git, it takes a tag whose tagger
-    or date is missing."""
+    """Returns an annotated tag as an API message. Reads packs. Like git, it accepts a tag whose
+    tagger or date is missing."""
     payload, signature = split_tag(history.objects.get(oid)[1])
     headers, _, message = payload.partition(b"\n\n")
     target = history.reader.tag_target(oid)
@@ -268,7 +268,7 @@ def _parsed_message(oid: bytes, commit: Commit) -> commit_pb2.Commit:
 
 
 def tree_entry_message(path: bytes, mode: int, oid: bytes) -> commit_pb2.TreeEntry:
-    """An entry of a tree in the words of the API."""
+    """Converts a tree entry to its API message."""
     kind = common_pb2.OBJECT_TYPE_BLOB
     if mode == objects.GITLINK_MODE:
         kind = common_pb2.OBJECT_TYPE_COMMIT
@@ -280,7 +280,7 @@ def tree_entry_message(path: bytes, mode: int, oid: bytes) -> commit_pb2.TreeEnt
 
 
 def change_message(change: Change) -> diff_pb2.FileChange:
-    """A changed path in the words of the API."""
+    """Converts a changed path to its API message."""
     message = diff_pb2.FileChange(status=_STATUSES[change.status], similarity=change.similarity)
     if old := change.old:
         message.old_path, message.old_mode, message.old_oid = old.path, old.mode, old.oid.hex()

@@ -161,8 +161,8 @@ class RefUpdates:
         timeout_s: float,
         records: Sequence[Change | None] = (),
     ) -> list[Outcome]:
-        """One outcome per request, in their order; a refused one holds up no other. `records`: of
-        each; none: the call has one."""
+        """Runs ref transactions and returns their outcomes in order; a refused one holds up no
+        other. `records` has an audit record for each; if it is empty, the call's own is used."""
         accepted = [
             await self._accept(message, identity, record)
             for message, record in itertools.zip_longest(messages, records)
@@ -184,7 +184,7 @@ class RefUpdates:
     async def _prepare(
         self, requests: Sequence[_Request], timeout_s: float
     ) -> Sequence[_Ready | QuorepoError]:
-        """Looks at the repositories as they are now, and whether they have the objects."""
+        """Reads each request's repository as it is now, and checks that it has the objects."""
         if not requests:
             return ()
         try:
@@ -400,7 +400,7 @@ def _check_objects(
 
 
 def raise_refusal(changes: Sequence[RefChange], results: Sequence[log_pb2.RefResult]) -> None:
-    """The error of a transaction of which nothing was applied."""
+    """Raises the error that says why a ref transaction was refused, if it was."""
     mismatches = []
     for change, result in zip(changes, results, strict=True):
         if result.status == log_pb2.REF_STATUS_STALE:

@@ -392,7 +392,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     async def UndeleteRepository(
         self, request: repository_pb2.UndeleteRepositoryRequest, context: Context
     ) -> repository_pb2.UndeleteRepositoryResponse:
-        """Reserves the path for the tombstone's id, then takes the tombstone back."""
+        """Undeletes a repository: reserves the path for its id, then removes the tombstone."""
         identity = caller()
         if identity.reads_all:
             await self._guard.authorize("delete")
@@ -726,7 +726,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         expiry: log_pb2.End | None,
         context: Context,
     ) -> log_pb2.RepositoryResult:
-        """Reserves the path, then copies in one entry; packs are linked."""
+        """Forks by linking the source's packs: reserves the path, then proposes one log entry."""
         last_check = await self._repository_rules.check_fork(origin, view, new_path, only)
 
         def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
@@ -798,7 +798,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         )
 
     async def _undeletable(self, after: str, count: int) -> list[RepositoryRow]:
-        """The next tombstones that the caller may take back."""
+        """Returns up to `count` deleted repositories after `after` that the caller may undelete."""
         found: list[RepositoryRow] = []
         step = max(count, _PAGE_SIZE)
         while True:
@@ -873,7 +873,7 @@ def _pack_change(outcome: Outcome) -> repository_pb2.PackChange:
 
 
 def repository_message(view: RepositoryView) -> repository_pb2.Repository:
-    """A repository in the words of the API."""
+    """Converts a repository's view to its API message."""
     return repository_pb2.Repository(
         path=view.path,
         repository_id=view.repository_id,

@@ -137,7 +137,7 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
             )
 
     def _policy(self, resource: Resource, pattern: str) -> SetPolicy:
-        """The change of one rule. Raises PermissionDenied if that rule was set from above."""
+        """Builds a rule's policy change. Raises PermissionDenied if it needs a higher admin."""
         for row in self._directory.rows(access_lookups.policies_on, RULE, resource.scopes[:1]):
             rule = rule_at(resource, row)
             if row.name == pattern and not may_change(self._directory, caller(), rule):
@@ -190,7 +190,7 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
     async def RemoveRule(
         self, request: rule_pb2.RemoveRuleRequest, context: Context
     ) -> access_pb2.AccessChange:
-        """Fails if there is no such rule, so that a mistyped pattern is noticed."""
+        """Removes a rule. Fails if there is none, so that a mistyped pattern is noticed."""
         resource = await self._guard.administered(caller(), request.path)
         policy = self._policy(resource, checked_pattern(request.ref_pattern))
         return (await self._access_calls.commit(request, context, ChangeAccess(set_policy=policy)))[

@@ -76,7 +76,8 @@ class TierReleases:
         return pb.ReleaseTierFilesResponse(released=released)
 
     async def _place(self) -> pb.TierPlace:
-        """Raises unless this node has the newest state of a cluster that is still in charge."""
+        """Returns the tier's location and epoch. Raises unless this node has the newest state of a
+        cluster that is still in charge."""
         await self._states.confirm()
         status = await self._core.status(CORE_TIMEOUT_S, this_node_only=True)
         if status.condition.superseded_by:

@@ -190,7 +190,7 @@ class TierService(tier_pb2_grpc.TierServiceServicer):
             await self._propose(log_pb2.Command(stored=stored))
 
     async def _store(self, repository_id: str, context: Context) -> None:
-        """Returns when the files that wait now have left the backlog."""
+        """Stores the repository's present backlog of files in the tier, and waits for that."""
 
         def backlog(state: Connection) -> set[bytes]:
             return {file.digest for file in backlog_of(state, repository_id)}

@@ -65,7 +65,7 @@ class TransferService(transfer_pb2_grpc.TransferServiceServicer):
     async def UploadPack(
         self, requests: AsyncIterator[PB.UploadPackRequest], context: Context
     ) -> AsyncIterator[PB.UploadPackResponse]:
-        """One request of a fetch."""
+        """Serves one request of a fetch."""
         request = ByteRequest(requests, "UploadPack")
         header = await request.header()
         if header.request_id:
@@ -90,7 +90,7 @@ class TransferService(transfer_pb2_grpc.TransferServiceServicer):
     async def ReceivePack(
         self, requests: AsyncIterator[PB.ReceivePackRequest], context: Context
     ) -> AsyncIterator[PB.ReceivePackResponse]:
-        """One push; goes on without its client once the transaction is proposed."""
+        """Serves one push; goes on without its client once the transaction is proposed."""
         request = ByteRequest(requests, "ReceivePack")
         header = await request.header()
         path = await self._admit(header, "write")

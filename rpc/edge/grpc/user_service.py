@@ -112,7 +112,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         raise NotFound(f"user {request.user!r} does not exist", next_step="see quorepo user list")
 
     async def _with_standing(self, row: CredentialRow) -> user_pb2.Credential:
-        """Returns a credential, with its OpenPGP key's problem and own end, if that is earlier."""
+        """Converts a credential to its message, with an OpenPGP key's problem or earlier expiry."""
         message = _credential(row)
         if len(row.digest) != OPENPGP_DIGEST_BYTES:
             return message
@@ -321,7 +321,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     def _token(
         self, user: str, options: user_pb2.TokenOptions
     ) -> tuple[str, entries.AddCredential]:
-        """The token, if this node makes it, and what is stored of it."""
+        """Returns a new token (empty if the client sent a digest), and the credential to store."""
         if len(options.sha256) not in (0, _DIGEST_BYTES):
             raise InvalidArgument(f"sha256 has {_DIGEST_BYTES} bytes, got {len(options.sha256)}")
         if options.never_expires and options.ttl_s:

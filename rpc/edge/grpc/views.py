@@ -98,7 +98,7 @@ class Views:
         consistency: common_pb2.Consistency,
         token: Mapping[str, Any] | None,
     ) -> RepositoryView:
-        """`open` for a page; `token` is what `decoded_page` gave."""
+        """Opens a repository for one page of a listing. `token` is the decoded page token."""
         seen = None if token is None else token.get("seen")
         is_preview = isinstance(caller().revalidator, PreviewReader)
         if not seen or is_preview:
@@ -133,8 +133,8 @@ class Views:
     async def confirm_page(
         self, context: Context, consistency: common_pb2.Consistency, key: bytes
     ) -> str:
-        """`confirm` for a page of a listing that spans repositories. `key` is what its token holds
-        (`spanning_key`); gives after which row it begins."""
+        """Makes a page of a listing that spans repositories as fresh as asked, and returns the row
+        after which it begins. `key` is the page token's key, made by `spanning_key`."""
         after, _, seen = key.partition(_SEEN)
         if (
             consistency.WhichOneof("level") not in (None, "linearizable")

@@ -108,7 +108,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
     async def ListWebhooks(
         self, request: pb.ListWebhooksRequest, context: Context
     ) -> pb.ListWebhooksResponse:
-        """A page in the order of paths and ids."""
+        """Returns a page of webhooks, sorted by path and id."""
         directory = self._directory
         resource = await self._guard.administered(caller(), request.path or "/")
         key = PageKey("webhooks", resource.path)

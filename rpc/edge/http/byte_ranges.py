@@ -10,8 +10,8 @@ _RANGE = re.compile(r"bytes=([0-9]{0,19})-([0-9]{0,19})")
 
 
 def asked_range(request: web.Request, size: int) -> range | None:
-    """The bytes of one range, empty if it lies outside the file. None: the whole file, which also
-    answers a header that is wrong or has several ranges (RFC 9110, 14.2)."""
+    """Parses the Range header; the range is empty if it lies outside the file. Returns None for the
+    whole file, also if the header is invalid or has several ranges (RFC 9110, 14.2)."""
     found = _RANGE.fullmatch(request.headers.get("Range", ""))
     if found is None or found[0] == "bytes=-":
         return None
@@ -24,6 +24,6 @@ def asked_range(request: web.Request, size: int) -> range | None:
 
 
 def content_range(part: range, size: int) -> dict[str, str]:
-    """The header of the answer 206, or of 416 if the part is empty."""
+    """Returns the Content-Range header for status 206, or for 416 if the part is empty."""
     span = f"{part.start}-{part.stop - 1}" if part else "*"
     return {"Content-Range": f"bytes {span}/{size}"}

@@ -91,7 +91,7 @@ def git_application(
     limits: StorageLimits,
     proxies: TrustedProxies,
 ) -> web.Application:
-    """git over HTTP, /healthz and /readyz."""
+    """Builds the application that serves git over HTTP, /healthz and /readyz."""
     connections = _Connections()
 
     @web.middleware
@@ -202,7 +202,7 @@ def metrics_application(
     config: MetricsSection,
     proxies: TrustedProxies,
 ) -> web.Application:
-    """GET /metrics: the edge's own text, then the core's. Served also while the core is down.
+    """Builds the application for GET /metrics: the edge's metrics, then the core's if it is up.
 
     Behind TLS, which may leave the machine, only users with a token get it.
     """

@@ -58,7 +58,7 @@ class LfsDoor:
     def route(
         self, method: str, below: str, handler: _Handler, early_status: int | None = 200
     ) -> web.RouteDef:
-        """The route of `PATH/info/lfs/` and `below`, with errors as git-lfs shows them.
+        """Returns the route for `PATH/info/lfs/<below>`. It sends errors in git-lfs's format.
 
         If git-lfs has to wait, the answer begins with `early_status`, and only its JSON tells the
         outcome. A handler that streams its answer needs None.

@@ -134,7 +134,7 @@ class LfsTransfers:
             return None
 
     async def upload(self, request: web.Request) -> web.Response:
-        """PUT objects/OID/SIZE."""
+        """Serves PUT objects/OID/SIZE, the upload of one LFS file."""
         admitted = self.door.admitted(request, "upload", "lfs_upload", is_change=True)
         async with admitted as (path, _identity):
             size = request.match_info["size"]
@@ -149,7 +149,7 @@ class LfsTransfers:
         return web.Response(headers=NO_CACHE)
 
     async def download(self, request: web.Request) -> web.StreamResponse:
-        """GET objects/OID, whole or one range."""
+        """Serves GET objects/OID: an LFS file, whole or one range."""
         async with (
             self.door.admitted(request, "download", "lfs_download") as (path, _identity),
             self.files.open(path, checked_oid(request.match_info["oid"])) as file,

@@ -497,7 +497,7 @@ class HttpReply(FileReply):
         count_sent(size_bytes)
 
     def close_after(self) -> None:
-        """The request was not read to its end: do not reuse the connection."""
+        """Closes the connection after this answer, because the request was not read to its end."""
         self._response.force_close()
 
     def abort(self) -> None:
@@ -506,7 +506,7 @@ class HttpReply(FileReply):
             self.request.transport.abort()
 
     async def finish(self) -> web.StreamResponse:
-        """The answer as the handler's result; an empty one when nothing was written."""
+        """Ends the answer, and returns the handler's response; empty if nothing was written."""
         gzip, self._gzip = self._gzip, None
         await self.write(b"" if gzip is None else gzip.flush())
         if self._left > 0:  # it ended early: only the end of the connection tells the client so
@@ -515,7 +515,7 @@ class HttpReply(FileReply):
 
 
 def error_response(error: QuorepoError) -> web.Response:
-    """An error before a POST was answered, as text that git shows."""
+    """Converts an error to a text response that git shows, for use before the answer has begun."""
     headers = {}
     if error.http_status == 401:
         headers["WWW-Authenticate"] = REALM

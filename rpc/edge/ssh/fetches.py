@@ -49,7 +49,7 @@ class _NewAcksReply:
     """A `Reply` that drops the leading ACK lines that the client got in an earlier round."""
 
     def __init__(self, reply: Reply, sent_acks: set[bytes], *, skips_section: bool) -> None:
-        """`skips_section`: it begins with the shallow commits, which were sent before."""
+        """With `skips_section`, drops the answer's leading shallow commits, sent before."""
         self._reply = reply
         self._sent_acks = sent_acks
         self._skips_section = skips_section

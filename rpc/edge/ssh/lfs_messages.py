@@ -87,12 +87,12 @@ class Requests:
 
 
 def text(lines: Iterable[str]) -> bytes:
-    """A packet for each line."""
+    """Encodes each line as a pkt-line."""
     return b"".join(encode(f"{line}\n".encode("utf-8", "backslashreplace")) for line in lines)
 
 
 def data(piece: bytes) -> bytes:
-    """Packets of a body."""
+    """Encodes a piece of a body as pkt-lines."""
     starts = range(0, len(piece), _DATA_BYTES)
     return b"".join(encode(piece[start : start + _DATA_BYTES]) for start in starts)
 

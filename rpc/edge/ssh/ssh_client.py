@@ -26,7 +26,7 @@ class Streams(Protocol):
         """What was received; b"" when the client has closed its end."""
 
     async def send(self, data: bytes) -> None:
-        """Returns once more may be sent."""
+        """Sends bytes, and waits until more may be sent."""
 
 
 class SshReply:
@@ -91,7 +91,7 @@ class Client:
         request_bytes_max: int,
         on_bytes: Callable[[int], None],
     ) -> None:
-        """See `limits.request_idle_s` and `limits.fetch_request_bytes_max`."""
+        """The limits come from `limits.request_idle_s` and `limits.fetch_request_bytes_max`."""
         self._idle_timeout_s = idle_timeout_s
         self._incoming = Incoming(pieces(streams), idle_timeout_s, on_bytes)
         self._sections = Sections(request_bytes_max)

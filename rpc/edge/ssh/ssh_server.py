@@ -65,7 +65,7 @@ class SshServer:
         address: str,
         host_key: bytes,
     ) -> None:
-        """`host_key`: see credentials.py."""
+        """`host_key` is the server's private key, in OpenSSH's format."""
         self.auditor = auditor
         self.git_commands = git_commands
         self.guard = guard

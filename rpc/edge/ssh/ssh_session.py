@@ -74,11 +74,11 @@ class GitCommand:
         agent: str,
         tell: Callable[[str], None],
     ) -> None:
-        """`version`: the variable GIT_PROTOCOL. `agent`: the program that connected. `tell` shows a
-        line at the client's terminal.
+        """Parses a git command. `version` is the variable GIT_PROTOCOL, `agent` is the program that
+        connected, and `tell` shows a line at the client's terminal.
 
         Raises:
-            InvalidArgument: it is something else.
+            InvalidArgument: the command is not a supported git command.
         """
         self._commands = commands
         self._identity = identity

@@ -32,7 +32,7 @@ _REF_PREFIXES = (b"", b"refs/", b"refs/tags/", b"refs/heads/")  # gitrevisions(7
 async def send_archive(
     reads: Reads, history: HistoryReads, api: ApiSection, path: str, request: bytes, reply: Reply
 ) -> None:
-    """Answers the arguments of a client.
+    """Serves `git archive --remote`: parses the client's arguments, and streams the archive.
 
     Raises:
         NotFound, InvalidArgument, LimitExceeded, Unavailable: nothing was sent yet.

@@ -52,7 +52,7 @@ def add_headers(response: web.StreamResponse, *, is_private: bool, is_file: bool
 
 
 async def error_answer(page: Page, error: QuorepoError) -> web.Response:
-    """A page for a browser, and the text and challenge that git gets for all other clients."""
+    """Returns an error page to a browser. Other clients get the same text and challenge as git."""
     is_stranger = isinstance(error, Unauthenticated)
     if not is_browser(page.request) or (is_stranger and "Authorization" in page.request.headers):
         return error_response(error)

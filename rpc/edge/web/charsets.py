@@ -14,7 +14,7 @@ _MARKS = {
 
 
 def charset_of(start: bytes, *, is_whole: bool) -> str | None:
-    """`utf-8`, `utf-16` or `utf-32`; empty for other text, and None for a binary file."""
+    """Detects `utf-8`, `utf-16` or `utf-32`; returns empty for other text, and None for binary."""
     name = next((name for name, marks in _MARKS.items() if start.startswith(marks)), "utf-8")
     try:
         text = codecs.getincrementaldecoder(name)().decode(start, is_whole)

@@ -36,7 +36,7 @@ _T = TypeVar("_T")
 
 
 def compared(text: bytes, default: bytes) -> tuple[bytes, tuple[bytes, bytes]]:
-    """The dots of `BASE...HEAD` or `BASE..HEAD`, and the two names."""
+    """Splits `BASE...HEAD` or `BASE..HEAD` into the dots and the two names."""
     dots = b".." if b".." in text and b"..." not in text else b"..."
     left, _, right = text.rpartition(dots)
     return dots, (left or default, right or default)
@@ -60,7 +60,7 @@ class HistoryPages:
         ]
 
     async def commits(self, page: RepositoryPage) -> web.Response:
-        """The history of a commit, or of a path in it."""
+        """Serves the page with the history of a commit, or of a path in it."""
         if page.rest in (b"", b"HEAD") and head_of(page.view) is None:
             return await page.render("commits.html", at=None)
         at = await self._commits.locate(page.view, page.rest, may_write=page.may_write)
@@ -78,7 +78,7 @@ class HistoryPages:
         )
 
     async def commit(self, page: RepositoryPage) -> web.Response:
-        """One commit, and its changes against one of its parents."""
+        """Serves the page of one commit, with its diff against one of its parents."""
         view = page.view
         oid = (await self._commits.named(view, page.rest, may_write=page.may_write)).commit
         if page.param("format") == "raw":

@@ -74,7 +74,7 @@ class Page:
         return int(given)
 
     async def render(self, template: str, /, status: int = 200, **values: object) -> web.Response:
-        """The answer that a template makes of these values, `page` and `urls`."""
+        """Renders a template as a response. It gets these values, `page` and `urls`."""
         body = await asyncio.to_thread(
             render, template, {"page": self, "urls": self.urls, **values}
         )
@@ -83,7 +83,7 @@ class Page:
 
     @staticmethod
     def redirect(url: str) -> web.Response:
-        """Sends the visitor on. Never for good: a path may name another repository tomorrow."""
+        """Returns a redirect. It is never permanent: a path may name another repository later."""
         return web.Response(status=303, headers={"Location": url})
 
 
@@ -107,7 +107,7 @@ class RepositoryPage(Page):
         return f"{self.urls.base}/{quote(self.path)}.git"
 
     def url(self, /, *parts: str | bytes, **query: Value) -> str:
-        """Another page of this repository."""
+        """Returns the URL of another page of this repository."""
         return self.urls.repository(self.path, *parts, **query)
 
 

@@ -61,7 +61,7 @@ class RefLists:
         ]
 
     async def refs(self, prefix: bytes, page: RepositoryPage) -> web.Response:
-        """The branches or the tags whose names contain `?q=`."""
+        """Serves the list of the branches or the tags whose names contain `?q=`."""
         view, wanted = page.view, page.param_bytes("q").strip()
         number = max(1, page.number("page", 1, _NUMBER_MAX // _ROWS))
 
@@ -82,7 +82,7 @@ class RefLists:
         )
 
     async def ref_log(self, page: RepositoryPage) -> web.Response:
-        """The changes of all refs, or of `?ref=`; a short name means a branch."""
+        """Serves the ref log of all refs, or of `?ref=`; a short name means a branch."""
         view, wanted = page.view, page.param_bytes("ref").strip()
         is_full = wanted in (b"", b"HEAD") or wanted.startswith(b"refs/")
         name = wanted if is_full else _BRANCHES + wanted

@@ -37,7 +37,7 @@ class RepositoryList:
         self._visible_repositories = visible_repositories
 
     async def page(self, page: Page, folder: str) -> web.Response:
-        """The list below `folder`, which is empty or ends with a slash."""
+        """Serves the list of repositories below `folder`, which is empty or ends with a slash."""
         await self._directory.confirm()
         words, after = page.param("q").strip(), page.param("after")
         found = await self._found(page.identity, folder, words, after, _PAGE_ROWS + 1)

@@ -113,7 +113,7 @@ class Site:
 
     @property
     def pattern(self) -> str:
-        """The URLs that are pages whatever they end with: a file may be called `info/refs`."""
+        """Returns the route of web pages, whatever they end with: a file may be `info/refs`."""
         names = "|".join(re.escape(name) for name in self._routes if name)
         return rf"/{{page:(?s:(?:(?!\.git/).)+\.git/(?:(?:{names})(?:/.*)?)?)}}"
 

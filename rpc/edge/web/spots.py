@@ -48,7 +48,7 @@ class Spot:
     target: bytes = b""  # of a symbolic link
 
     def url(self, route: str, path: bytes | None = None, **query: str) -> str:
-        """A page of the same revision; about this entry, unless `path` names another."""
+        """Returns the URL of a page at the same revision, for this entry or else for `path`."""
         return self.page.url(
             route, self.revision, self.entry.path if path is None else path, **query
         )
@@ -58,7 +58,7 @@ class Spot:
 
     @property
     def label(self) -> bytes:
-        """The revision, for a reader."""
+        """The revision as pages show it: the ref's short name, or else the short commit id."""
         return re.sub(rb"^refs/(heads|tags)/", b"", self.ref) or self.commit.hex()[:8].encode()
 
     @property
@@ -84,7 +84,7 @@ class Spot:
         return dataclasses.replace(self, entry=entry, size=size, pointer=pointer, target=target)
 
     def towards(self, history: History, path: bytes) -> tuple[Spot, bytes]:
-        """The last entry on the way to a path that exists, and the rest of the path."""
+        """Walks a path as far as it exists. Returns the last entry found, and the rest."""
         names, tree, depth = path.split(b"/"), self.root, 0
         while depth < len(names) and (found := history.tree(tree).get(names[depth])):
             mode, tree = found
@@ -94,8 +94,8 @@ class Spot:
         return self.at(history, b"/".join(names[:depth])), b"/".join(names[depth:])
 
     def resolved(self, history: History, rest: bytes = b"") -> tuple[Spot, bytes]:
-        """As `towards` for a path below this entry, but through symbolic links. It ends at a link
-        that leaves the repository or leads in a circle."""
+        """Follows symbolic links from this entry towards `rest`, and returns the last entry found
+        and the remaining path. It stops at a link that leaves the repository or loops."""
         spot = self
         for _ in range(_LINKS_MAX):
             folder = posixpath.dirname(spot.entry.path)

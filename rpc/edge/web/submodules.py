@@ -52,7 +52,7 @@ def submodules(history: History, page: RepositoryPage, root: bytes) -> dict[byte
 
 
 def _located(page: RepositoryPage, url: str) -> Submodule | None:
-    """The page for a clone URL, without its user and password."""
+    """Maps a submodule's clone URL to its web page, without user and password; else None."""
     if url.startswith(("./", "../")):
         return _here(page, f"{page.path}/{url}")
     if scp := _SCP_ADDRESS.fullmatch(url):

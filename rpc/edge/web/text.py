@@ -33,7 +33,7 @@ def text(value: bytes | str) -> str:
 
 
 def lines(value: bytes | str) -> str:
-    """`text` that keeps its line ends and tabs."""
+    """Returns text with every character visible, but keeps its line ends and tabs."""
     return _IN_LINES.sub(_spelled, _decoded(value).replace("\r\n", "\n"))
 
 

@@ -10,8 +10,8 @@ Value = str | bytes | int | None
 
 
 def kept_prefix(request: web.Request, public_url: str) -> str:
-    """The sub-path, if the request still has it because its visitor follows our links at the node's
-    own address. After a balancer, the same start is a folder of repositories."""
+    """Returns the sub-path of `public_url` if the request still has it, as when a visitor follows
+    our links at the node's own address. Behind a balancer, that prefix is a repository folder."""
     public, path = urlsplit(public_url), request.rel_url.raw_path
     is_direct = request.host.lower() != public.netloc.lower() and not any(
         name.lower().startswith(("forwarded", "x-forwarded-")) for name in request.headers
@@ -32,19 +32,19 @@ class Urls:
         self.prefix = urlsplit(public_url).path
 
     def home(self, /, **query: Value) -> str:
-        """The list of repositories."""
+        """Returns the URL of the list of repositories."""
         return f"{self.prefix}/{_query(query)}"
 
     def folder(self, folder: str, /, **query: Value) -> str:
-        """The list of the repositories below `team/`; all of them for an empty text."""
+        """Returns the URL that lists the repositories below a folder (`team/`); all if empty."""
         return f"{self.prefix}/{quote(folder)}{_query(query)}"
 
     def site(self, name: str, /, **query: Value) -> str:
-        """A page that belongs to no repository."""
+        """Returns the URL of a page that belongs to no repository."""
         return f"{self.prefix}/-/{name}{_query(query)}"
 
     def repository(self, path: str, /, *parts: str | bytes, **query: Value) -> str:
-        """A page of a repository. Empty parts and values are left out."""
+        """Returns the URL of a repository's page. Empty parts and values are left out."""
         below = "/".join(quote(part) for part in parts if part)
         return f"{self.prefix}/{quote(path)}.git/{below}{_query(query)}"
 
