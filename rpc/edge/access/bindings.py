@@ -45,7 +45,7 @@ def stored_bindings(directory: Directory, issuer: str) -> list[access_pb2.Bindin
 
 
 def bound_limit(directory: Directory, issuer: str, claims: Mapping[str, Any]) -> Limit:
-    """What the bindings that match these claims give together. Raises Unauthenticated.
+    """Returns the combined rights of the bindings that match the claims. Raises Unauthenticated.
 
     A refusal names claims and never their values, because any stranger has a valid token.
     """
@@ -176,8 +176,8 @@ def _limit(binding: access_pb2.Binding) -> Limit:
 
 
 def _texts(claims: Mapping[str, Any], name: str) -> Iterator[str]:
-    """The values of a claim as text. A key may hold the marks that also lead into an object, as in
-    `kubernetes.io/namespace`."""
+    """Yields the values of a claim as text. In `name`, `.` and `/` lead into a nested object, but
+    may also be part of a key, as in `kubernetes.io/namespace`."""
     if name in claims:
         for value in claims[name] if isinstance(claims[name], list) else [claims[name]]:
             if isinstance(value, str | int):  # a bool too

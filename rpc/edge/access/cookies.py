@@ -69,8 +69,8 @@ class Cookies:
         return ANONYMOUS
 
     async def ticket(self, identity: Identity) -> str:
-        """Lets a page ask other nodes in the name of its visitor. It never reaches the browser,
-        and a cookie does not pass for it. Raises as `sealed`."""
+        """Returns a short-lived token with which a page asks other nodes as its visitor. It never
+        reaches the browser, and a cookie does not pass for it. Raises as `sealed`."""
         return self._seal(identity, await self._secret_for(identity), _TICKETS, _TICKET_LIFE_S)
 
     async def ticket_holder(self, ticket: str) -> Identity:

@@ -28,7 +28,7 @@ class DemoLink:
         self._is_local = stays_here(config.listen.http)
 
     async def holder(self, code: bytes) -> Identity:
-        """The demo's admin. Raises Unauthenticated."""
+        """Returns the demo's admin if `code` is the link's code. Raises Unauthenticated."""
         own = await asyncio.to_thread(self._code)
         identity = self._users_file.users.with_token(_USER, b"")
         if not own or not hmac.compare_digest(own, code) or identity is None:

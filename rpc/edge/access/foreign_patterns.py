@@ -18,7 +18,7 @@ _CLASSES = {r"\d": "[0-9]", r"\w": "?", r"\S": "?", "[^/]": "?"}
 
 
 def translated(pattern: str) -> list[str]:
-    """The patterns that together mean this one. Empty if it has no other syntax that is known.
+    """Translates a regex or another tool's glob into our patterns; empty for any other syntax.
 
     They may still be no valid patterns.
     """

@@ -22,7 +22,7 @@ from quorepo.rpc.edge.request.rights import (
 
 
 def subjects_of(directory: Directory, account: str) -> tuple[str, ...]:
-    """The names whose grants count for a user of the directory, or for nobody ("")."""
+    """Returns the names whose grants count: the user (if not ""), its groups and `@anyone`."""
     if not account:
         return (ANYONE,)
     return (account, *directory.rows(access_lookups.groups_of, account), ANYONE)
@@ -42,7 +42,7 @@ def role_on(directory: Directory, account: str, resource: Resource) -> Role:
 
 
 def former_role_on(directory: Directory, account: str, resource: Resource) -> Role:
-    """`role_on` a deleted repository, with the grants that ended with it."""
+    """Returns a user's role on a deleted repository, counting the grants that ended with it."""
     subjects = subjects_of(directory, account)
     ended = directory.rows(caller_lookups.ended_grants, subjects, resource.repository_id)
     grants = deciding_grants([*ended, *grants_on(directory, account, resource)], resource)

@@ -210,7 +210,7 @@ class Guard:
         return past_change(resource, is_open=is_open, to_anyone=to_anyone)
 
     def as_seen(self, identity: Identity, resource: Resource) -> Resource:
-        """The resource without its repository, if the caller may not read that."""
+        """Returns the resource, without its repository id if the caller may not read it."""
         return resource if self.may(identity, "read", resource) else Resource(resource.path)
 
     def administers(self, identity: Identity, resource: Resource) -> bool:
@@ -218,7 +218,7 @@ class Guard:
         return administers(self._directory, identity, resource)
 
     async def named(self, path: str) -> Resource:
-        """What `team/app`, `team/` or `/` names after the read index. Judges no right.
+        """Resolves `team/app`, `team/` or `/` to a resource, linearizably. Checks no right.
 
         Raises: InvalidArgument, Unavailable.
         """
@@ -263,7 +263,7 @@ class Guard:
             error.next_step = f"for a past moment, write PATH{AT}MOMENT"
 
     def again(self, identity: Identity, overtime_ms: int) -> Identity:
-        """Judges the caller's credential by what this node knows now. Raises as `Logins` does."""
+        """Revalidates the caller's credential against this node's state. Raises as `Logins`."""
         return self._logins.again(identity, overtime_ms)
 
     def paths_of(self, repository_id: str) -> list[str]:

@@ -42,7 +42,8 @@ class Credential:
 
     @classmethod
     def of_key(cls, key: bytes) -> Credential:
-        """A public key as `authorized_keys` has it; SSH's bytes begin with the key's type."""
+        """Converts a public key from SSH's bytes, which begin with its type, to the text that
+        `authorized_keys` has."""
         kind = key[4 : 4 + int.from_bytes(key[:4], "big")].decode("ascii", "replace")
         return cls(key=f"{kind} {base64.b64encode(key).decode()}")
 

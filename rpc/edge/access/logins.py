@@ -128,7 +128,7 @@ class Logins:
         return await self._guests.identify(credential, path_of(path))
 
     async def for_fetch(self, authorization: str | None, repository: str) -> Identity:
-        """`by_header` for a fetch over HTTP, which needs no credential for what is public."""
+        """Authenticates a fetch over HTTP, which needs no credential for a public repository."""
         if not authorization and self._directory.is_in_use:
             return ANONYMOUS
         try:
@@ -139,9 +139,9 @@ class Logins:
             return ANONYMOUS
 
     async def for_git(self, authorization: str, repository: str, client: str) -> Identity:
-        """`for_fetch` for git and git-lfs, whose credential may be for a forge that decides.
+        """Authenticates git or git-lfs, at the forge if that decides who may read the path.
 
-        Also raises that forge's refusals.
+        Raises as `for_fetch`, and also that forge's refusals.
         """
         directory, path = self._directory, ""
         if directory.is_in_use:
@@ -213,7 +213,7 @@ class Logins:
         return not directory.rows(access_lookups.owner_of, proof.value)
 
     def again(self, identity: Identity, overtime_ms: int = 0) -> Identity:
-        """The same caller by what this node knows now. An expiry counts `overtime_ms` later."""
+        """Revalidates a caller against this node's state. An expiry counts `overtime_ms` later."""
         if identity.proof is None:
             return identity if identity.revalidator is None else identity.revalidator.now()
         in_file = self._in_file(identity.proof)
@@ -399,7 +399,8 @@ def _unknown(kind: str) -> Unauthenticated:
 
 @functools.lru_cache(maxsize=4096)
 def _presented(authorization: str) -> tuple[tuple[Proof, ...], bool]:
-    """What a header may prove, the likeliest proof last, and whether that looks like ours."""
+    """Returns the credentials that an `Authorization` header may hold, the likeliest last, and
+    whether that one looks like a token of this cluster."""
     # A file of users holds the digest of the empty token if a script hashed an unset variable.
     tokens = [token for token in _tokens(authorization) if token]
     if not tokens:

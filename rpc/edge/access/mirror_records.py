@@ -68,12 +68,12 @@ class MirrorRecord(msgspec.Struct, frozen=True):
 
     @property
     def lineage(self) -> str:
-        """Names these settings. A new credential keeps it, so that a run under way goes on."""
+        """The id of these settings. A new credential keeps it, so that a run under way goes on."""
         return self.continues or self.request_id
 
     @property
     def patterns(self) -> tuple[str, ...]:
-        """Its patterns, or those of all branches and tags; for a cache, of all refs."""
+        """The mirror's ref patterns; by default all branches and tags, or all refs for a cache."""
         return self.refs or (("refs/*",) if self.folder and self.folder.on_demand else _ALL)
 
     @property
@@ -141,5 +141,5 @@ def decoded(record: bytes) -> MirrorRecord:
 
 
 def digest_of(record: bytes) -> bytes:
-    """Names one version of one mirror."""
+    """Returns the SHA-256 of a record, which identifies one version of one mirror."""
     return hashlib.sha256(record).digest()

@@ -28,8 +28,9 @@ def _within(paths: Sequence[str], others: Sequence[str]) -> list[str]:
 
 
 def narrowed_callback(then: bytes, later: bytes) -> bytes:
-    """The callback with its later secret and owner. It logs callers in only if it still did so
-    later. If its URL was given up since, it is stopped: a removal would leave its path open."""
+    """Returns the restored callback `then` with the secret and owner of `later`. It authenticates
+    callers only if `later` does too. If its URL was given up since, it is stopped: a removal would
+    leave its path open."""
     old, new = StoredCallback.FromString(then), StoredCallback.FromString(later)
     has_its_url = new.callback.url == old.callback.url
     old.secret = new.secret or old.secret

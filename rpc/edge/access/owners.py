@@ -79,7 +79,7 @@ class Owners:
     def admin_of(
         self, record: bytes, kind: Kind, resource: Resource, needs: Action | None = None
     ) -> Identity:
-        """The owner with the rights that it has now.
+        """Returns the current identity of the owner in `record`, who must still be an admin.
 
         `needs`: a narrower grant can take this right from an admin of a folder above.
 

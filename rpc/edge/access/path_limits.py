@@ -40,7 +40,7 @@ def listed_rule(path: str, pattern: str, record: bytes) -> Rule:
 
 
 def rule_at(resource: Resource, row: PolicyRow) -> Rule:
-    """`listed_rule` for a row on one of the resource's scopes."""
+    """Decodes a rule that is stored on the resource or on a folder above it."""
     return listed_rule(
         row.scope if row.scope.endswith("/") else resource.path, row.name, row.record
     )
@@ -52,7 +52,7 @@ def bans_on(directory: Directory, resource: Resource, ban: Ban) -> list[Rule]:
 
 
 def may_change(directory: Directory, identity: Identity, rule: Rule) -> bool:
-    """Whether an admin of a rule's repository or folder is also one of where it was set from."""
+    """Whether the caller, an admin of a rule's path, also administers where it was set from."""
     return not rule.set_from.endswith("/") or administers(
         directory, identity, Resource(rule.set_from)
     )

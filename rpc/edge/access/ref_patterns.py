@@ -26,7 +26,7 @@ def compile_patterns(*patterns: str, with_tags: bool) -> re.Pattern[bytes]:
 
 
 def checked_pattern(pattern: str) -> str:
-    """Raises InvalidArgument for a pattern that no ref can match."""
+    """Returns the pattern unchanged. Raises InvalidArgument if no ref can match it."""
     if not _is_valid(pattern):
         raise InvalidArgument(
             f"{pattern[:80]!r} is no ref pattern",
@@ -83,7 +83,7 @@ def is_literal(pattern: str) -> bool:
 
 
 def starts_of(pattern: str, *, with_tags: bool = True) -> list[bytes]:
-    """Every full name that a rule's pattern matches begins with one of these."""
+    """Returns prefixes such that every full ref name that the pattern matches has one of them."""
     return [_WILDCARD.split(glob.encode())[0] for glob in globs_of(pattern, with_tags)]
 
 

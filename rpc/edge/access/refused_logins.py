@@ -43,8 +43,8 @@ class RefusedLogins:
         self._counts: dict[str, int] = {}  # of the addresses with a window that is open
 
     def tell(self, via: str, client: str, path: str = "", why: str = "wrong credential") -> None:
-        """A login was refused. `why` must not quote what the client sent, unless an issuer
-        has signed it."""
+        """Counts a refused login, and logs it at a limited rate. `why` must not quote what the
+        client sent, unless an issuer has signed it."""
         self._on_each(via, client, path, why)
         network = network_of(client)
         if network not in self._counts and len(self._counts) >= ADDRESSES_MAX:

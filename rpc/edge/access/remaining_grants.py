@@ -31,7 +31,7 @@ def reaching(
 
 
 def reaching_as_group(connection: Connection, user: str, group: str) -> list[tuple[GrantRow, str]]:
-    """`reaching` for the resources on which a group has a role."""
+    """Returns the grants that give a user a role where `group` has one, each with its path."""
     resources = [
         Resource(path, "" if grant.scope.endswith("/") else grant.scope)
         for grant, path in _grants_of(connection, group)

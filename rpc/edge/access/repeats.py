@@ -73,7 +73,7 @@ class Repeats:
         return await self.own_change(origin, repository_id) is not None
 
     async def check_answer(self, origin: Origin, repository_id: str) -> None:
-        """Raises unless `may_have_answer`; it may be called after a write.
+        """Checks that the caller may see a request's answer. It may be called after a write.
 
         It also refuses the answer to a different request of another caller. Raises Rejected,
         OutcomeUnknown.
@@ -119,7 +119,8 @@ class Repeats:
     async def _final_error_by_actor(
         self, error: QuorepoError, actor: str, request: object
     ) -> QuorepoError:
-        """Does `final_error` for a caller that depends on grants: only its own requests count."""
+        """Returns a call's error for a caller that depends on grants: AppliedBefore if this same
+        caller's request was applied. Other callers' requests do not count."""
         given = getattr(request, "request_id", None)
         if not isinstance(error, NotFound | PermissionDenied) or not isinstance(given, str):
             return error

@@ -19,7 +19,7 @@ _PAGE_SIZE = 1000
 def count_matches(
     states: States, resource: Resource, pattern: str, hidden: tuple[bytes, ...]
 ) -> tuple[int, bool]:
-    """Returns the number, and whether the time ran out before all refs were counted. Blocks."""
+    """Returns how many refs match the pattern, and whether the count ran out of time. Blocks."""
     refs = compile_patterns(pattern, with_tags=True)
     count, ends = 0, time.monotonic() + _COUNTING_S
     with (

@@ -247,7 +247,7 @@ def derived_key(secret: bytes, purpose: bytes) -> bytes:
 
 @functools.lru_cache(maxsize=8)
 def cipher(secret: bytes, purpose: bytes) -> Fernet:
-    """Encrypts and signs, for tokens that hold a caller's own credential."""
+    """Returns a cipher that encrypts and signs the tokens that hold a caller's own credential."""
     return Fernet(base64.urlsafe_b64encode(derived_key(secret, purpose)))
 
 

@@ -60,7 +60,7 @@ class FileUsers:
     def __init__(
         self, tokens: Mapping[str, str | TokenDigest], keys: Mapping[bytes, Identity] | None = None
     ) -> None:
-        """Takes what `load_tokens` and `load_ssh_keys` give."""
+        """Indexes the users by credential. `tokens` is by user name, `keys` by SSH public key."""
         self._digests: dict[str, bytes] = {}
         self._identities: dict[Proof, Identity] = {}
         self.roles: dict[str, Role] = {}
@@ -75,7 +75,7 @@ class FileUsers:
         self.digest = hashlib.sha256("\n".join(sorted(lines)).encode()).digest()
 
     def find(self, proof: Proof) -> Identity | None:
-        """The owner of a token or key. Digests are compared, so the time tells nothing of it."""
+        """Returns the owner of a token or key. It compares digests, so timing reveals nothing."""
         return self._identities.get(proof)
 
     def with_token(self, user: str, digest_start: bytes) -> Identity | None:
@@ -111,7 +111,7 @@ class UsersFile:
         )
 
     async def refresh(self) -> None:
-        """Takes the file once it has stayed the same between two checks. A half-written file may
+        """Reloads the file once it has stayed the same between two checks. A half-written file may
         be valid, and would end the connections of the users in its other half."""
         before, self._seen = self._seen, file_stamps([self._path])
         retries = self.problem and time.monotonic() > self._retry_at
@@ -194,7 +194,7 @@ def _users(path: Path) -> Iterator[tuple[str, Any, list[bytes]]]:
 
 
 def _check(user: str, value: object) -> list[bytes]:
-    """The user's SSH keys. Raises ValueError."""
+    """Validates a user's entry, and returns its SSH keys. Raises ValueError."""
     if isinstance(value, dict):
         known = value.keys() <= {"sha256", "role", "ssh_keys"} and len(value) > 1
         if not known or value.get("role") not in _ROLES:

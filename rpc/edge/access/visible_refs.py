@@ -41,7 +41,7 @@ class VisibleRefs:
         return _Visible(view, hidden) if hidden else view
 
     def read_by(self, identity: Identity, view: RepositoryView) -> RepositoryView:
-        """`shown_to` for the API, where an id may name what no ref reaches any more."""
+        """Returns the view as an API caller may see it, who can name unreachable objects by id."""
         hidden, since_ms = self.hidden_from(identity), self._guard.readable_since_ms(identity, view)
         return _Visible(view, hidden, since_ms) if hidden or since_ms else view
 

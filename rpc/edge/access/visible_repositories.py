@@ -40,7 +40,7 @@ class VisibleRepositories:
         )
 
     def may_undelete(self, identity: Identity, row: RepositoryRow) -> bool:
-        """Whether the caller has the rights for that where the repository was deleted."""
+        """Whether the caller may restore a deleted repository, by its rights at the last path."""
         resource = deleted_at(row)
         return self._guard.may(identity, "delete", resource) and identity.is_within_limits(
             "read", resource
@@ -55,13 +55,14 @@ class VisibleRepositories:
         return identity.role != "none" or self.former_role(identity.account, row) != "none"
 
     def former_role(self, account: str, row: RepositoryRow) -> Role:
-        """`Guard.role` on a deleted repository, with the grants that ended with it."""
+        """Returns a user's role on a deleted repository, with the grants that ended with it."""
         return former_role_on(self._directory, account, deleted_at(row))
 
     async def readable_views(
         self, identity: Identity, after: str, limit: int, prefix: str
     ) -> tuple[list[RepositoryView], str]:
-        """`Reads.views` for one caller. The path that continues the listing is a readable one."""
+        """Returns a page of the repositories that the caller may read, and the next page's `after`,
+        which is a readable path too."""
         if identity.reads_all:
             return await self._reads.views(after, limit, prefix)
         found: list[RepositoryView] = []
@@ -118,6 +119,6 @@ def deleted_at(row: RepositoryRow) -> Resource:
 
 
 def _narrowed(starts: list[str], folders: Iterable[str]) -> list[str]:
-    """The starts of the paths that have one of `starts` and lie in one of `folders`."""
+    """Narrows the path prefixes `starts` to the paths that lie in one of `folders`."""
     pairs = (sorted((start, folder.removeprefix("/"))) for folder in folders for start in starts)
     return list({longer for shorter, longer in pairs if longer.startswith(shorter)})

@@ -122,7 +122,7 @@ class AuditedVisit(Visit):
         (trail.reads if user else trail.public_reads).count(entry, self.identity.minted_by or user)
 
     def note_change(self, change: Change) -> None:
-        """Counts what a change that has ended read, and what it was refused."""
+        """Adds a finished write request's reads and refusals to the audit trail."""
         if change.outcome == "applied" and self.is_read:
             self._read(*self._auditor.resource(self._path_of(change)))
         # The history of a change does not name its source. A refusal may have shown a conflict.

@@ -26,7 +26,7 @@ _ACTIONS = {"replace": "optimize"}
 def scan_changes(
     directory: StateReader, groups: Mapping[int, StateReader], query: Query
 ) -> list[Scan]:
-    """A page's entries of the directory and of each storage group. Raises Unavailable."""
+    """Reads a page of audit entries from each Raft group's history. Raises Unavailable."""
 
     def of_group(group: int, storage: Connection) -> Scan:
         def steps(paths: Connection) -> Iterable[Step]:
@@ -58,7 +58,7 @@ def _transactions(
 ) -> Iterator[Step]:
     @functools.cache
     def paths(repository_id: str) -> tuple[list[tuple[int, str]], str]:
-        """The former paths, and the last."""
+        """Returns a repository's former paths, and its current or last path."""
         last = next(iter(paths_of(directory, repository_id)), "")
         if not last and (tombstone := repository_in(storage, repository_id)) is not None:
             last = tombstone.deleted_path or ""

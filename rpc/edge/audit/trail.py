@@ -39,7 +39,7 @@ class Tally:
     def __init__(
         self, kind: Kind, files: FileSet, each_max: int, clock_ms: Callable[[], int]
     ) -> None:
-        """`each_max`: most different entries of one user in one batch."""
+        """`each_max` limits the distinct entries of one user in one batch."""
         self.kind, self.files = kind, files
         self._each_max = each_max
         self._clock_ms = clock_ms
@@ -60,7 +60,7 @@ class Tally:
         counted[1] += 1
 
     def take(self) -> _Batch:
-        """Ends the batch."""
+        """Returns the entries counted so far, and starts a new batch."""
         batch, self._batch = self._batch, {}
         self._of_user.clear()
         return batch

@@ -66,7 +66,7 @@ class FileSet:
         self._newest_ms = newest_ms
 
     def scan(self, node: str, query: Query) -> tuple[Scan, int | None]:
-        """A page's entries, and the time of the oldest entry that is kept."""
+        """Returns a page of matching entries, and the time of the oldest entry that is kept."""
         with contextlib.ExitStack() as stack:
             files = {}
             for number in self._numbers():

@@ -289,7 +289,8 @@ class Sender:
         body: bytes | None,
         bytes_max: int,
     ) -> bytes:
-        """Connects to the address that was judged; the name serves only the certificate."""
+        """Sends a request to the checked `address`, and returns the answer's body. The URL's host
+        name serves only to verify the certificate."""
         async with session.request(
             "GET" if body is None else "POST",
             _target(url, address),

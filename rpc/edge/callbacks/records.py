@@ -33,7 +33,7 @@ class Callback:
 
     @classmethod
     def of(cls, row: PolicyRow) -> Callback:
-        """Reads what `record_of` wrote."""
+        """Decodes a callback from its row in the directory."""
         stored = StoredCallback.FromString(row.record)
         given = stored.callback
         return cls(

@@ -95,7 +95,7 @@ class Callbacks:
         repository: str,
         payload: Mapping[str, object],
     ) -> str:
-        """Asks one callback. Returns its no in words; empty: it agrees. Raises Unavailable."""
+        """Asks one callback. Returns its refusal's text; empty if it agrees. Raises Unavailable."""
         request_id = str(uuid.UUID(bytes=origin.asked_as or origin.request_id))
         payload = {**payload, "user": origin.actor, "request_id": request_id}
         try:
