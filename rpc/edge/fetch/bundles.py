@@ -67,7 +67,7 @@ class BundleFile:
         return len(self.header) + self.answer.pack_bytes
 
     async def pieces(self, wanted: range) -> AsyncIterator[bytes | FilePart]:
-        """These bytes of the file. Raises Unavailable when a file is too short."""
+        """Yields a byte range of the bundle. Raises Unavailable when a file is too short."""
         parts_end = len(self.header) + sum(end - start for _, start, end in self.parts)
         if wanted.stop > parts_end:
             self.answer.start_trailer()

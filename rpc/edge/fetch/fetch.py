@@ -444,7 +444,8 @@ class _Fetch:
         asked: tuple[int, bytes] | None,
         warning: str,
     ) -> None:
-        """`asked`: version and bytes of the request, if they say all of it."""
+        """`asked` is the protocol version and the request's bytes; None if the reply must not be
+        cached under them."""
         self._asked = asked
         self._fetches = fetches
         self._open_current = open_current
@@ -456,8 +457,8 @@ class _Fetch:
         self._answering = False  # with a pack: an ERR packet would come too late
 
     async def run(self, known: SmallReply | None) -> RepositoryView:
-        """Answers, and counts how it ended; gives the repository as the answer shows it. `known`:
-        what was sent for the same request before."""
+        """Answers the fetch, records its outcome, and returns the view that it answered from.
+        `known` is the cached reply to an identical request."""
         started, queued_s = time.monotonic(), spent_s("queue")  # SSH has several requests
         kind = "fetch" if self._request.haves else "clone"
         result, sent_bytes = "cancelled", 0
@@ -511,7 +512,7 @@ class _Fetch:
         return reply.pack_bytes
 
     async def _answer(self) -> int:
-        """Returns the bytes of the pack that was sent."""
+        """Negotiates and sends the pack; returns its size in bytes, or 0 if none was sent."""
         request = self._request
         if not request.wants and not request.haves:
             await self._reply.write(fetch_preamble(request, Negotiation()))
@@ -612,8 +613,8 @@ class _Fetch:
     def _small_reply(
         self, seen: bytes, data: bytes, pack_bytes: int, *, is_whole: bool
     ) -> SmallReply:
-        """This client's reply. It is cached for identical requests only if it is complete: it lacks
-        a preamble that was sent earlier to report progress."""
+        """Returns `data` as a reply, and caches it for identical requests if `is_whole`. It is not
+        whole if its preamble was sent earlier to report progress."""
         reply = SmallReply(self._request, data, pack_bytes)
         if is_whole and self._asked is not None:
             self._fetches.small_replies.put((seen, *self._asked), reply)
@@ -641,7 +642,7 @@ class _Fetch:
         return preamble
 
     async def _negotiate_or_pull(self) -> tuple[bytes, Negotiation]:
-        """`_negotiate`, but a mirrored folder asks its source before it refuses a want."""
+        """Negotiates the fetch. A mirrored folder asks its source before it refuses a want."""
         request, sources, path = self._request, self._fetches.reads.sources, self._view.address
         try:
             return await self._negotiate()
@@ -661,8 +662,8 @@ class _Fetch:
             raise
 
     async def _negotiate(self) -> tuple[bytes, Negotiation]:
-        """Refuses a want that this node does not know only after the read index, and looks again
-        when packs have just been replaced.
+        """Negotiates the fetch. Retries after a read index if this node does not know a want, or if
+        packs have just been replaced.
 
         Returns what the client may see, as a digest, and the outcome.
         """

@@ -68,7 +68,7 @@ class Answer:
     _trailer: asyncio.Future[bytes] | None = field(default=None, repr=False)
 
     def fits(self, view: bytes, packs: Iterable[bytes]) -> bool:
-        """Whether it may be sent from the view with this digest and these packs."""
+        """Whether this answer may be sent from the view with this digest and these packs."""
         return self.only_for in (None, view) and (not self.packs or self.packs.issubset(packs))
 
     @contextlib.contextmanager
@@ -92,7 +92,7 @@ class Answer:
             log_failure(self._trailer, "hash pack")
 
     async def trailer(self) -> bytes:
-        """What follows the parts: nothing, or their hash. After `start_trailer`."""
+        """Returns the pack's checksum; empty if the parts have it. Call `start_trailer` first."""
         if self.is_sealed:
             return b""
         assert self._trailer is not None
@@ -115,7 +115,7 @@ class FetchCache:
     """An LRU cache of the packs that answer fetches. Equal requests share one build."""
 
     def __init__(self, files: FetchFiles, bytes_max: int) -> None:
-        """`bytes_max`: of the files of all kept answers together; 0 keeps none."""
+        """`bytes_max` limits the total size of the cached answers' files; 0 caches none."""
         self._files = files
         self._bytes_max = bytes_max
         self._bytes = 0

@@ -55,7 +55,8 @@ def is_at_hand(view: RepositoryView, request: FetchRequest) -> bool:
 
 
 def negotiation_key(view: bytes, request: FetchRequest, former: Iterable[bytes]) -> bytes:
-    """`view` is a `view_digest`, and `former` has the former tips that this caller may want."""
+    """Returns a negotiation's cache key. `view` is a `view_digest`, and `former` has the former
+    tips that this caller may want."""
     ignored = _FORM + _UNREAD_BY_WORKERS
     fields = {name: value for name, value in vars(request).items() if name not in ignored}
     return _digest([b"negotiation", view, encode(fields), *former])

@@ -79,13 +79,13 @@ class LfsFiles:
     limits: StorageLimits
 
     async def readable(self, path: str) -> RepositoryView:
-        """The repository as a fetch would get it. Raises what `Guard` and `StaleReads` raise."""
+        """Authorizes a read and opens the repository. Raises as `Guard` and `StaleReads` do."""
         await self.guard.authorize("read", path)
         await self.reads.sources.refresh(path, "repository")
         return await self.stale_reads.open(path)
 
     async def writable(self, path: str, *, create: bool = False) -> RepositoryView | None:
-        """The repository as a push would get it; None if a push may create it.
+        """Authorizes a write and opens the repository; None if a push may create it.
 
         git-lfs uploads before git pushes, so with `create` an upload makes the repository.
         Raises: what `Guard` raises, Unavailable, MembersTooOld, ReadOnlyRepository.
@@ -108,7 +108,7 @@ class LfsFiles:
     async def to_download(
         self, path: str, files: Sequence[LfsFile]
     ) -> tuple[RepositoryView, list[Verdict]]:
-        """Judges a batch of downloads. Raises as `readable`."""
+        """Checks downloads; returns the view, and True or an error each. Raises as `readable`."""
         view, oids = await self.readable(path), {file.oid for file in files}
         cache = await self.reads.sources.cache(path)
         refused = await cache.lfs_files(files) if cache else {}
@@ -164,7 +164,8 @@ class LfsFiles:
     async def store(
         self, view: RepositoryView, file: LfsFile, incoming: Incoming, actor: str
     ) -> None:
-        """`receive` without right, slot and rules. Raises LimitExceeded, and as `LfsUploads`."""
+        """Stores an upload on a majority; checks no right or rule, and takes no slot. Raises
+        LimitExceeded, and as `LfsUploads`."""
         await self._add(view, file, _pieces(incoming), actor)
 
     async def copy(self, source: RepositoryView, view: RepositoryView, file: LfsFile) -> None:
@@ -229,7 +230,7 @@ class LfsFiles:
 
     @contextlib.asynccontextmanager
     async def open_in(self, view: RepositoryView, oid: bytes) -> AsyncIterator[OpenFile]:
-        """`open` without right and slot. Raises NotFound, DamagedPack."""
+        """Opens an LFS file; checks no right and takes no slot. Raises NotFound, DamagedPack."""
         if (file := await self._opened(view, oid)) is None:
             raise _no_such_file(view.path, oid)
         with contextlib.closing(file):

@@ -146,7 +146,7 @@ class LfsLocks:
 
 
 def in_the_way(lock: LockRow) -> str:
-    """Words for a lock that stops a request."""
+    """Returns the message for a request that this lock blocks."""
     return f"{lock.path!r} is locked by {lock.owner}"
 
 

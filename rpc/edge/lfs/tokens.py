@@ -92,7 +92,7 @@ class TransferTokens:
         return Ticket({"Authorization": SCHEME + token}, _LIFE_S)
 
     async def holder(self, header: str, path: str, operation: Operation) -> Identity:
-        """The caller behind a header of `SCHEME`.
+        """Verifies the transfer token in an `Authorization` header, and returns its caller.
 
         Raises: PermissionDenied for another repository or operation, and what `Logins` raises.
         """

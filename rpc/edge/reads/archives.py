@@ -45,7 +45,7 @@ class Archive:
     is_own_tree: bool = False
 
     def stream(self, history: History, view: RepositoryView, bytes_max: int) -> streams.Archive:
-        """Resolves the revision. Raises NotFound, InvalidArgument."""
+        """Resolves the revision and returns the archive's job. Raises NotFound, InvalidArgument."""
         commit, tree = tree_of(history, view, self.revision, self.folder)
         for path in self.paths:
             objects.entry_at(history, tree, path)
@@ -84,7 +84,7 @@ async def lfs_contents(
 
 
 async def bring_lfs_files(reads: Reads, view: RepositoryView, sizes: dict[bytes, int]) -> None:
-    """Lets a cache download LFS files. Raises if one fails; does nothing elsewhere."""
+    """Downloads LFS files from the source if the repository is a cache. Raises if one fails."""
     if cache := await reads.sources.cache(view.address):
         for error in (await cache.lfs_files([file for file in sizes.items() if file[1]])).values():
             raise error

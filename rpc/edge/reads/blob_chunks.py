@@ -28,7 +28,8 @@ class BlobChunks:
         self._large = DownloadSlots(users, _LARGE_STREAMS_MAX // 2, "large files")
 
     async def of(self, view: RepositoryView, oid: bytes, size: int) -> AsyncGenerator[bytes, None]:
-        """The first `size` bytes. Raises Unavailable if too many large blobs wait."""
+        """Yields a whole blob of `size` bytes in chunks, or nothing if `size` is 0. Raises
+        Unavailable if too many large blobs wait."""
         is_large = size > _LARGE_BYTES
         async with self._large.take() if is_large else contextlib.nullcontext():
             content = await self._states.in_thread(lambda: objects.read_blob(view, oid))

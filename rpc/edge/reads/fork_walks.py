@@ -32,7 +32,8 @@ class ForkWalks:
         self._limits = limits
 
     async def with_long_walks(self, view: RepositoryView, read: Callable[[], _T]) -> _T:
-        """Runs `read` in a reader thread, and again after a worker has decided what it left open.
+        """Runs `read` in a reader thread. If it needs a long walk to tell what a fork reaches, a
+        worker does that walk and `read` runs again.
 
         Raises:
             LimitExceeded: a walk took longer than limits.worker_timeout_s.

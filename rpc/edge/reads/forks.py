@@ -68,7 +68,8 @@ class Forks:
         self._lock = threading.Lock()
 
     def values(self, view: RepositoryView) -> RefValues | None:
-        """The ids from which a worker walks; None for a repository that is no fork."""
+        """Returns the ref values where a worker's reachability walk starts; None if the view hides
+        no unreached objects."""
         if not view.hides_unreached:
             return None
         with self._current(view) as fork:

@@ -137,9 +137,9 @@ class HistoryReads:
         self._folder = node.data_dir / "tmp"
 
     def history(self, view: RepositoryView, budget: int | None = None) -> History:
-        """What a view shows, with the caches of its repository. Opens pack indexes: call it off the
-        event loop. Naming an object of a fork can raise NeedsLongWalk; the methods below handle it.
-        """
+        """Returns a reader of a view's history, with its repository's caches. Opens pack indexes:
+        call it off the event loop. Naming an object of a fork can raise NeedsLongWalk; the methods
+        below handle it."""
         foreign = view.foreign
         # A cache must not show a source's objects to the other readers of the repository.
         key = view.repository_id + (f"+{foreign.source.repository_id}" if foreign else "")

@@ -72,7 +72,7 @@ class _Lease:
 
 
 def _ignore_progress(_text: str) -> None:
-    """For a caller that cannot show progress."""
+    """Discards progress, for a caller that cannot show it."""
 
 
 class Loads:
@@ -144,7 +144,7 @@ class Loads:
 
     @contextlib.asynccontextmanager
     async def held(self, repository: PackSetDescription) -> AsyncIterator[None]:
-        """`need` for another process: the leases are renewed until the block ends."""
+        """Loads the packs for another process, and renews their leases until the block ends."""
         if not self.is_on:
             yield
             return
@@ -303,7 +303,8 @@ def _failure(response: core_pb2.LoadResponse) -> Unavailable:
 
 @contextlib.asynccontextmanager
 async def _in_time(*, is_cold: bool) -> AsyncIterator[None]:
-    """Tells a caller with a deadline why it waited: a store may be slow, or hang."""
+    """Ends a cold load with Unavailable before the caller's deadline, so that the caller learns why
+    it waited: a store may be slow, or hang."""
     visit = current_visit()
     left_s = visit.deadline - asyncio.get_running_loop().time() if visit and is_cold else math.inf
     try:

@@ -42,7 +42,8 @@ class MomentHistory:
         moment: Moment,
         path_taken_until: Callable[[int], int],
     ) -> None:
-        """`path_taken_until`: the function of `moment_lookups` for this repository."""
+        """`path_taken_until(time_ms)` returns when the last other repository left the path that
+        this one got after that time; 0 if none did."""
         self._state = state
         self._present = present
         self._id, self._now = present.repository_id, present.row.counter

@@ -55,8 +55,8 @@ class NonblockingReads:
         directory: int,
         changes: Changes | None = None,
     ) -> None:
-        """`readers` by group id; `directory` is the group that has the paths. `changes`: where the
-        core counts; None: the states are asked every time."""
+        """`readers` is by group id; `directory` is the group that has the paths. `changes` is the
+        core's counter of changes; without it, every lookup reads the states."""
         self._readers = readers
         self._changes = changes
         self._directory = directory
@@ -72,36 +72,35 @@ class NonblockingReads:
         return self._readers[group].result(request_id, scope)
 
     def ask(self, group: int, question: Callable[[Connection], _T]) -> _T | None:
-        """The answer of a group's state as it is now; None: ask a reader."""
+        """Runs `question` on a group's current state; None if that needs a reader thread."""
         reader = self._readers[group]
         return None if reader.moment() is None else reader.read(question)
 
     def changed(
         self, group: int, repository_id: str, counter: int, request_id: bytes, limit: int
     ) -> dict[bytes, bytes | None] | None:
-        """See `NonblockingReader.changed`."""
+        """Returns the old values of the first refs that a request changed; None if unknown."""
         return self._readers[group].changed(repository_id, counter, request_id, limit)
 
     def lost_races(
         self, group: int, repository_id: str, ref: bytes, age_ms: int, limit: int
     ) -> list[bytes]:
-        """See `NonblockingReader.lost_races`."""
+        """Returns the ids of recent requests that lost the race for a ref; empty if unknown."""
         return self._readers[group].lost_races(repository_id, ref, age_ms, limit)
 
     def snapshot(self, group: int, known: KnownPacks, refs_max: int) -> RepositorySnapshot | None:
-        """The whole repository, if its refs are within the limit. None as for `look`."""
+        """Reads the whole repository; None if it is gone, has too many refs, or needs waiting."""
         return self._readers[group].snapshot(known.repository.repository_id, refs_max, known)
 
     def changes_since(
         self, group: int, known: KnownPacks, changes_max: int
     ) -> RepositoryChanges | None:
-        """See `NonblockingReader.changes_since`."""
+        """Returns a repository's changes since the revision of `known`; None if unknown."""
         return self._readers[group].changes_since(known, changes_max)
 
     def look(self, path: str) -> Found | None:
-        """What a normalized path names in this node's state as it is now. None: nothing, or it
-        cannot be told without waiting; ask a reader.
-        """
+        """Looks up the repository at a normalized path in this node's current state. Returns None
+        if there is none or the lookup would wait; ask in a reader thread then."""
         known = self._remembered.get(path)
         number = None if self._changes is None else self._changes.number
         if known is not None and number is not None and number == known.number:

@@ -149,4 +149,4 @@ def _cost(then: Then) -> int:
 
 
 def _ignore_progress(_text: str) -> None:
-    """Nothing here reports progress."""
+    """Discards a progress message."""

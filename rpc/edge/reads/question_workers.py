@@ -42,7 +42,7 @@ class QuestionWorkers:
         limits: StorageLimits,
         on_refusal: Callable[[], None],
     ) -> None:
-        """`workers` are the node's, `count` of them; at most `queue_max` questions wait."""
+        """`workers` is the node's pool, of size `count`; at most `queue_max` questions wait."""
         self._workers = workers
         self._limits = limits
         self._own_pools: set[WorkerPool] = set()

@@ -103,14 +103,15 @@ class Reads:
     async def evict(
         self, group: int, repository_id: str, timeout_s: float
     ) -> core_pb2.CoreEvictResponse:
-        """`Loads.evict`, and closes the packs. Workers close theirs within `REMOVED_PACKS_S`."""
+        """Evicts a repository's files from this node, and closes its packs. Workers close theirs
+        within `REMOVED_PACKS_S`."""
         response = await self.loads.evict(group, repository_id, timeout_s)
         await self.states.in_thread(self.close_removed_packs)
         return response
 
     @contextlib.asynccontextmanager
     async def held(self, path: str) -> AsyncIterator[None]:
-        """`Loads.held` for the repository at a path, if there is one."""
+        """Keeps the packs of the repository at a path, if any, loaded until the block ends."""
         view = await self.find(path) if self.loads.is_on else None
         async with self.loads.held(view.describe()) if view else contextlib.nullcontext():
             yield
@@ -188,7 +189,7 @@ class Reads:
         return view
 
     async def open(self, path: str, *, consistency: Consistency = "linearizable") -> RepositoryView:
-        """The repository at a normalized path, or as `find` says.
+        """Returns the repository at a normalized path, which may name a moment as in `find`.
 
         Raises:
             NotFound: there is none.
@@ -256,7 +257,8 @@ class Reads:
     async def open_alone(
         self, path: str, timeout_s: float = READ_INDEX_TIMEOUT_S
     ) -> RepositoryView:
-        """`find_alone`, but raises RepositoryNotFound in place of None."""
+        """Opens a repository linearizably, without waiting for the changes of other repositories.
+        Raises RepositoryNotFound."""
         if (view := await self.find_alone(path, timeout_s)) is None:
             raise RepositoryNotFound(path.partition(AT)[0])
         return view
@@ -321,7 +323,7 @@ class Reads:
 
     def lost_races(self, view: RepositoryView, ref: bytes, age_ms: int, limit: int) -> list[bytes]:
         """The ids of requests, through any node, that lost the race for a ref. Looks at the
-        repository's last `limit` requests within `age_ms`. None if that needs waiting."""
+        repository's last `limit` requests within `age_ms`. Empty if that needs waiting."""
         return self._nonblocking.lost_races(view.group, view.repository_id, ref, age_ms, limit)
 
     async def named_before(

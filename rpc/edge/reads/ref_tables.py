@@ -75,7 +75,7 @@ class RefTables:
     def brought_up_to_date(
         self, repository_id: str, known: StoredTable | None, known_packs: KnownPacks | None
     ) -> tuple[RepositoryRow, list[PackRow], StoredTable] | None:
-        """The repository now, from a table of an older revision: `known`, or the one in its file.
+        """Returns the current row, packs and ref table, by patching `known` or the saved table.
 
         None when neither helps. Reads packs where a tag was pushed.
         """
@@ -106,7 +106,7 @@ class RefTables:
     def peel_without_load(
         self, repository: PackSetDescription, oids: set[bytes], source_id: str | None
     ) -> Peeled:
-        """The values that this node knows without a load or a lease; other ids are left out."""
+        """Peels the ids that this node can peel without a load or a lease; leaves out the rest."""
         found = self._peeled.known(oids)
         if left := oids - found.keys():
             more = peel_without_load(repository, left, self._pack_cache, source_id or "")
@@ -139,7 +139,7 @@ class PeeledCache:
         self._lock = threading.Lock()
 
     def known(self, oids: Iterable[bytes]) -> Peeled:
-        """Those of the values that are remembered."""
+        """Returns the peeled values of those `oids` that are cached."""
         with self._lock:
             return {oid: self._entries[oid] for oid in oids if oid in self._entries}
 

@@ -58,7 +58,8 @@ class Sources(Protocol):
         """
 
     async def refresh_revision(self, path: str, revision: bytes) -> None:
-        """`refresh` for a text that begins with the name of a ref, or with a full object id."""
+        """Creates or updates the mirror at a path for a read of `revision`, which begins with the
+        name of a ref or with a full object id."""
 
     def corrected(self, path: str, listing: bytes) -> bytes:
         """An answer to `ls-refs` without the old values that the folder must not serve."""

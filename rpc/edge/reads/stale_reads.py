@@ -66,11 +66,11 @@ class StaleReads:
         self.is_superseded = False  # likewise
 
     async def open(self, path: str) -> RepositoryView:
-        """The repository at a normalized path: as new as every write so far, or what is here.
+        """Opens the repository at a normalized path: linearizably, or else from local state.
 
         Raises:
-            NotFound: certainly.
-            Unavailable: neither can be had.
+            NotFound: it certainly does not exist.
+            Unavailable: neither kind of read is possible.
         """
         if not self._is_allowed:
             return await self._reads.open_alone(path)
@@ -143,7 +143,8 @@ class StaleReads:
                 await self._noted.write(self._seen_ms)
 
     async def _measure(self) -> None:
-        """Waits longer than a client would, so that a slow link gives a true age too."""
+        """Gets a read index, and saves the time at which a majority was seen. It waits longer than
+        a client would, so that a slow link gives a true age too."""
         reads = self._reads
         if not self._seen_ms:
             known_ms = await reads.states.in_thread(self._read)

@@ -40,7 +40,7 @@ class States:
     def __init__(
         self, core: Core, loads: Loads, layouts: Mapping[int, GroupLayout], changes: Changes | None
     ) -> None:
-        """`layouts` by group id. `changes`: where the core counts its changes, if it does."""
+        """`layouts` is by group id. `changes` is the core's counter of changes, if it has one."""
         self._loads = loads
         self._layouts = layouts
         self.changes = changes
@@ -107,12 +107,12 @@ class States:
         return await self.in_thread(lambda: self.readers[group].read(function))
 
     async def quickly(self, group: int, question: Callable[[Connection], _T]) -> _T:
-        """`in_group` for a question that reads a few rows by key: mostly without a thread."""
+        """Runs a lookup of a few rows by key in a group's state; in a thread only if it must."""
         answer = self.right_now(group, question)
         return await self.in_group(group, question) if answer is None else answer
 
     def right_now(self, group: int, question: Callable[[Connection], _T]) -> _T | None:
-        """`quickly`, but None if the answer would have to wait."""
+        """Runs a lookup in a group's state without blocking; None if it would have to wait."""
         return self.nonblocking.ask(group, question)
 
     async def in_every_group(self, lookup: Callable[[Connection], list[_T]]) -> list[_T]:

@@ -21,8 +21,8 @@ class ViewCache:
     """An LRU cache of each repository's newest view, bounded by refs and packs in total."""
 
     def __init__(self, cost_max: int, open_packs_max: int) -> None:
-        """`cost_max`: refs and packs of all views together, and 100 for each. `open_packs_max`:
-        packs that all views together hold open, but for those of the last few."""
+        """`cost_max` limits the refs and packs of all views together, plus 100 for each view.
+        `open_packs_max` limits the packs that they hold open; the last few views may exceed it."""
         self._cost_max = cost_max
         self._cost = 0
         # No LRUCaches, because what leaves them has packs to close, and the newest few must stay.

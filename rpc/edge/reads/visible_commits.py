@@ -81,7 +81,7 @@ class VisibleCommits:
         return await self._located(view, name, ref, text[len(name) :].strip(b"/"), may_write)
 
     async def named(self, view: RepositoryView, name: bytes, *, may_write: bool) -> Located:
-        """As `locate`, for a text that is only a REV."""
+        """Resolves a revision without a path; an empty name is HEAD. Raises as `locate`."""
         name = name or b"HEAD"
         ref = dict(_refs_at_start(view, name)).get(name, b"")
         return await self._located(view, name, ref, b"", may_write)

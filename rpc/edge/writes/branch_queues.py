@@ -43,7 +43,8 @@ class BranchQueues:
 
     @contextlib.asynccontextmanager
     async def turn(self, thing: Hashable, timeout_s: float = math.inf) -> AsyncIterator[None]:
-        """Users take turns, each in order of arrival. A cancelled writer gives up its place.
+        """Waits for the writer's turn at `thing`, and holds it. Users take turns, each in order of
+        arrival. A cancelled writer gives up its place.
 
         Raises:
             Unavailable: too many wait already, or no turn came within `timeout_s`.

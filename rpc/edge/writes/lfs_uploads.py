@@ -242,7 +242,7 @@ async def _on_disk(work: Callable[[list[bytes]], None], batch: list[bytes]) -> N
 
 
 def _by_call(uploads: Sequence[_Upload]) -> list[list[_Upload]]:
-    """The small files, in portions for one call each."""
+    """Splits the uploads of small files into batches that each fit one call to the core."""
     calls: list[list[_Upload]] = []
     size = 0
     for upload in uploads:

@@ -68,7 +68,7 @@ class Content:
     def with_head_id(
         cls, object_format: ObjectFormat, refs: Sequence[tuple[bytes, bytes]], head_id: bytes | None
     ) -> Content:
-        """HEAD from the id alone, guessed as `git clone` does: a branch that has it."""
+        """Builds the content, and guesses HEAD as `git clone` does: a branch at `head_id`."""
         fitting = [name for name, oid in refs if oid == head_id and name.startswith(_BRANCHES)]
         return cls(object_format, refs, default_branch(fitting))
 

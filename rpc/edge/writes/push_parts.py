@@ -192,7 +192,7 @@ class PushParts:
         """Records apply's verdicts. `names` has the positions of the refs that they may name.
 
         Raises:
-            Rejected: it speaks of others.
+            Rejected: the result names other refs, so it belongs to another push.
         """
         if any(ref.name not in names for ref in result.refs):
             raise Rejected("the request id is that of another push; nothing was changed")

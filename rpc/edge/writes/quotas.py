@@ -125,7 +125,7 @@ class Quotas:
     async def refusals(
         self, path: str, repository_id: str, portions: Collection[Mapping[bytes, int]]
     ) -> list[QuotaExceeded | None]:
-        """`admit` for each of these portions of files in turn."""
+        """Reserves quota for each portion of files in turn; returns a refusal or None for each."""
         if not (portions and (quotas := self.on(path))):
             return [None] * len(portions)
         folders, task = {quota.folder for quota in quotas}, asyncio.current_task()
@@ -203,7 +203,7 @@ class Quotas:
     def _hold(
         self, folder: str, writer: _Writer, path: str, key: str, files: Mapping[bytes, int]
     ) -> int:
-        """Returns the bytes that were not held before."""
+        """Reserves room for files in a folder's quota. Returns the bytes that are newly held."""
         held, new = self._held[folder], _new_to(self._tallies.by_folder[folder], files)
         more_bytes = sum(size for digest, size in new.items() if digest not in held.files)
         held.files.update((digest, (writer, size)) for digest, size in new.items())

@@ -104,7 +104,7 @@ class Repositories:
             raise RepositoryNotFound(path) from None
 
     async def expire(self, reservation: Reservation, end_ms: int, origin: Origin) -> None:
-        """`delete` for a repository that has expired. Also raises NotDue."""
+        """Deletes a repository that has expired. Raises NotDue, and as `delete`."""
         await self.reservations.delete(reservation, self._retention_ms, origin, end_ms=end_ms)
 
     async def get(self, path: str, *, consistency: Consistency = "linearizable") -> RepositoryView:
@@ -156,7 +156,7 @@ class Repositories:
 
 
 def object_format_message(object_format: ObjectFormat) -> log_pb2.ObjectFormat.ValueType:
-    """The object format in the words of the log."""
+    """Converts an object format to its enum value in the Raft log."""
     if object_format is ObjectFormat.SHA256:
         return log_pb2.OBJECT_FORMAT_SHA256
     return log_pb2.OBJECT_FORMAT_SHA1

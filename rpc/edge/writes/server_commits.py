@@ -197,7 +197,7 @@ class Operations:
         self, path: str, ref: bytes, origin: Origin, build: Build, *, again: bool,
         confirmed: asyncio.Task[None], timeout_s: float = math.inf, is_long: bool = False,
     ) -> Done:  # fmt: skip
-        """Does the operation once.
+        """Builds a change of `ref` and commits it, at most once for this request.
 
         `again`: retry if the ref moved meanwhile, since the client expects no value. Such requests
         queue on this node, and none gives up before its time is over. `confirmed` comes from

@@ -102,7 +102,7 @@ class Transactions:
 
     @staticmethod
     def step(origin: Origin, deletions: int) -> Origin:
-        """The origin of the attempt after so many deletions of what was at the path."""
+        """Returns an attempt's origin, by how often the path's repository was deleted meanwhile."""
         return origin if deletions == 0 else origin.step(f"transaction {deletions}")
 
     async def kept(
