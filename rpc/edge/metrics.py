@@ -469,12 +469,12 @@ class EdgeMetrics:
         return Histogram(name, meaning, labels, buckets=_LATENCY_BUCKETS, registry=self.registry)
 
     def text(self) -> bytes:
-        """All of it in Prometheus' text format."""
+        """Returns the edge's metrics in Prometheus' text format."""
         return generate_latest(self.registry)
 
 
 def _observers(histogram: Histogram) -> Callable[[str], Callable[[float], None]]:
-    """Gives the `observe` of a label. It is remembered, because `labels` costs more than it."""
+    """Returns a lookup from a label to its `observe`. It is cached, as `labels` costs more."""
     return functools.cache(lambda label: histogram.labels(label).observe)
 
 

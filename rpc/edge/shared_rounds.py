@@ -31,7 +31,7 @@ class Rounds(Generic[_Item, _Answer]):
         *,
         overlap_after_s: float = math.inf,
     ) -> None:
-        """`ask(items, timeout_s)` asks for all of them; one answer for each, in their order.
+        """`ask(items, timeout_s)` makes one call, and returns an answer for each item, in order.
 
         The next call need not wait for one that is older than `overlap_after_s`, so that callers
         on a long link pay one round trip and not two.

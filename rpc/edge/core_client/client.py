@@ -74,7 +74,7 @@ class Core(Protocol):
     async def propose(
         self, group: int, command: log_pb2.Command, timeout_s: float
     ) -> log_pb2.Result:
-        """Orders one command and gives apply's result; see `CoreClient.propose`."""
+        """Commits one command and returns apply's result; see `CoreClient.propose`."""
 
     async def read_index(
         self, groups: Sequence[int], timeout_s: float, partial: bool = False
@@ -121,7 +121,7 @@ class Core(Protocol):
         file_user: str = "",
         backup_request: archiver_pb2.BackupWish | None = None,
     ) -> core_pb2.CoreStatus:
-        """What the core says of itself and of every group, see `CoreClient.status`."""
+        """Returns the status of the core and of every group; see `CoreClient.status`."""
 
     async def report_access(self, request: core_pb2.ReportAccessRequest, timeout_s: float) -> None:
         """Tells the core which users this edge lets in."""
@@ -137,7 +137,7 @@ class Core(Protocol):
         """Asks which node listens at a peer address; see `CoreClient.identify_node`."""
 
     async def verify(self, start: bool, timeout_s: float) -> core_pb2.CoreVerifyResponse:
-        """Every node's pass over its packs; see `CoreClient.verify`."""
+        """Starts or reports every node's verification of its packs; see `CoreClient.verify`."""
 
     async def transfer_leader(
         self, group: int, to_node: str, timeout_s: float
@@ -178,7 +178,7 @@ class CoreClient:
     async def propose(
         self, group: int, command: log_pb2.Command, timeout_s: float
     ) -> log_pb2.Result:
-        """Orders one command; every attempt carries the command's own request id.
+        """Commits one command through Raft; every attempt carries the command's own request id.
 
         Returns:
             What apply said; never a rejection.
@@ -459,7 +459,7 @@ class CoreClient:
         return await self._until_answered(call, timeout_s)
 
     async def verify(self, start: bool, timeout_s: float) -> core_pb2.CoreVerifyResponse:
-        """Starts or reports every node's pass over its packs. Raises Unavailable."""
+        """Starts or reports every node's verification of its packs. Raises Unavailable."""
 
         async def call(deadline: _Deadline) -> core_pb2.CoreVerifyResponse:
             answer: core_pb2.CoreVerifyResponse = await self._stub.Verify(

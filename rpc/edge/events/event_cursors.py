@@ -100,7 +100,8 @@ def start_of(request: WatchRequest, storage: Connection, directory: Connection) 
 
 
 def continued(cursor: Cursor, storage: Connection, directory: Connection) -> tuple[Cursor, bool]:
-    """The nearest cursor that this cluster can continue, and whether a cut lies between the two."""
+    """Returns the nearest cursor that is still valid after restores and cuts of the history, and
+    whether a cut lies between the two."""
     marks, was_cut = [], False
     for mark, state, cut_index in (
         (cursor.transactions, storage, group_cut(storage)[0]),
@@ -145,7 +146,7 @@ def _check_continued(mark: Mark, state: Connection) -> None:
 
 
 def parsed(cursor: bytes) -> Cursor:
-    """Reads what `Cursor.packed` wrote. Raises InvalidArgument."""
+    """Decodes a cursor from the bytes that a client sent. Raises InvalidArgument."""
     form = _FORMS.get(cursor[0])
     if form is not None and len(cursor) == form.size:
         _, group, *values = form.unpack(cursor)

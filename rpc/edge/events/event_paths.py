@@ -102,8 +102,8 @@ class EventPaths:
             return self._guard.may(identity, "read", resource)
 
         def named(path: str, log_index: int = 0) -> str:
-            """A path that the repository had at an entry of the directory, if the caller may
-            know."""
+            """Returns `path` if the caller may know that the repository had it at the directory's
+            `log_index`; else ""."""
             if not path or is_temporary(path) or not may_read(path):
                 return ""
             is_known = path == now.resource.path or self._was_reader(identity, path, key, log_index)

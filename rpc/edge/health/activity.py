@@ -61,7 +61,7 @@ class Activity:
         self._on_cluster = {m.action for m in methods if m.changes and not m.changes_repository}
 
     def of_node(self) -> pb.GetActivityResponse:
-        """This node's part."""
+        """Returns this node's running requests, and its busiest repositories and users."""
         self._questions.charge_running_jobs()
         running = self._running()
         listed = heapq.nsmallest(
@@ -78,7 +78,7 @@ class Activity:
         )
 
     async def of_cluster(self, authorization: str) -> pb.GetActivityResponse:
-        """The parts of all nodes. Each other node judges `authorization` itself."""
+        """Returns the activity of all nodes. Each other node checks `authorization` itself."""
         others = await self.other_nodes()
         parts = await asyncio.gather(*(self._part_of(node, authorization) for node in others))
         parts.append(self.of_node())

@@ -63,7 +63,7 @@ class NodeReports:
         self.has_served = False  # the level rises only after all nodes have
 
     async def report_to_core(self, status: core_pb2.CoreStatus, *, stopping: bool) -> None:
-        """Sends this edge's report if the core's status shows another. Raises Unavailable."""
+        """Sends this edge's report to the core, unless `status` has it. Raises Unavailable."""
         own = self._own_report()
         own.stopping = stopping
         if status.access != own:

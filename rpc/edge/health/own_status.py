@@ -58,7 +58,7 @@ class OwnStatus:
             return core_pb2.CoreStatus(phase="core is not running")
 
     def message(self, status: core_pb2.CoreStatus, *, caught_up: bool) -> cluster_pb2.NodeStatus:
-        """This node in the words of the API."""
+        """Returns this node's status as a message of the API."""
         config, behind_ms = self._config, self._stale_reads.behind_ms
         return cluster_pb2.NodeStatus(
             name=config.node.name,

@@ -39,7 +39,7 @@ class Process:
 
     @classmethod
     def read(cls, pid: int) -> Process:
-        """Raises OSError when it has ended."""
+        """Reads a process's resource usage from /proc. Raises OSError if the process has ended."""
         folder = f"/proc/{pid}"
         values = Path(f"{folder}/stat").read_text().rpartition(")")[2].split()  # from field 3 on
         own, system, children, children_system = (int(ticks) for ticks in values[11:15])
@@ -67,7 +67,7 @@ class ProcessMetrics(Collector):
         self._lock = threading.Lock()
 
     def text(self) -> bytes:
-        """All of it in Prometheus' text format."""
+        """Returns the metrics of the node's processes in Prometheus' text format."""
         with self._lock:  # two scrapes must not add the same increase
             return generate_latest(self._registry)
 
@@ -99,7 +99,8 @@ class ProcessMetrics(Collector):
         yield from (cpu, memory, files, files_max, started)
 
     def _look(self) -> tuple[dict[str, Process], list[Process]]:
-        """The processes with a name, and the workers."""
+        """Returns the usage of the main processes, by name, and of the workers. Also updates the
+        workers' total CPU time."""
         named, workers = {}, []
         for name, (pid, *below) in node_pids().items():
             try:
@@ -131,7 +132,7 @@ def node_pids() -> dict[str, list[int]]:
 
 
 def _main_module(pid: int) -> str:
-    """Which part of a node it is; empty: none that has a name."""
+    """Returns the name of the part of a node that a process runs; empty for any other process."""
     try:
         arguments = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
     except OSError:  # it has just ended

@@ -80,7 +80,7 @@ class Readiness:
         return self._monotonic() > self._looked_at + _AWAY_S
 
     async def look(self) -> bool:
-        """What gRPC's health check says."""
+        """Checks and returns whether this node is ready, for gRPC's health check."""
         if self.was_away():
             self._caught_up = False
         ready = False

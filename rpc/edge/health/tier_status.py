@@ -66,7 +66,7 @@ def url_differences(views: _Views) -> Iterator[str]:
 def add_reports(
     tier: pb.TierStatus, status: core_pb2.CoreStatus, *, for_admin: bool = False
 ) -> None:
-    """Completes `stored_figures`. Only an admin gets the store's own words."""
+    """Adds the nodes' figures and problems to `tier`. Only admins get the store's own messages."""
     views = members_of(status)
     tier.has_backup = tier.has_backup or any(view.backup.url for view in views)
     if not tier.enabled:

@@ -231,7 +231,7 @@ class SpareProcesses:
         self._idle.append((time.monotonic(), spare))
 
     async def end_idle(self, idle_s: float) -> None:
-        """Ends those that nobody has used for so long. The owner calls it now and then."""
+        """Ends the processes that have been idle for `idle_s`. The owner calls it now and then."""
         while self._idle and self._idle[0][0] <= time.monotonic() - idle_s:
             await self._idle.popleft()[1].end()
 
@@ -273,7 +273,7 @@ async def source_process(
 
 
 async def _listen(process: asyncio.subprocess.Process, said: deque[str]) -> None:
-    """Passes on what the process says on standard error; the last of it is in `said`."""
+    """Logs the process's standard error, and keeps the last lines in `said`."""
     assert process.stderr is not None
     while chunk := await process.stderr.read(65536):
         for line in chunk.decode("utf-8", "backslashreplace").splitlines():

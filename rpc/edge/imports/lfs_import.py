@@ -102,7 +102,8 @@ class LfsImport:
     async def are_needed(
         self, verified: Verified, tips: Sequence[bytes], accepted: Sequence[bytes] = ()
     ) -> bool:
-        """Finds the pointers beyond the history of `accepted`; as slow as the verification."""
+        """Finds the LFS pointers beyond the history of `accepted`, as slowly as the verification.
+        Returns True if there are files to copy, or if the search failed with a warning."""
         if verified.lacks_lfs_pointers:
             return False
         parts, layout = self.parts, self.parts.states.layout(GROUP_STORAGE)

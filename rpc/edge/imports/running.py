@@ -255,7 +255,7 @@ class Imports:
         return known
 
     async def _run(self, operation: Operation, source: Source, origin: Origin) -> None:
-        """Never raises: the operation records how it ended."""
+        """Runs the import, and records in `operation` how it ended. Never raises."""
         try:
             with self._new.telling_the_end("url", operation.path) as log_fields:
                 log_fields["host"] = source.host
@@ -357,7 +357,7 @@ class Imports:
         self._metrics.imports_running.set(self.running)
 
     def _forget(self) -> None:
-        """Drops what has been over for long, and the oldest when there are too many."""
+        """Drops the imports that ended long ago, and the oldest ended ones if too many are kept."""
         before = time.monotonic() - self._config.kept_s
         over = [o for o in self._operations.values() if o.over]
         too_many = max(0, len(self._operations) - self._config.kept_max + 1)
@@ -367,7 +367,7 @@ class Imports:
 
 
 def _parts(name: str) -> tuple[str, uuid.UUID]:
-    """The node and the request of a name. Raises InvalidArgument."""
+    """Returns the node and the request id in an operation's name. Raises InvalidArgument."""
     node, _, rest = name.partition("/")
     start, _, request = rest.partition("/")
     with contextlib.suppress(ValueError):

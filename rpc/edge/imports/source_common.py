@@ -117,7 +117,7 @@ def connections(request: dict[str, Any]) -> urllib3.PoolManager:
 
 
 def patient(request: dict[str, Any], statuses: Collection[int]) -> urllib3.Retry:
-    """The rule that repeats a request a few times after one of these statuses."""
+    """Returns a retry policy that repeats a request a few times after one of these statuses."""
     rule = _Hasty if request.get("is_mirror") else _Patient
     return rule(
         total=None, connect=0, read=0, other=0, redirect=request["redirects_max"], status=_REPEATS,
@@ -161,7 +161,7 @@ def refusal(
     *,
     may_quote: bool = True,
 ) -> Failed:
-    """The failure for an answer's status. `words` replace the general ones."""
+    """Converts an HTTP error response into a Failed. `words` replace the default message."""
     status, wait_s = response.status, _pause_s(response)
     if status == 407 and request["proxy_url"]:
         return Failed("ProxyFailed", "the proxy (node.proxy_url) wants another password (407)")

@@ -80,9 +80,10 @@ class _Reason(NamedTuple):
 def download_files(
     request: dict[str, Any], send: Callable[[dict[str, Any]], None]
 ) -> dict[str, Any]:
-    """Writes each of `request["files"]`, an id, a size and a path. The answer's `reasons` tell for
-    each file why it did not come. Raises Failed for a cause that the next batch would meet too.
-    A link's request for a pause is the answer's `pause`, so that the files that came are kept.
+    """Downloads the LFS files in `request["files"]`, each an id, a size and a path. The result's
+    `reasons` tell for each file why it did not come. Raises Failed for a cause that the next batch
+    would meet too. A link's request for a pause is returned as `pause`, so that the files that came
+    are kept.
 
     With `request["upload"]` it sends the files that the server lacks, and any failure raises.
     """

@@ -473,7 +473,7 @@ def _newcomer_problems(
 
 
 def _digest_start(token_id: str) -> bytes:
-    """As many whole bytes of a token's digest as its id tells. Raises InvalidArgument."""
+    """Decodes a join token's id into a prefix of the token's digest. Raises InvalidArgument."""
     try:
         return bytes.fromhex(token_id[: len(token_id) // 2 * 2])
     except ValueError:

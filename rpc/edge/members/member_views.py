@@ -93,7 +93,7 @@ def fill_in(
     status: core_pb2.CoreStatus,
     draining: Iterable[str],
 ) -> None:
-    """Adds what the groups and the nodes' own cores say, and members that are not registered."""
+    """Completes `nodes` from the groups' and cores' status, and appends unregistered members."""
     known = {node.name: node for node in nodes}
     views = {view.node: view for view in status.views}
     for group in status.groups:
@@ -261,7 +261,7 @@ def _waits_for(status: core_pb2.CoreStatus, group: int) -> str:
 def configuration_messages(
     groups: Mapping[int, Sequence[ConfigurationRow]],
 ) -> list[cluster_pb2.ConfigurationChange]:
-    """Each configuration beside the one before it, the newest first."""
+    """Converts the groups' Raft configurations to messages of each change, the newest first."""
     messages = []
     for group, rows in groups.items():
         for position, row in enumerate(rows):
@@ -306,7 +306,7 @@ def _describe(before: log_pb2.Configuration, now: log_pb2.Configuration) -> str:
 
 
 def join_token_message(row: JoinTokenRow, now_ms: int) -> cluster_pb2.JoinToken:
-    """A join token as the directory knows it; of one that it has forgotten, the id."""
+    """Converts a join token to its message; only the id if the directory has forgotten it."""
     if not row.created_ms:
         return cluster_pb2.JoinToken(id=row.token_digest.hex()[:16])
     state = "used" if row.used_by else "expired" if now_ms >= row.expires_ms else "open"
@@ -326,7 +326,7 @@ def join_token_message(row: JoinTokenRow, now_ms: int) -> cluster_pb2.JoinToken:
 
 
 def verification_message(answer: core_pb2.CoreVerifyResponse) -> cluster_pb2.VerifyResponse:
-    """Every node's pass over its packs."""
+    """Converts the nodes' reports on the verification of their packs to a message of the API."""
     response = cluster_pb2.VerifyResponse(unreachable=sorted(answer.unreachable))
     for node in sorted(answer.nodes, key=lambda n: n.node):
         view = response.nodes.add(

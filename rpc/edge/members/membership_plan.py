@@ -160,8 +160,8 @@ def remove_plan(status: core_pb2.CoreStatus, node: str) -> cluster_pb2.Membershi
 
 
 def removal_way_out(status: core_pb2.CoreStatus) -> str:
-    """What to do about a removal that is under way: groups may have let the replica go already, so
-    it is not taken back. The leaders say what it waits for."""
+    """Returns advice on a running removal, with what the leaders say that it waits for. It cannot
+    be cancelled, because groups may have removed the replica already."""
     waits = sorted(
         {
             group.waits_for

@@ -86,7 +86,7 @@ class PeerChannels:
         context: grpc.aio.ServicerContext[Any, Any],
         timeout_s: float,
     ) -> Any:
-        """The answer of another node to the same caller; None: it has none, whatever the reason."""
+        """Forwards a call to another node as the same caller; returns None if the call fails."""
         try:
             return await self.ask(
                 address, method, request, kind, authorization_of(context), timeout_s
@@ -103,7 +103,7 @@ class PeerChannels:
         authorization: str,
         timeout_s: float,
     ) -> _Answer:
-        """The answer of another node to the same caller. Raises NoAnswer.
+        """Calls another node as the same caller, and returns its answer. Raises NoAnswer.
 
         The caller's token goes along. It never leaves the machine without TLS, and a call that was
         passed on is not passed on again.

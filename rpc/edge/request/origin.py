@@ -40,7 +40,7 @@ class Origin:
         clock_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
         visit: Visit | None = None,
     ) -> Origin:
-        """A request that this node has just received.
+        """Returns the origin of a request that this node has just received.
 
         A repeat is first seen when the request was made, which its id tells (see request_ids.py).
 
@@ -66,7 +66,7 @@ class Origin:
         return self if number == 0 else self.step(f"attempt {number}")
 
     def another(self) -> Origin:
-        """The origin of a command of this request that may be done again, by a repeat too."""
+        """Returns an origin with a new request id, for a command that a retry may run again."""
         return self._as(new_request_uuid().bytes)
 
     def _as(self, request_id: bytes) -> Origin:

@@ -50,7 +50,7 @@ class OtlpTraces:
         self._propagator = TraceContextTextMapPropagator()
 
     def add(self, request: Ended, phases: Phases) -> str:
-        """See `Traces.add`."""
+        """Exports a finished request's spans. Returns the trace's id; empty if not sampled."""
         now, now_ns = time.perf_counter(), time.time_ns()
 
         def unix_ns(moment: float) -> int:
@@ -78,7 +78,7 @@ class OtlpTraces:
         return trace.format_trace_id(whole.get_span_context().trace_id)
 
     async def close(self) -> None:
-        """See `Traces.close`. The SDK would wait for half a minute, so a daemon thread asks it."""
+        """Sends the last spans, in a daemon thread because the SDK would wait for half a minute."""
         last = threading.Thread(target=self._provider.shutdown, name="last spans", daemon=True)
         last.start()
         await asyncio.to_thread(last.join, _LAST_EXPORT_S)

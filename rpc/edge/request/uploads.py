@@ -42,10 +42,9 @@ class Incoming:
         on_bytes: Callable[[int], None] = lambda count: None,
         at_hand: Callable[[], bytes | None] = lambda: None,
     ) -> None:
-        """`idle_timeout_s`: `limits.request_idle_s`. `on_bytes` is told how many bytes arrived (for
-        metrics). `at_hand` gives the next of `chunks` where nothing has to be waited for, b"" at
-        the end; else None.
-        """
+        """`idle_timeout_s` is `limits.request_idle_s`. `on_bytes` is told how many bytes arrived
+        (for metrics). `at_hand` returns the next chunk without waiting: b"" at the end, and None if
+        it has not arrived."""
         self._chunks = chunks
         self._at_hand = at_hand
         self._on_bytes = on_bytes

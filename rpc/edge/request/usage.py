@@ -97,7 +97,7 @@ def summed(parts: Iterable[tuple[str, Amounts]]) -> dict[str, Used]:
 
 
 def busiest(sums: Mapping[str, Used], count: int) -> dict[str, Used]:
-    """The first `count` names by each measure."""
+    """Returns the sums of the names that are among the top `count` by any measure."""
     kept: dict[str, Used] = {}
     for measure in _MEASURES:
         values = dict(zip(sums, map(measure, sums.values()), strict=True))

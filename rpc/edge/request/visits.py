@@ -98,7 +98,7 @@ def count_sent(size_bytes: int) -> None:
 
 
 def cpu_account() -> Callable[[float], None] | None:
-    """Counts seconds of CPU for the running task's request, also when another task calls it."""
+    """Returns a function with which any task can charge CPU seconds to this task's request."""
     visit = _current.get()
     return None if visit is None else visit.use_cpu
 
@@ -190,7 +190,8 @@ class Visit:
     def __init__(
         self, guard: Authorizer, identity: Identity, close: Callable[[], None] | None = None
     ) -> None:
-        """`close` ends a connection, which has no block; add such a visit to `guard.visits`."""
+        """`close` is for the visit of a whole connection, and closes that. Such a visit has no
+        `with` block, so add it to `guard.visits`."""
         self._guard = guard
         self._close = close
         self._task: asyncio.Task[Any] | None = None

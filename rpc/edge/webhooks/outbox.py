@@ -63,7 +63,7 @@ class Outbox:
 
     @property
     def has_room(self) -> bool:
-        """Whether it takes another page."""
+        """Whether the outbox can queue another page of events."""
         return len(self._waiting) < _WAITING_MAX
 
     @property

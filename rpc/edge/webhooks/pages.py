@@ -109,7 +109,7 @@ class Pages:
         return stream
 
     async def continued(self, stream: EventStream, cursor: Cursor) -> tuple[Cursor, bool]:
-        """See `event_cursors.continued`."""
+        """Returns the nearest valid cursor, and whether a cut of the history lies in between."""
         return await stream.read(partial(continued, cursor))
 
     async def after(self, stream: EventStream, start: Cursor) -> Page:
