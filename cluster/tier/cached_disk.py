@@ -65,7 +65,7 @@ class Stores(Protocol):
     """
 
     def claim(self, cluster_id: str) -> bytes:
-        """Gives an empty place a tier's id, and returns the id. A repeat returns the same."""
+        """Creates a tier id in an empty store, and returns it. A repeat returns the same id."""
 
     def store(self, files: Sequence[Unstored], cluster_id: str) -> list[bytes]:
         """Uploads files to the tier and the archive (rules S2, S3), and returns the stored names.
@@ -81,7 +81,7 @@ class Stores(Protocol):
         """Whether the tier has an unmarked copy; with `read`, also checks its bytes (rule E4)."""
 
     def heal(self, file: log_pb2.PackAddition, paths: Sequence[Path]) -> bool:
-        """Gives the tier a sound copy. False: the paths do not have the file either."""
+        """Repairs the tier's copy from `paths`. Returns False if they have no sound copy either."""
 
     def download(self, tier_id: bytes, file: log_pb2.PackAddition, targets: Sequence[Path]) -> None:
         """Writes the checked file without a sync, and its derived files beside it."""

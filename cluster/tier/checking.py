@@ -50,7 +50,7 @@ class Check:
         cluster: str,
         lost: Lost,
     ) -> None:
-        """Keeps `lost` current for the files that it examines."""
+        """Sets up a check of the tier, which updates `lost` for the files that it examines."""
         self.result, self._lost = archiver_pb2.TierCheck(epoch=tier.epoch), lost
         self._node, self._stores, self._layout = node, stores, layout
         self._tier, self._cluster_id = tier, cluster
@@ -87,13 +87,14 @@ class Check:
         self._heal_all(names)
 
     def _list(self, folder: str) -> tuple[dict[str, int], set[str]]:
-        """The sizes and the marks in one of 512 folders, so that memory stays small."""
+        """Lists the object sizes and marks in one of the tier's 512 folders, to bound memory."""
         listing = self._stores.tier.bucket.listing
         marks = {one.name.removeprefix(f"{MARKS}/") for one in listing(f"{MARKS}/{folder}")}
         return {one.name: one.size_bytes for one in listing(folder)}, marks
 
     def _unlisted(self, page: Sequence[_File]) -> Iterator[_File]:
-        """Files with a piece that is absent or too short. A listing may be out of date."""
+        """Yields the files with a piece that is absent or too short in the tier's listing, which
+        may be out of date."""
         for file in page:
             blob = Blob.of_pack(file)
             sizes, marks = self._listed(blob.name.rpartition("/")[0])

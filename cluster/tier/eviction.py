@@ -58,7 +58,7 @@ class Evictor:
     def __init__(
         self, disk: CachedDisk, sweeper: Sweeper, lock: asyncio.Lock, cluster_id: str
     ) -> None:
-        """`lock` keeps the group's log uncut and its state in force."""
+        """While `lock` is held, the group's log is not cut and its state is not replaced."""
         self._disk, self._sweeper, self._lock, self._cluster_id = disk, sweeper, lock, cluster_id
         self.problem = ""  # why the last round failed, or freed nothing on a full disk
         self.awaited_bytes = 0  # that loads and writes wait for
@@ -163,7 +163,7 @@ class Evictor:
         return sorted(uses, key=lambda use: -use[0])
 
     def _choose(self, lacking_bytes: int) -> dict[Unit, _Sizes]:
-        """The next units that have stored files, and were not used since the listing."""
+        """Picks the next units to evict: those with stored files and no use since the listing."""
         chosen: dict[Unit, _Sizes] = {}
         while self._queue and lacking_bytes > 0 and len(chosen) < _UNITS_MAX:
             listed_s, unit = self._queue.pop()
@@ -286,8 +286,8 @@ class Evictor:
 
 
 def prepare_listings(reader: StateReader, layout: GroupLayout, repository_id: str) -> None:
-    """Keeps what a listing of refs needs of the packs. Without that the first listing loads them,
-    so a failure stops no eviction. Blocks."""
+    """Caches peeled tags, so that listing refs needs no evicted pack. Without the cache the first
+    listing loads the packs, so a failure here stops no eviction. Blocks."""
     try:
         found = reader.snapshot(repository_id)
         digests, object_format = [row.digest for row in found.packs], found.repository.object_format

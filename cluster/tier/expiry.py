@@ -58,8 +58,8 @@ class Expiry:
     def __init__(
         self, store: TierStore, tier_id: bytes, own: OwnCluster, wait_s: float = WAIT_S
     ) -> None:
-        """`wait_s` is the length of a roll call; 0 leaves it out. Raises ArchiveUnusable unless the
-        store is that tier, and nothing else."""
+        """Sets up an expiry. Raises ArchiveUnusable unless the store holds the tier `tier_id` and
+        no backup. `wait_s` is the length of a roll call; 0 skips it."""
         store.check_id(tier_id)
         store.refuse_backup()
         self._store, self._own, self._wait_s = store, own, wait_s
@@ -199,7 +199,8 @@ class Expiry:
 
 
 def refuse_outdated(store: TierStore, own: OwnCluster) -> None:
-    """Raises Rejected for the older of two twins, which a new epoch would put ahead (rule D5)."""
+    """Raises Rejected if this cluster is the older of two with the same id. A new epoch would put
+    it ahead of the other (rule D5)."""
     if _is_outdated(store, own):
         raise Rejected(
             "another cluster with this id has stored or expired files that this one does not know",
@@ -209,7 +210,7 @@ def refuse_outdated(store: TierStore, own: OwnCluster) -> None:
 
 
 def _is_outdated(store: TierStore, own: OwnCluster) -> bool:
-    """Whether this cluster is behind a twin, or was until its own uploads overtook the twin."""
+    """Whether this cluster is behind another with its id, or was until its uploads overtook it."""
     has_twin = copy_of(own.cluster_id) in store.clusters()
     return _is_behind(store, own) or (has_twin and own.was_outdated())
 

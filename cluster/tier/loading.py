@@ -98,7 +98,8 @@ class Loader:
             shutil.rmtree(folder)
 
     async def answer(self, request: core_pb2.LoadRequest) -> core_pb2.LoadResponse:
-        """Begins or joins a load, and returns its end or its progress."""
+        """Starts or joins a load, and returns its result or progress. For a request with
+        `room_bytes`, it only waits for evictions."""
         if request.room_bytes:
             await self.make_room(request.room_bytes)
             return core_pb2.LoadResponse()
@@ -150,8 +151,8 @@ class Loader:
                 disk.leases.grant(load.units, _PRUNE_LEASES * disk.lease_s(), generation)
 
     async def stage(self, name: bytes) -> bool:
-        """Brings a sound copy from a store to where a peer's copy would come, for the scrub.
-        False: the file is not stored. Raises Unavailable, StorageFull."""
+        """Downloads a sound copy from the tier or the archive into quarantine, for the scrub.
+        Returns False if the file is not stored. Raises Unavailable, StorageFull."""
         disk = self._disk
         tier, files = await disk.read(lambda state: (tier_of(state), stored_among(state, [name])))
         if tier is None or not files:

@@ -62,8 +62,8 @@ def next_batch(connection: sqlite3.Connection, waiting: Iterable[log_pb2.PackAdd
 
 
 def store(batch: Batch, stores: Stores, layout: GroupLayout, cluster_id: str) -> log_pb2.Stored:
-    """Returns the command to propose. It leaves out a file that a store did not take, that this
-    disk has lost, or that a replacement has just removed. Raises StoreFails."""
+    """Uploads a batch, and returns the command to propose. That omits a file that a store did not
+    take, that this disk lost, or that a replacement just removed. Raises StoreFails."""
     tier = batch.tier
     stores.check(tier.tier_id, cluster_id)
     files = [Unstored(file, holder, places(layout, holder, file)) for holder, file in batch.files]

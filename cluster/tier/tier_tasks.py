@@ -75,7 +75,7 @@ class TierTasks:
         self._examined: set[tuple[str, int]] = set()  # of the suspects of the core's loads
 
     def run(self) -> NoReturn:
-        """Runs until the process is killed, which is safe at any moment."""
+        """Runs the tier's threads until the process is killed, which is safe at any moment."""
         for step in (self.answer, self.reach, self.upload, self.check):
             self.threads.spawn(f"tier {step.__name__}", step)
         while True:

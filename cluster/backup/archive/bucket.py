@@ -137,7 +137,7 @@ class Bucket:
     """Reads, writes and lists the objects below one URL of an object store or a folder."""
 
     def __init__(self, url: str, *, create: bool = False, timeout_s: float = TIMEOUT_S) -> None:
-        """`create` makes a missing folder. Raises InvalidArgument for a wrong URL.
+        """Opens the store; `create` makes a missing folder. Raises InvalidArgument for a wrong URL.
 
         A store may be silent for `timeout_s`. A failed request is repeated for a quarter of that.
         """
@@ -388,7 +388,8 @@ def _user_name(uid: int) -> str:
 
 
 def store_error(attempt: str, error: Exception) -> ArchiveUnavailable:
-    """Tells a refusal from an outage. `attempt` is a text such as "cannot read NAME from URL".
+    """Converts a store's error to ArchiveRefused, or to ArchiveUnavailable for an outage. `attempt`
+    is a text such as "cannot read NAME from URL".
 
     obstore gives only text, so the codes that S3, Google and Azure document tell the cause.
     """

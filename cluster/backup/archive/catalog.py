@@ -50,7 +50,7 @@ class Catalog:
         self._connection.executescript(_SCHEMA)
 
     def close(self) -> None:
-        """May be called again."""
+        """Commits and closes the catalog. May be called again."""
         if not self._is_closed:
             self._is_closed = True
             self._connection.commit()

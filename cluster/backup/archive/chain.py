@@ -44,7 +44,8 @@ class Chain:
         self._digest = b""
 
     def find_end(self) -> None:
-        """Moves to the newest segment. Raises ArchiveDamaged; then `begin_after` goes on."""
+        """Advances the chain to the archive's newest segment. Raises ArchiveDamaged; the caller can
+        then continue with `begin_after`."""
         for first in reversed(self.log.segment_indexes(self.last_index)):
             if segment := self.log.segment(first):
                 self._note(segment)
@@ -66,7 +67,8 @@ class Chain:
             self._write(archive_pb2.Segment(last_index=index))
 
     def append(self, entries: Sequence[Entry]) -> list[bytes]:
-        """Writes one segment, unless a rival was first; `last_index` tells how far the log goes.
+        """Archives entries as one segment, unless another writer created it first. `last_index`
+        then tells how far the log goes.
 
         Returns the digests of the packs that this disk lost. The next base tries them again.
         """

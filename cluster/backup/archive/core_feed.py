@@ -75,7 +75,7 @@ class ArchiveFeed:
         self._called_at = time.monotonic()
 
     async def run(self) -> None:
-        """Runs for ever."""
+        """Measures each group's backlog of unarchived entries at intervals, for ever."""
         while True:
             await self._measure()
             await asyncio.sleep(_LOOK_INTERVAL_S)

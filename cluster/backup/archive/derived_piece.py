@@ -24,7 +24,7 @@ _BYTES_MAX = 32 * 1024**2  # one request; it takes the graph of 350,000 commits
 
 
 def upload_derived(archive: Archive, name: str, pack_path: Path, digest: bytes) -> None:
-    """Archives the files that this node has of the pack in a repository, if any."""
+    """Archives this node's derived files of the pack at `pack_path`, if it has any."""
     derived, left = archive_pb2.DerivedFiles(), _BYTES_MAX
     for kind in DERIVED_KINDS:
         path = derived_path(pack_path, digest, kind)

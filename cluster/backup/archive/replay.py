@@ -99,7 +99,7 @@ def start_ms(log: ArchivedLog, start: Stamp) -> int:
 
 
 def oldest_moment(archive: Archive, from_timeline: int = 0) -> tuple[int, int] | None:
-    """The timeline and the log time of the first moment that all groups can give."""
+    """Returns the timeline and log time of the oldest moment that all groups can restore."""
     for number in (one for one in timeline_numbers(archive) if one >= from_timeline):
         times = [_first_ms(ArchivedLog(archive, number, g)) for g in groups_of(archive, number)]
         if times and all(times):
@@ -218,7 +218,7 @@ def _replay(rebuilt: Rebuilt, moment: Moment, hint: int) -> None:
 
 
 def _apply_log(rebuilt: Rebuilt, moment: Moment, hint: int) -> bool:
-    """Returns whether the log was seen to go past the moment."""
+    """Replays the log up to the moment; returns whether the log was seen to go past it."""
     log = rebuilt.log
     with contextlib.closing(log.walk(rebuilt.position.applied_index, hint)) as segments:
         for segment in segments:
@@ -260,7 +260,8 @@ def apply_members(rebuilt: Rebuilt, is_reached: Callable[[], bool]) -> None:
 
 
 def _judge_end(rebuilt: Rebuilt, moment: Moment) -> None:
-    """Asks the receipts and the bases whether the log really ended where the replay did."""
+    """Checks against receipts and bases whether the log really ends where the replay did, and
+    records the result in `rebuilt`."""
     log, reached = rebuilt.log, rebuilt.position.applied_index
     receipts = log.receipts(reached)
     furthest = max((*receipts, *log.bases()), default=EMPTY)

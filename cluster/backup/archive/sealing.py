@@ -75,7 +75,7 @@ class Sealer:
         return next(iter(self._ciphers), b"").hex()
 
     def has_keys_of(self, other: Sealer) -> bool:
-        """Whether this sealer opens all that the other does."""
+        """Whether this sealer can read every object that `other` can read."""
         own, others = self._ciphers.keys(), other._ciphers.keys()
         return own >= others and bool(own) == bool(others)
 

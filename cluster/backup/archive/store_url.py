@@ -76,7 +76,7 @@ class StoreUrl:
 
     @property
     def allows_http(self) -> bool:
-        """Plain HTTP stays on this machine, unless the URL allows more."""
+        """Whether plain HTTP is allowed: only to this machine, unless the URL sets allow_http."""
         if self.options.get("allow_http", "").lower() == "true":
             return True
         host = urlsplit(self._endpoint).hostname or ""
@@ -91,7 +91,7 @@ class StoreUrl:
         return next(filter(None, (self.options.get("endpoint"), *map(os.environ.get, names))), "")
 
     def library_options(self) -> dict[str, str]:
-        """The options for obstore, such that the environment cannot lead it to another place.
+        """Returns obstore's options, set so that the environment cannot redirect it.
 
         Raises ArchiveRefused if obstore would drop the bucket's name.
         """

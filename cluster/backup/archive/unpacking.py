@@ -45,7 +45,7 @@ def plan_packs(
     repository_id: str | None = None,
     is_held: Callable[[bytes], bool] = lambda digest: False,
 ) -> list[Source]:
-    """The packs to fetch for one repository, or for all; none that `is_held`.
+    """Returns the packs to fetch for one repository or for all, except those already held.
 
     It changes the state's pack table: the parts of a merged pack take its place.
     """

@@ -46,7 +46,7 @@ class Archive:
         create: bool = False,
         timeout_s: float = TIMEOUT_S,
     ) -> Self:
-        """Reads nothing from the store yet. `create` makes a missing folder."""
+        """Opens the archive without reading from it. `create` makes a missing folder."""
         bucket = Bucket(url, create=create, timeout_s=timeout_s)
         return cls(bucket, Sealer(read_keys(key_file) if key_file else ()))
 
@@ -64,7 +64,7 @@ class Archive:
         return None if body is None else bytes(body)
 
     def view(self, name: str) -> memoryview | None:
-        """`read` without a copy of the bytes."""
+        """Returns an object's unsealed body without copying it; None if it does not exist."""
         stored = self.bucket.get(name)
         return None if stored is None else self.sealer.open(name, stored)
 
@@ -82,7 +82,7 @@ class Archive:
             yield from self.bucket.listing(folder)
 
     def refuse_tier(self) -> None:
-        """Raises ArchiveUnusable in a tier's place, whose blobs have the same names."""
+        """Raises ArchiveUnusable if the store holds a tier. A tier's blobs have the same names."""
         if self.bucket.exists(TIER_ID):
             raise ArchiveUnusable(
                 f"{self.bucket.url.location} is a cluster's tier, so it cannot hold a backup",
@@ -111,7 +111,7 @@ class Archive:
         return set(self.purge_times())
 
     def purge_times(self) -> dict[str, int]:
-        """The same ids, with the time of each purge in Unix ms."""
+        """Returns the time of each purge in Unix ms, by repository id."""
         listed = self.bucket.listing(_PURGES)
         return {one.name.rpartition("/")[2]: one.modified_ms for one in listed}
 

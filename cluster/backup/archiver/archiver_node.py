@@ -114,7 +114,7 @@ class OwnNode:
         ]
 
     def read(self, group: int, function: Callable[[sqlite3.Connection], T]) -> T:
-        """What `function` reads from the group's state."""
+        """Calls `function` with a read-only connection to the group's state; returns its result."""
         layout = GroupLayout(self._data_dir, group)
         path = state_path(layout, current_generation(layout) or 1)
         with contextlib.closing(connect_reader(path, _BUSY_TIMEOUT_S)) as state:
@@ -152,7 +152,8 @@ class OwnNode:
             return load_position(copied).applied_index
 
     def places(self, group: int, repository_id: str, digest: bytes) -> Iterator[Sequence[Path]]:
-        """Where an LFS file, or a pack and its index, may be. Apply moves those two meanwhile."""
+        """Yields the paths where an LFS file, or a pack and its index, may be. Apply may be moving
+        the pack and index meanwhile, so they can be in different folders."""
         layout = GroupLayout(self._data_dir, group)
         if oid := lfs_oid(digest):
             yield [layout.lfs_path(oid)]

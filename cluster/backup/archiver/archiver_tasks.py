@@ -66,7 +66,7 @@ class Archiver:
         )
 
     def run(self) -> NoReturn:
-        """Runs until the process is killed, which is safe at any moment."""
+        """Runs the archiver's threads until the process is killed, which is safe at any moment."""
         self._node.clear_scratch()
         for group in self._groups:
             self.threads.spawn(f"log {group}", functools.partial(self._upload, group))

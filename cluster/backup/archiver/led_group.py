@@ -166,7 +166,7 @@ class LedGroup:
         self._checked_at = -math.inf
 
     def _lack(self, *, again: bool) -> str:
-        """Why the newest moment cannot be restored; empty: it can."""
+        """Returns why the newest moment cannot be restored, or "" if it can."""
         index, needed = self._upload.index, self._needed
         # A restore takes the newest base, which may be a rival's.
         stamp = max([*self._log.bases(), *([needed.stamp] if needed else [])], default=None)

@@ -107,7 +107,8 @@ class LogUpload:
 
     @contextlib.contextmanager
     def _open_chain(self) -> Iterator[Chain]:
-        """Forgets the chain after any failure, because its end may not be compared yet."""
+        """Yields the segment chain. Drops it after any failure, because its end may not have been
+        compared with this cluster's log yet."""
         chain, self._chain = self._chain or self._find_end(), None
         self.index = chain.last_index
         yield chain

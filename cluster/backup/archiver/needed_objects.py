@@ -47,7 +47,7 @@ class NeededObjects:
     def __init__(
         self, log: ArchivedLog, stamp: Stamp, scratch: Path, lost: Container[bytes]
     ) -> None:
-        """`lost` has the digests of packs that the base could not upload."""
+        """Collects the objects that a base needs, except the `lost` packs it could not upload."""
         self._log, self.stamp = log, stamp
         base = log.base(stamp)
         self.base_bytes = base.state.size_bytes + base.catalog.size_bytes
@@ -69,9 +69,10 @@ class NeededObjects:
                     self._need(Blob.of_pack(source.pack), marks)
 
     def check(self, index: int, *, again: bool) -> None:
-        """Checks the log up to `index`, and some objects that earlier checks have seen.
+        """Checks that the archive has the objects that a restore up to `index` needs.
 
-        It looks for all of those with `again`, or when the pause since the last such look is over.
+        Of the objects that earlier checks saw, it checks a sample. It checks them all with `again`,
+        or when the pause since the last full check is over.
         """
         is_full = again or time.monotonic() >= self._again_at
         bucket, base = self._log.archive.bucket, self._log.base_name(self.stamp)

@@ -32,7 +32,8 @@ class OwnTimeline:
         self._lock = threading.Lock()
 
     def secure(self) -> archive_pb2.Timeline:
-        """Finds or creates the cluster's record. Raises ArchiveUnusable, and then wrote nothing."""
+        """Finds or creates this cluster's timeline record. Raises ArchiveUnusable for a foreign
+        archive, without writing to it, and for a store without conditional writes."""
         with self._lock:
             self.archive.refuse_tier()
             wanted, former_id = (self._owned, "") if self._owned else self._of_state()

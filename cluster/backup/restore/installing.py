@@ -106,7 +106,7 @@ def _install_lfs_files(
 
 
 def install_state(data_dir: Path, rebuilt: Installable) -> None:
-    """Closes `rebuilt`, moves its file into force, and begins the group's log anew behind it."""
+    """Closes `rebuilt`, installs it as the group's state, and restarts the log at its index."""
     position, layout = rebuilt.position, GroupLayout(data_dir, rebuilt.position.group)
     rebuilt.close()
     layout.create()

@@ -37,7 +37,8 @@ class OwnArchive:
         lease_s: float,
         own_clusters: Collection[str],
     ) -> None:
-        """`own_clusters` may have timelines at `url` already. Raises Rejected for any other."""
+        """Finds the next timeline number, and the cluster that the restore supersedes. Raises
+        Rejected if `url` is not the source and has timelines of others than `own_clusters`."""
         self._url, self._key_file, self._lease_s = url, key_file, lease_s
         self.next_number = max(timeline_numbers(source), default=0) + 1
         self.supersedes = ""  # the cluster that takes no writes after the claim

@@ -48,7 +48,7 @@ class OwnTier:
     """
 
     def __init__(self, order: TierOrder, source: Archive, own_clusters: Sequence[str]) -> None:
-        """Raises Rejected for a wrong URL or key."""
+        """Opens the tier and reads its id. Raises Rejected for a wrong URL or key."""
         self._order, self._source, self._own_clusters = order, source, own_clusters
         try:
             self._store = TierStore.open(order.url, order.key_file)

@@ -104,15 +104,16 @@ class Plan:
             self._plan_sources()
 
     def enable_tier(self, tier_id: bytes) -> None:
-        """Writes the tier's rows, once the pack table is final. All but `stored` is backlog."""
+        """Enables the tier in the restored states, once the pack table is final. Files that are not
+        in `stored` go into the backlog."""
         for group in self.draft.storage:
             self.draft.apply(group, log_pb2.EnableTier(tier_id=tier_id))
             names = list(self.stored[group])
             self.draft.apply(group, log_pb2.Stored(tier_id=tier_id, epoch=1, names=names))
 
     def _take_tier_rows(self, rebuilt: Rebuilt) -> dict[bytes, Source]:
-        """Removes the rows, because a row of the past says nothing of today's stores. Returns the
-        needed files that had one, each with its own place in the archive (rule S3)."""
+        """Deletes the state's tier rows, because they say nothing of today's stores. Returns the
+        needed files that were stored, each with its own source in the archive (rule S3)."""
         state, stored = rebuilt.state, {}
         if (tier := tier_of(state)) is None:
             return {}

@@ -244,7 +244,8 @@ class _Comparison:
                 yield f"the callback on {where} has its later secret, or is stopped", None
 
     def _pasts(self) -> _Changes:
-        """Closes each past whose setting has changed since; a past without a row is closed."""
+        """Closes a repository's earlier moments to readers if its `past` policy changed later. It
+        deletes the policy, because closed is the default."""
         query = "SELECT scope, record FROM policies WHERE kind = 'past'"
         later = dict(self._later.execute(query).fetchall())
         for scope, _ in self._lacking(query):

@@ -24,7 +24,8 @@ _AT_ONCE = 100  # fits into the usual limit of 1,024 open files
 def merge_smallest_packs(
     state: Connection, scratch: GroupLayout, limits: StorageLimits, lost: Container[bytes]
 ) -> None:
-    """Leaves each repository at most `open_packs_max` packs. All are in `scratch.quarantine`."""
+    """Merges each repository's smallest packs until it has at most `open_packs_max`. All packs are
+    in `scratch.quarantine`."""
     while True:
         repositories: dict[str, list[PackLocation]] = {}
         for location in live_packs(state):

@@ -163,12 +163,12 @@ class TargetDisk:
         return founding
 
     def drop_unused_scratch(self) -> None:
-        """Keeps the fetched packs of an unfinished attempt."""
+        """Removes the scratch folder, unless an unfinished restore needs the packs in it."""
         if self.scratch.exists() and not (self.data_dir / RESTORING).exists():
             shutil.rmtree(self.scratch)
 
     def finish(self, attempt: Attempt) -> None:
-        """Lets the node start."""
+        """Removes the scratch folder and marks the restore as finished, so the node can start."""
         self.save(attempt)
         if self.scratch.exists():
             shutil.rmtree(self.scratch)

@@ -32,7 +32,7 @@ def unread_changes(log: ArchivedLog, after: int) -> Iterator[str]:
 
 
 def _describe(command: log_pb2.Command) -> str:
-    """Returns an empty text for a command that revokes nothing."""
+    """Describes a command that may revoke a right; returns "" for any other."""
     kind = command.change_access.WhichOneof("kind")
     is_harmless = kind in _REVOKE_NOTHING and not command.change_access.add_credential.replaces
     if command.WhichOneof("kind") not in ("change_access", None) or is_harmless:

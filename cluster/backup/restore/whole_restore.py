@@ -307,7 +307,7 @@ def _refs(plan: Plan) -> dict[str, dict[str, str]]:
 
 
 def absent_packs(plan: Plan, folder: Path) -> dict[bytes, str]:
-    """The faults of the packs that the archive does not list and cannot give, by digest."""
+    """Tries to fetch the packs that the archive does not list; returns the faults by digest."""
     lost = {}
     for group in plan.draft.storage:
         log = plan.groups[group].log

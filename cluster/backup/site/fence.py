@@ -115,7 +115,8 @@ class Fence:
         return not has_tried_all and self._clock() < self._started + _FIRST_ANSWER_S
 
     async def run(self, ask_peers: Callable[[], Awaitable[Sequence[core_pb2.CoreStatus]]]) -> None:
-        """Asks the archive, and the peers while the archive is silent."""
+        """Polls the archive until this cluster is superseded. Asks the peers too while the archive
+        does not answer."""
         if self._ask is None:
             return
         stop = threading.Event()

@@ -61,7 +61,8 @@ class LongestLog(ScratchState):
     """
 
     def __init__(self, path: Path, tail: Sequence[Entry], log: ArchivedLog | None) -> None:
-        """`path` is a copy of the survivor's state, in a folder of its own. `tail` follows it."""
+        """Opens `path`, a copy of the survivor's state in a folder of its own. `tail` has the
+        survivor's log entries after that state."""
         super().__init__(path)
         self._tail, self._log = tail, log
         self._terms = {one.index: one.term for one in tail}
@@ -106,7 +107,8 @@ class LongestLog(ScratchState):
         return extension
 
     def _follow(self, log: ArchivedLog) -> tuple[Hole | None, bool]:
-        """Returns the hole at which the log ended, and whether segments lie behind it."""
+        """Applies the archived log. Returns the hole at which it stopped, if any, and whether
+        segments follow that hole."""
         hole, start = None, self.position.applied_index
         with contextlib.closing(log.walk(start)) as segments:
             for segment in segments:

@@ -73,7 +73,8 @@ class Takeover:
     """
 
     def __init__(self, survivor: Survivor, settings: TakeoverSettings) -> None:
-        """Changes nothing. Raises Rejected for a superseded survivor, and ArchiveUnavailable."""
+        """Sets up a new or interrupted takeover; changes nothing. Raises Rejected for a superseded
+        survivor, and ArchiveUnavailable."""
         self._survivor, self._settings, self._data_dir = survivor, settings, survivor.data_dir
         self._groups = [one.group for one in survivor.groups]
         self._scratch = self._data_dir / "recovery"
@@ -113,7 +114,7 @@ class Takeover:
         record.timeline = max(record.timeline, following)
 
     def preview(self, committed: Committed) -> Report:
-        """What `complete` would find now. It fetches no pack, and claims nothing."""
+        """Returns the report that a takeover would give now. Fetches no pack; claims nothing."""
         if self._record.report is not None:
             return self._record.report | {"new_cluster_id": None}
         folder = self._data_dir / "recovery-preview"

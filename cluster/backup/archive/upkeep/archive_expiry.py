@@ -268,7 +268,7 @@ class _Planner:
 
 
 def _subject(name: str) -> str:
-    """A segment's name, or the name of a copy's blob: a needed blob keeps all its copies."""
+    """Returns a copy's blob name, or a segment's own name. A needed blob keeps all its copies."""
     return name.partition(".")[0]
 
 

@@ -139,7 +139,7 @@ class _Trial:
         return rebuilt
 
     def _repositories(self, rebuilt: Rebuilt) -> list[str]:
-        """The ids that a restore brings back. Also learns their paths."""
+        """Returns the ids of the repositories that a restore brings back; records their paths."""
         state = rebuilt.state
         self._paths.update(state.execute("SELECT repository_id, path FROM paths"))
         query = "SELECT repository_id, deleted_path FROM repositories WHERE deleted_path != ''"
@@ -262,8 +262,8 @@ class _Trial:
                 self._add(Finding(fault, True, log.timeline, use.from_ms, until_ms, names))
 
     def check_unread(self) -> None:
-        """Reads the files and segments that only a damaged record may name. The next base goes by
-        the listing, and would count on a damaged one."""
+        """Checks the files and segments that only a damaged record may name, and reports damage.
+        The next base trusts the listing, and would otherwise rely on a damaged object."""
         archive = self._archive
         read = {(lfs_oid(digest) or digest).hex() for _, digest, _, _ in self._faults}
         marked_as = {
