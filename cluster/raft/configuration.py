@@ -17,7 +17,7 @@ class ConfigurationHistory:
     """A group's Raft configurations by log index, starting with the newest committed one."""
 
     def __init__(self, base_index: int, base: log_pb2.Configuration) -> None:
-        """`base` is in force at `base_index`, which is committed; index 0 for the founding one."""
+        """Starts with `base`, the configuration at the committed `base_index`; 0 at founding."""
         self._known: list[tuple[int, log_pb2.Configuration]] = [(base_index, base)]
 
     @property
@@ -27,7 +27,7 @@ class ConfigurationHistory:
 
     @property
     def current_index(self) -> int:
-        """Index of the entry that brought it into force."""
+        """The index of the entry that holds the current configuration."""
         return self._known[-1][0]
 
     def append(self, index: int, configuration: log_pb2.Configuration) -> None:

@@ -28,7 +28,7 @@ class Wait(Generic[T]):
     late = "the node did not answer in time"
 
     def __init__(self, deadline: float = math.inf) -> None:
-        """`deadline`: on the engine's monotonic clock, seconds."""
+        """`deadline` is in seconds on the engine's monotonic clock."""
         self.future: Future[T] = Future()
         self.future.set_running_or_notify_cancel()
         self.deadline = deadline

@@ -335,7 +335,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         return True
 
     def _SyncObj__generateRaftTimeout(self) -> float:
-        """Uses the random generator that was passed in, not the global one."""
+        """Returns an election timeout from the injected random generator, not the global one."""
         return self.election_timeout_s()
 
     def _SyncObj__tryLogCompaction(self) -> None:

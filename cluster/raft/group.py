@@ -216,7 +216,7 @@ class RaftGroup:
         return not is_read
 
     def submit_read(self, read: Read) -> None:
-        """Takes a read of this node; `serve_reads` or a turn has to follow."""
+        """Queues a linearizable read of this node; `serve_reads` or a turn has to follow."""
         self.reads.submit_read(read)
         self.has_read_news = True
 
@@ -266,8 +266,8 @@ class RaftGroup:
         return True
 
     def serve_reads(self, now: float) -> None:
-        """Replaces the turn if only reads have happened to the group since its last turn. Under
-        load, that is half of all turns."""
+        """Advances the waiting reads without a full turn, for a group that has had only reads since
+        its last turn. Under load, that replaces half of all turns."""
         self.engine.now = now
         self._send_news()
         self._hand_over()

@@ -341,8 +341,8 @@ class RaftHost:
     def read_indexes(
         self, groups: Sequence[int], timeout_s: float, partial: Sequence[int] = ()
     ) -> list[Read]:
-        """`read_index` of several groups, asked in one message where one node leads them. The
-        reads of the groups in `partial` are partial."""
+        """Starts a read index for each group, with one message for groups that share a leader. The
+        reads of the groups in `partial` may end early, with the scopes that lag."""
         reads = Reads(groups, self._monotonic() + timeout_s, partial)
         self._inbox.post(self._submit_reads, reads, waiter=reads)
         return list(reads.by_group.values())
@@ -358,7 +358,8 @@ class RaftHost:
         return wait.future
 
     def transfer_leadership(self, group: int, to_replica: str | None = None) -> Future[bool]:
-        """True once another replica leads; None chooses the best successor. Leader only."""
+        """Transfers leadership to `to_replica`, or with None to the best successor. Leader only.
+        The future gives True once another replica leads."""
         deadline = self._monotonic() + self._config.election_timeout_s_max
         transfer = Transfer(deadline, to_replica)
         self._post_to(group, self._groups[group].transfer, transfer)
@@ -438,7 +439,7 @@ class RaftHost:
 
 
 def _refused(reason: str) -> Future[Proposal]:
-    """The verdict on a proposal that never got to the Raft thread."""
+    """Returns a future with NOT_APPLIED, for a proposal that never reached the Raft thread."""
     future: Future[Proposal] = Future()
     future.set_result(Proposal(Outcome.NOT_APPLIED, reason=reason))
     return future
@@ -491,7 +492,7 @@ class Inbox:
             action(*arguments)
 
     def rest(self, timeout_s: float) -> bool:
-        """Waits until there is something to do; False: the thread is to end."""
+        """Waits for work and serves ready connections. Returns False if the thread must end."""
         with self._lock:
             if self._stopping:
                 return False
@@ -546,7 +547,7 @@ class StatusBoard:
         self._stale: set[int] = set()
 
     def get(self, group: int) -> GroupStatus:
-        """Thread-safe, because a status is replaced and never changed."""
+        """Returns the group's status. Thread-safe, because a status is replaced, never changed."""
         return self._published[group]
 
     def publish(self, changed: Iterable[int], now: float) -> None:

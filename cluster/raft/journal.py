@@ -77,7 +77,7 @@ class Journal:
         on_sync: Callable[[float], None] | None,
         clock_s: Callable[[], float],
     ) -> None:
-        """Internal: use `open`."""
+        """Builds the journal from its recovered segments. Callers use `open`."""
         self._directory = directory
         self._lock = lock
         self._segment_bytes_max = segment_bytes_max
@@ -166,7 +166,7 @@ class Journal:
 
     @property
     def is_open(self) -> bool:
-        """Whether it can be used: not closed, and no error ended it."""
+        """Whether the journal is usable: it is not closed, and no error has ended it."""
         return self._end is None
 
     def groups(self) -> list[int]:
@@ -519,7 +519,7 @@ class SegmentWriter:
         self.queued_bytes = 0
 
     def open(self, segment: Segment, written_bytes: int, batch: int) -> None:
-        """Goes on with `segment`, which has `written_bytes` and ends with batch number `batch`.
+        """Opens `segment` for appending. It has `written_bytes`, and its last batch is `batch`.
 
         Nothing may be queued. Raises FatalError when the file cannot be opened.
         """

@@ -53,7 +53,8 @@ class LackedChanges:
         return max(self._listed_up_to, self._engine.applied_index)
 
     def add(self, changes: Mapping[str, int], up_to: int) -> None:
-        """Takes a list that begins after an earlier value of `known_up_to`."""
+        """Merges in a leader's list of each scope's last change up to index `up_to`. The list must
+        begin after an earlier value of `known_up_to`."""
         if up_to > self._listed_up_to:
             merged = {**self._last_change, **changes}
             applied_index = self._engine.applied_index

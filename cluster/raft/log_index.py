@@ -90,7 +90,7 @@ class LogIndex:
 
     @property
     def record_bytes(self) -> int:
-        """What all entries take in segments, bytes. Takes time in the number of entries."""
+        """Returns the bytes that all entries take in segments. Linear in the number of entries."""
         return sum(self._sizes) + RECORD_HEADER_BYTES * len(self._sizes)
 
     def first_within(self, bytes_max: int) -> int:
@@ -105,7 +105,7 @@ class LogIndex:
         return index
 
     def exceeds(self, start: int, bytes_max: int) -> bool:
-        """Whether the entries from `start` on have more data. Looks at no entry before them."""
+        """Whether the entries from `start` on exceed `bytes_max`. Looks at no earlier entry."""
         sizes = itertools.islice(reversed(self._sizes), max(0, self.last_index + 1 - start))
         return any(total > bytes_max for total in itertools.accumulate(sizes))
 

@@ -49,7 +49,7 @@ class Poller:
         return self._epoll.fileno()
 
     def wait(self, timeout_s: float) -> Sequence[int]:
-        """Sleeps for at most `timeout_s` seconds; returns what `serve` has to look after."""
+        """Waits up to `timeout_s` seconds for events; returns the ready file descriptors."""
         return [descriptor for descriptor, _ in self._epoll.poll(timeout_s)]
 
     def serve(self, ready: Sequence[int]) -> None:

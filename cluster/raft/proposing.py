@@ -81,7 +81,7 @@ class Attempt(Wait[Proposal]):
     def end(
         self, outcome: Outcome, reason: str, index: int = 0, term: int = 0, result: Any = None
     ) -> None:
-        """Gives the verdict; only the first one counts."""
+        """Resolves the attempt's future with this outcome; only the first call counts."""
         if not self.done:
             self._on_end(self)
             self.future.set_result(Proposal(outcome, index, term, result, reason))
@@ -123,7 +123,7 @@ class Commands:
         self._engine.queue_command(CONFIGURATION if configuration else COMMAND, payload, attempt)
 
     def take_commands(self) -> None:
-        """Takes what the queue holds: appends it, forwards it, or refuses it."""
+        """Appends, forwards or refuses each queued command, up to the limit for one turn."""
         self.has_more_commands = False
         if not self._engine.has_commands():
             return
@@ -217,8 +217,8 @@ class Commands:
     # ---- forwarding
 
     def _forward(self, leader: Node, payload: bytes, attempt: Attempt) -> None:
-        """Asks the leader to append it. The id is random: pysyncobj's counter matched stale
-        answers after a restart (S6)."""
+        """Forwards a command to the leader. The request id is random, because pysyncobj's counter
+        matched stale answers after a restart (S6)."""
         engine = self._engine
         if log.isEnabledFor(logging.DEBUG):
             for request in requests_in(payload):

@@ -233,7 +233,8 @@ class ReadIndex:
         self._wait_until_applied(asked.reads, index)
 
     def _end_partial(self, reads: Iterable[Read], index: int, *, can_list: bool) -> None:
-        """Ends the partial reads of a log that lacks `index`, or asks for what it lacks."""
+        """Resolves the partial reads although this log lacks `index`, or requeues them to ask the
+        leader which scopes the missing entries change."""
         partial = [read for read in reads if read.partial]
         if can_list and index > self._lacked.known_up_to:
             self._new_reads.extend(partial)

@@ -80,7 +80,7 @@ class _Tail:
 
 
 def damaged(path: Path, offset: int, what: str) -> FatalError:
-    """The refusal to go on with a damaged segment."""
+    """Builds the FatalError for a damaged segment."""
     return FatalError(
         f"journal segment {str(path)!r} is damaged at byte {offset}: {what}; entries that this "
         "node acknowledged may be lost, so it must not vote or answer with what is left: check the "

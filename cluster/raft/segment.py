@@ -214,13 +214,14 @@ def decode_header(data: bytes) -> tuple[SegmentHeader, int]:
 
 
 def encode_record(seed: int, kind: int, group: int, index: int, term: int, data: bytes) -> bytes:
-    """One record with its data; the offset does not matter."""
+    """Encodes one record with its data. The bytes do not depend on the record's offset."""
     tail = _RECORD_TAIL.pack(len(data), kind, group, index, term)
     return b"".join((_CRC.pack(zlib.crc32(data, zlib.crc32(tail, seed))), tail, data))
 
 
 def encode_batch(header: SegmentHeader, number: int, offset: int, batch_bytes: int) -> bytes:
-    """The BATCH record at `offset` before `batch_bytes` bytes of records; BATCH_BYTES long."""
+    """Encodes the BATCH record at `offset`, which precedes `batch_bytes` bytes of records. The
+    result is BATCH_BYTES long."""
     data = _BATCH_DATA.pack(header.salt, batch_bytes)
     return encode_record(header.seed, Kind.BATCH, 0, number, offset, data)
 
@@ -271,7 +272,7 @@ def scan(data: bytes, header: SegmentHeader, header_bytes: int) -> Iterator[Reco
 
 
 def _batch_end(data: bytes, record: Record, header: SegmentHeader, number: int) -> int | None:
-    """Where the batch ends that `record` begins; None unless it is the BATCH record to come."""
+    """Returns the end offset of `record`'s batch; None unless it is the expected BATCH record."""
     if record.kind != Kind.BATCH or record.data_bytes != _BATCH_DATA.size:
         return None
     if record.index != number or record.term != record.offset:

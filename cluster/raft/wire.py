@@ -49,7 +49,7 @@ class Refusal(enum.IntEnum):
 
     @property
     def reason(self) -> str:
-        """The word in `Proposal.reason`."""
+        """Returns this value's name as `Proposal.reason` spells it."""
         return self.name.lower().replace("_", "-")
 
 

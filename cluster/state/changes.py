@@ -26,7 +26,7 @@ class Changes:
     """
 
     def __init__(self, descriptor: int) -> None:
-        """`descriptor`: of the file, which may be empty; open for reading and writing."""
+        """Maps the counter's file, which may be empty. It must be open for reading and writing."""
         os.ftruncate(descriptor, _BYTES)
         # Read and written in one piece.
         self._number = memoryview(mmap.mmap(descriptor, _BYTES)).cast("Q")

@@ -16,7 +16,8 @@ _WILDCARD = re.compile(rb"[*?\[]")
 def matching(
     connection: sqlite3.Connection, source_id: str, only: log_pb2.SomeRefs
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Each chosen ref once, with its value. Reads only the names that begin as a glob begins."""
+    """Yields (name, id) once for each ref that `only` selects. Reads only the names that start with
+    a glob's literal prefix."""
     globs = [glob.encode() for glob in only.globs]
     hidden = tuple(prefix + b"/" for prefix in only.hidden)
     matches = re.compile("|".join(fnmatch.translate(g.decode("latin-1")) for g in globs)).match

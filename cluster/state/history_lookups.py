@@ -74,7 +74,7 @@ def former_values(
 
 
 def former_paths(connection: Connection, repository_id: str) -> list[tuple[int, str]]:
-    """(until when, path) of a repository, the oldest first. Format 2 records none."""
+    """Returns (end time, path) for a repository's former paths, oldest first; none in format 2."""
     if not has_format(connection, ACCESS_FORMAT):
         return []
     rows = connection.execute(

@@ -20,7 +20,7 @@ class Turn(NamedTuple):
 
 
 def turns_of(connection: sqlite3.Connection, repository_id: str, branch: bytes) -> list[Turn]:
-    """The nodes that wait for a branch. The first node has the turn."""
+    """Returns the queue of nodes that wait to land on a branch. The first node has the turn."""
     if not has_format(connection, WORK_FORMAT):
         return []
     rows = connection.execute(

@@ -109,7 +109,7 @@ def live_lfs_page(
 
 
 def live_lfs_files(connection: Connection) -> Iterator[PackLocation]:
-    """All pages of `live_lfs_page`."""
+    """Yields each LFS file once that belongs to a repository that is live or can be undeleted."""
     after = b""
     while page := live_lfs_page(connection, after):
         yield from page

@@ -40,10 +40,10 @@ def path_in(connection: sqlite3.Connection, path: str) -> PathRow | None:
 
 
 def paths_alike_in(connection: sqlite3.Connection, path: str) -> list[str]:
-    """Other paths in the directory that differ from this one in upper and lower case alone.
+    """Returns the other paths in the directory that differ from this one only in case.
 
-    Goes letter by letter, and on only with spellings that some path begins with: two looks into the
-    index for a letter where there is one spelling, however many paths there are.
+    It extends prefixes letter by letter, and keeps those that some path begins with. With one such
+    prefix, a letter costs two index lookups, however many paths there are.
     """
     starts = [""]
     for character in path:
@@ -152,7 +152,8 @@ def changes_in(
     changes_max: int,
     known: KnownPacks | None,
 ) -> RepositoryChanges | None:
-    """See `StateReader.changes_since`; in a transaction of the caller's on state `generation`."""
+    """Returns a repository's changes since `revision`, or None as `StateReader.changes_since` does.
+    The caller holds a transaction on state `generation`."""
     incarnation, counter = revision
     row = repository_in(connection, repository_id)
     if row is None or row.deleted or row.incarnation != incarnation or row.counter < counter:
@@ -178,8 +179,8 @@ def snapshot_in(
     refs_max: int | None = None,
     known: KnownPacks | None = None,
 ) -> RepositorySnapshot | None:
-    """Row, refs and packs of a repository, in a transaction of the caller's, which knows the
-    `generation` of the file. None: unknown, deleted, or of more than `refs_max` refs."""
+    """Reads a repository's row, refs and packs in the caller's transaction on state `generation`.
+    Returns None if it is unknown or deleted, or has more than `refs_max` refs."""
     row = repository_in(connection, repository_id)
     if row is None or row.deleted:
         return None

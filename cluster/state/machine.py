@@ -118,7 +118,7 @@ def _save_position(connection: sqlite3.Connection, position: Position) -> None:
 
 
 def apply_entry(connection: sqlite3.Connection, entry: Entry) -> Applied:
-    """`apply_entries` for one entry."""
+    """Applies one entry in the caller's transaction; see `apply_entries`."""
     return apply_entries(connection, [entry])[0]
 
 

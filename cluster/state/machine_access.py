@@ -356,7 +356,7 @@ _KINDS: Mapping[str, Callable[[Context, Any], Applied]] = {
 
 
 def _write(context: Context, statement: str, *values: object) -> bool:
-    """Returns whether the statement changed a row."""
+    """Runs an SQL statement, and returns whether it changed a row."""
     return context.connection.execute(statement, values).rowcount > 0
 
 

@@ -127,7 +127,8 @@ def _cut_path_changes(context: Context, before_ms: int, rows_max: int) -> int:
 def _delete_oldest(
     context: Context, table: str, column: str, before_ms: int, rows_max: int
 ) -> list[tuple[int, int, Any]]:
-    """Returns the log index, the time and `column` of each deleted row, in log order."""
+    """Deletes up to `rows_max` of the oldest rows before `before_ms`. Returns the log index, the
+    time and `column` of each, in log order."""
     execute = context.connection.execute
     oldest = execute(
         f"SELECT log_index, time_ms, {column} FROM {table} ORDER BY log_index LIMIT ?",  # noqa: S608

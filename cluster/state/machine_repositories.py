@@ -204,7 +204,7 @@ def create(context: Context, command: log_pb2.CreateRepository) -> Applied:
 
 
 def delete(context: Context, command: log_pb2.DeleteRepository) -> Applied:
-    """Leaves a tombstone; the repository's files are retired once that is durable."""
+    """Turns a repository into a tombstone; its files are retired once that is durable."""
     repository = load(context.connection, command.repository_id)
     if repository is None:
         return not_found(command.repository_id)

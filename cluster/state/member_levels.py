@@ -105,9 +105,9 @@ class Levels:
 
 
 def refuse_older_program(stores: Mapping[int, StateStore], own: int) -> None:
-    """A node must not go back to a program that does not know what the logs hold.
+    """Raises FatalError (EXIT_CONFIG) if the cluster's level is above this program's level `own`.
 
-    Raises FatalError with EXIT_CONFIG.
+    A node must not go back to a program that does not know what the logs hold.
     """
     for store in stores.values():
         reached = store.read("reading the level of", cluster_level)

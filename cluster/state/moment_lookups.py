@@ -93,8 +93,8 @@ def timeline_at(connection: Connection, time_ms: int) -> tuple[int, Timeline | N
 
 
 def path_taken_until(connection: Connection, repository_id: str, path: str, time_ms: int) -> int:
-    """In the directory: when the last other repository left the path that this repository got after
-    `time_ms`; 0 if none did since then."""
+    """Returns when another repository last left `path`, if this repository got that path after
+    `time_ms`; 0 if none has left it since then. Reads the directory's state."""
     if not has_format(connection, PATH_FORMAT):
         return 0
     own = connection.execute(

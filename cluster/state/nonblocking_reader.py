@@ -68,7 +68,8 @@ class NonblockingReader:
             self._connection = None
 
     def moment(self) -> Moment | None:
-        """The state's current moment; None: cannot say. Reads at equal moments are equal."""
+        """Returns the state's current version, or None if it cannot be read now. Reads at equal
+        versions give equal results."""
         if self._is_closed or os.access(self._wrong_disk, os.F_OK):
             return None
         try:
@@ -109,7 +110,8 @@ class NonblockingReader:
         )
 
     def changes_since(self, known: KnownPacks, changes_max: int) -> RepositoryChanges | None:
-        """See `StateReader.changes_since`, for the revision of `known`; None too: cannot say."""
+        """Returns a repository's changes since the revision of `known`. Returns None where
+        `StateReader.changes_since` does, and if the state cannot be read now."""
         if known.generation != self._generation:
             return None
         row = known.repository
@@ -131,8 +133,8 @@ class NonblockingReader:
     def changed(
         self, repository_id: str, counter: int, request_id: bytes, limit: int
     ) -> dict[bytes, bytes | None] | None:
-        """The old values of the first refs that a request changed, by name; None: cannot say. Empty
-        if another request made that revision."""
+        """Returns the old values of the first `limit` refs that a request changed, by name. Empty
+        if another request made that revision; None if the state cannot be read now."""
         if self.moment() is None:
             return None
         return self.read(
@@ -147,7 +149,8 @@ class NonblockingReader:
         )
 
     def lost_races(self, repository_id: str, ref: bytes, age_ms: int, limit: int) -> list[bytes]:
-        """See `lookups.lost_races_in`; none where it cannot say."""
+        """Returns the ids of recent requests that failed on `ref` with a stale old value (see
+        `lookups.lost_races_in`). Empty if the state cannot be read now."""
         if self.moment() is None:
             return []
         found = self.read(
@@ -156,7 +159,7 @@ class NonblockingReader:
         return found or []
 
     def read(self, function: Callable[[sqlite3.Connection], _Row | None]) -> _Row | None:
-        """A quick read of the file of the last `moment`; None: cannot say."""
+        """Runs a quick read on the state file of the last `moment`; None if it is unreadable."""
         if self._connection is None:
             return None
         try:

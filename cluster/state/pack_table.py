@@ -91,7 +91,7 @@ def is_needed(connection: sqlite3.Connection, digest: bytes, horizon_ms: int) ->
 def live_additions(
     connection: sqlite3.Connection, repository_id: str | None = None
 ) -> Iterator[tuple[str, log_pb2.PackAddition]]:
-    """Each pack of `live_packs` once, as a command names it, with a repository that has it."""
+    """Yields each live pack once, as (id of a repository that has it, PackAddition)."""
     only, values = (
         ("", ()) if repository_id is None else ("AND repository_id = ?", (repository_id,))
     )

@@ -15,7 +15,7 @@ _WITH_LFS_FILES = """UNION SELECT repository_id FROM lfs_files WHERE oid IN (
 
 
 def deleted_at_path(connection: Connection, path: str) -> list[str]:
-    """The ids of the tombstones at a path that are not purged, or else of the last one."""
+    """Returns the ids of the unpurged tombstones at a path; if all are purged, the newest's id."""
     rows = connection.execute(
         "SELECT repository_id FROM repositories WHERE deleted_ms IS NOT NULL AND deleted_path = ?"
         " ORDER BY deleted_ms",

@@ -271,7 +271,7 @@ class StateReader:
     # ---- any group
 
     def read(self, function: Callable[[sqlite3.Connection], T]) -> T:
-        """What `function` reads in one transaction."""
+        """Runs `function` in one read transaction, and returns its result."""
         with self._reading() as (_, connection):
             return function(connection)
 
@@ -283,7 +283,7 @@ class StateReader:
             return result_in(connection, request_id, repository_id)
 
     def results_of(self, request_id: bytes) -> list[tuple[str, log_pb2.Result]]:
-        """(repository id, kept answer): of each repository that a request was applied to."""
+        """Returns (repository id, result) for each repository that a request was applied to."""
         with self._reading() as (_, connection):
             rows = connection.execute(
                 "SELECT scope, result FROM requests WHERE request_id = ? ORDER BY scope",

@@ -102,7 +102,7 @@ def retention_horizon_ms(connection: sqlite3.Connection, now_ms: int, retention_
 def whole_entries(
     connection: sqlite3.Connection, table: HistoryTable, first_index: int, count: int
 ) -> sqlite3.Cursor:
-    """`count` rows of the history in log order, and the other rows of the last one's log entry."""
+    """Selects `count` history rows from `first_index` on, plus the rest of the last log entry."""
     order = "log_index, repository_id, counter" if table == "transactions" else "log_index"
     return connection.execute(
         f"SELECT * FROM {table} WHERE log_index BETWEEN ?1 AND coalesce("  # noqa: S608

@@ -19,7 +19,8 @@ MEMBERS_MAX = 256
 def share_entry(
     members: Sequence[tuple[log_pb2.Command, bool]], packs: Sequence[log_pb2.PackAddition] = ()
 ) -> log_pb2.Command:
-    """One command for the transactions `members`, each with whether `packs` hold its objects."""
+    """Combines transactions into one command. Each member comes with a flag that says whether
+    `packs` hold its objects."""
     first = members[0][0]
     command = log_pb2.Command(version=first.version, request_id=first.request_id)
     command.asked_as = first.asked_as
@@ -32,14 +33,14 @@ def share_entry(
 
 
 def commands_in(command: log_pb2.Command) -> list[log_pb2.Command]:
-    """The members of a shared entry, without its packs; any other command alone."""
+    """Returns a shared entry's member commands without its packs, or else just `command`."""
     if command.HasField("shared_entry"):
         return [member.command for member in command.shared_entry.members]
     return [command]
 
 
 def results_in(result: log_pb2.Result) -> list[log_pb2.Result]:
-    """The results of `commands_in`, in the same order."""
+    """Returns the results of a shared entry's members in order, or else just `result`."""
     return list(result.shared_entry.results) if result.HasField("shared_entry") else [result]
 
 

@@ -251,7 +251,7 @@ class StateStore:
         return effects
 
     def _evicted(self, effect: Applied, files: FileActions) -> Iterator[tuple[str, bytes]]:
-        """The packs (repository id, digest) of `effect.promote` that a load will bring."""
+        """Yields (repository id, digest) for the packs to promote that must come from the tier."""
         for (repository_id, object_format), packs in itertools.groupby(
             effect.promote, lambda pack: (pack[0], pack[2])
         ):
@@ -310,8 +310,8 @@ class StateStore:
             failpoint("state.sync.before_commit")
 
     def _with_room(self, transaction: Callable[[], T]) -> T:
-        """Repeats a transaction that a full disk interrupted, which is rolled back, while there is
-        spare room to give up for it. What it did to files may be done again."""
+        """Runs a transaction. If a full disk rolls it back, frees spare space and retries while
+        there is any. Its file operations are safe to repeat."""
         while True:
             try:
                 return transaction()

@@ -105,7 +105,7 @@ def rows_after(connection: Connection, after: bytes, limit: int) -> list[tuple[b
 
 
 def has_row(connection: Connection, name: bytes) -> bool:
-    """Whether the file is stored or waits. Needs a tier."""
+    """Whether the file is in the tier or in its backlog. The tier must be enabled."""
     query = "SELECT 1 FROM stored WHERE name = ?1 UNION ALL SELECT 1 FROM backlog WHERE name = ?1"
     return connection.execute(query, (name,)).fetchone() is not None
 

@@ -54,7 +54,7 @@ def holders_of(storage: Connection, digest: bytes) -> Iterator[str]:
 
 
 def removed_since(storage: Connection, then: Position) -> list[tuple[str, bytes]]:
-    """(repository id, digest) of the files that a consolidation or a prune took since."""
+    """Returns (repository id, digest) of the files consolidated or pruned away since `then`."""
     recent = "removed_ms >= ?1 AND removed_index > ?2"
     query = f"SELECT repository_id, digest FROM removed_packs WHERE {recent}"
     if has_format(storage, LFS_FORMAT):
@@ -63,9 +63,9 @@ def removed_since(storage: Connection, then: Position) -> list[tuple[str, bytes]
 
 
 def changed_since(storage: Connection, then: Position, now: Position) -> set[str] | None:
-    """The repositories that got a command since; None if the state no longer tells.
+    """Returns the repositories that got a command since `then`; None if that is too long ago.
 
-    The kept answers tell, because the history does not have the uploads of LFS files.
+    It reads the stored request results, because the history lacks the uploads of LFS files.
     """
     rows = storage.execute(
         "SELECT log_index, scope FROM requests WHERE age_ms >= ? AND log_index > ?",
@@ -79,7 +79,7 @@ def changed_since(storage: Connection, then: Position, now: Position) -> set[str
 
 
 def moved_since(directory: Connection, log_index: int) -> set[str] | None:
-    """The repositories that left a path since; None if the history no longer tells."""
+    """Returns the repositories that left a path after `log_index`; None without that history."""
     if not has_format(directory, PATH_FORMAT):
         return None
     if directory.execute("SELECT 1 FROM renames_cut WHERE log_index > ?", (log_index,)).fetchone():
