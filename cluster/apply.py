@@ -208,7 +208,8 @@ class DiskActions:
                 raise
 
     def forget(self, *repository_ids: str) -> None:
-        """Forgets that these folders exist, or all, because other code has moved folders."""
+        """Forgets that the folders of these repositories exist, or of all if none is given, because
+        other code has moved folders."""
         if repository_ids:
             self._ensured.difference_update(repository_ids)
         else:
@@ -300,7 +301,7 @@ class ApplyThread:
         self._thread.start()
 
     def _tidy(self, group: int) -> None:
-        """Connects a newly opened state, and retires the files that it has removed."""
+        """Sets a newly opened state's callbacks, and retires the files that it has removed."""
         store = self._stores[group]
         store.sync_files = self._actions[group].sync
         store.on_difference = functools.partial(self.on_difference, group)
@@ -311,7 +312,7 @@ class ApplyThread:
         self.on_change()
 
     def stop(self) -> None:
-        """Finishes the batch in hand; what is queued is applied after a restart."""
+        """Stops the thread after its current batch. Queued entries are applied after a restart."""
         with self._wake:
             self._stopping = True
             self._wake.notify()
@@ -352,7 +353,7 @@ class ApplyThread:
                 self._note_lost(group, lfs_name(oid))
 
     def resume(self, group: int) -> None:
-        """Continues with the group's current store."""
+        """Resumes apply for a paused group, with the group's current store."""
         self._tidy(group)
         with self._wake:
             self._paused.discard(group)

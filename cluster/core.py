@@ -108,7 +108,7 @@ class Background:
         task.add_done_callback(self._ended)
 
     async def cancel(self) -> None:
-        """Returns once all have ended."""
+        """Cancels all tasks, and waits until they have ended."""
         for task in self._tasks:
             task.remove_done_callback(self._ended)
             task.cancel()

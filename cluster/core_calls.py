@@ -61,7 +61,7 @@ _NUMBERS: Final[dict[type, int]] = {asked: number for number, (_, asked, _) in e
 
 
 def _path(socket_path: Path | str) -> str:
-    """The socket of these calls, beside that of the gRPC service."""
+    """Returns the path of the socket for these calls, next to the gRPC service's socket."""
     return str(Path(socket_path).with_suffix(".calls"))
 
 
@@ -244,7 +244,7 @@ class CoreCalls:
     """
 
     def __init__(self, socket_path: Path | str) -> None:
-        """`socket_path` is that of the gRPC service. Connects in `connected`."""
+        """Sets up the client without connecting. `socket_path` is the gRPC service's socket."""
         self._path = _path(socket_path)
         self._connection: _Connection | None = None
         self._connecting = asyncio.Lock()

@@ -122,9 +122,9 @@ class CoreService(core_pb2_grpc.CoreServicer):
         members: MemberCalls,
         deadline_s_max: float = 60.0,
     ) -> None:
-        """`describe()` fills in everything but the groups, which come from the host.
+        """Sets up the service. `describe()` returns this node's status without its groups.
 
-        `members` gives the other nodes' own views, as far as they answer.
+        The groups come from the host. `members` gives the status of the other nodes that answer.
         """
         self._describe = describe
         self._describe_replica: Callable[[core_pb2.CoreGroupStatus], None] = lambda group: None
@@ -566,7 +566,8 @@ def _not_applied(
 
 
 def _code_of_claim(error: QuorepoError) -> grpc.StatusCode:
-    """Tells a store that is down from a place or a credential that is wrong."""
+    """Returns the gRPC status code for a failed claim of the tier. An outage of the store gets
+    another code than a wrong location or credential."""
     cause = error.__cause__ or error
     will_pass = isinstance(cause, Unavailable | OSError) and not isinstance(cause, ArchiveRefused)
     return _TIER_FAILS if will_pass else grpc.StatusCode.FAILED_PRECONDITION

@@ -183,7 +183,7 @@ class NodeReport:
         )
 
     def _is_settled(self) -> bool:
-        """Whether this node has the part in the cluster that it is meant to have."""
+        """Whether this node has its intended role: voter in every group, or permanent learner."""
         return self._votes_everywhere() or self._is_kept_learner()
 
     def _is_kept_learner(self) -> bool:

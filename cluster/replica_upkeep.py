@@ -175,7 +175,8 @@ class ReplicaUpkeep:
         }
 
     def _note_difference(self, group: int, repository_id: str) -> None:
-        """Called on the apply thread when a checksum differs from the proposer's."""
+        """Counts a checksum that differs from the proposer's, and schedules a comparison with the
+        peers. Called on the apply thread."""
         self._metrics.state_differences.labels(group).inc()
         self._loop.call_soon_threadsafe(self._compare_soon, group, repository_id)
 

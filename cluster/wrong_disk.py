@@ -41,7 +41,7 @@ class WrongDisk:
 
 
 def next_step(node: str) -> str:
-    """What an operator does about it."""
+    """Returns the operator's instructions for replacing a node's refused disk."""
     return (
         f"nothing more is changed on it; {advice_to_empty(node, is_damaged=True)}; start {node}; "
         f"on another node: quorepo node replace {node}"
@@ -49,7 +49,7 @@ def next_step(node: str) -> str:
 
 
 def record_wrong_disk(data_dir: Path, reason: str, detail: str, told_by: str) -> None:
-    """Writes the file durably; the first finding stands."""
+    """Records durably that this disk was refused, and why. An existing record is kept."""
     if (data_dir / FILE_NAME).exists():
         return
     found = WrongDisk(reason, detail, told_by, time.time_ns() // 1_000_000)

@@ -39,13 +39,13 @@ class Boot:
     former: tuple[bytes, ...] = ()
 
     def message(self) -> peer_pb2.BootRecord:
-        """The record that peers get, without what the disk holds."""
+        """Returns this start as a BootRecord for peers, without the fields on the disk's data."""
         return peer_pb2.BootRecord(counter=self.counter, nonce=self.nonce, former=self.former)
 
 
 def begin_boot(data_dir: Path, replica_id: str, *, new: bool = False) -> Boot:
-    """Records one more start of this disk; durable on return. `new`: its first, whatever a disk
-    that was emptied but for this file says.
+    """Records one more start of this disk; durable on return. With `new` it counts as the first
+    start, even if the file survived when the disk was emptied.
 
     A process that dies before that leaves the record of the previous start. A process that dies
     after it leaves a start that no peer heard of. The next start names both.

@@ -72,7 +72,7 @@ class Compactor:
             sync_packs_now(self._layouts[group], store)
 
     async def look(self) -> None:
-        """Cuts the logs that have grown enough, and removes what the journal has too much then."""
+        """Compacts the logs that have grown enough, then removes unneeded journal segments."""
         for group, extent in (await asyncio.wrap_future(self._host.extents())).items():
             self._metrics.observe_log(group, extent)
             kept = self._archive_pin(group, extent) if self._archive_pin else None

@@ -158,7 +158,8 @@ async def watch_divergence(
     interval_s: float,
     on_found: Callable[[str], None],
 ) -> None:
-    """Compares what `now` names when it is set, and everything every `interval_s`; 0: only then.
+    """Compares repositories with the peers, for ever: those in `now` whenever it is set, and all of
+    them every `interval_s`, unless that is 0.
 
     `on_found` is called with a difference that a second comparison confirms.
     """

@@ -203,7 +203,8 @@ class _Writer:
         return folder
 
     def _write_lfs_files(self, repository_id: str, folder: Path) -> str:
-        """Returns the fault, if any. A damaged file goes to `bad`, as in git-lfs's own check."""
+        """Exports a repository's LFS files; returns the fault, or "". A damaged file goes to `bad`,
+        as in git-lfs's own check."""
         lacking, after = [], b""
         while page := lfs_files_page(self.state, repository_id, after):
             after = page[-1].oid
@@ -226,7 +227,8 @@ class _Writer:
         return f"LFS file {self._lack(lacking[0])}{more}" if lacking else ""
 
     def _write_pack(self, repository_id: str, digests: tuple[bytes, bytes], folder: Path) -> bool:
-        """Whether pack and index are whole. A damaged file stays: most of it may be good."""
+        """Exports a pack and its index; returns whether both are intact. A damaged file stays,
+        because most of it may be good."""
         own, is_whole = self.layout.pack_paths(repository_id, digests[0]), True
         for part, digest in enumerate(digests):
             target = folder / own[part].name

@@ -107,7 +107,7 @@ class NodeIdentity:
         return identity._started(data_dir) if start else identity
 
     def _started(self, data_dir: Path, *, new: bool = False) -> NodeIdentity:
-        """This identity with one more start on record, durably."""
+        """Records one more start durably, and returns this identity with the new boot record."""
         return dataclasses.replace(self, boot=begin_boot(data_dir, self.replica_id, new=new))
 
     def joined(self, cluster_id: str, founding: log_pb2.Configuration) -> NodeIdentity:

@@ -49,11 +49,11 @@ class NodeDisk:
     space: DiskReserve
 
     def starts(self, founding: log_pb2.Configuration) -> dict[int, GroupStart]:
-        """Where the engine begins in each group."""
+        """Returns the point from which the Raft engine starts each group."""
         return {group: _start(store, founding) for group, store in self.stores.items()}
 
     def close_store(self, group: int) -> None:
-        """Closes the store that the group has by then."""
+        """Closes the group's current state store."""
         self.stores[group].close()
 
 
@@ -110,7 +110,7 @@ def _make_private(folder: Path) -> None:
 
 
 def founding_configuration(identity: NodeIdentity) -> log_pb2.Configuration:
-    """How the cluster of this node began."""
+    """Returns the Raft configuration with which this node's cluster was founded."""
     assert identity.founding is not None, "a node of a cluster knows how it began"
     return identity.founding
 

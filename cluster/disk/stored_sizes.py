@@ -46,7 +46,7 @@ class StoredSizes:
         self._known: dict[int, tuple[tuple[int, int], int, int, int]] = {}
 
     async def run(self) -> None:
-        """Runs until it is cancelled."""
+        """Updates the size metrics at intervals, until it is cancelled."""
         try:
             while True:
                 began = time.monotonic()
@@ -57,7 +57,7 @@ class StoredSizes:
             self.close()
 
     def close(self) -> None:
-        """Closes what the looks have opened."""
+        """Closes the state readers."""
         for reader in self._readers.values():
             reader.close()
 

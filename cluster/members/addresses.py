@@ -48,7 +48,7 @@ class _Links(Protocol):
 
 
 async def find_moved(links: _Links, calls: _Finder, places: Sequence[PeerAddress]) -> None:
-    """Runs for ever: asks at `places` for members that are not where the log says."""
+    """Looks at `places` for unreachable members, for ever, and tells their links the address."""
     while True:
         await asyncio.sleep(_FIND_INTERVAL_S)
         for place in places if links.unreached() else ():
@@ -87,10 +87,10 @@ async def call_founders(
 
 
 def living_twin(host: RaftHost, groups: Sequence[int], node: str, replica_id: str) -> str:
-    """Why a node must not come back under a new replica id now: its former replica is alive.
+    """Returns why a node must not rejoin with a new replica id, or "" if it may.
 
-    Two machines have its certificate then, and an emptied disk is no reason to remove a good one.
-    Empty when it may.
+    It must not while its former replica is alive. Two machines have its certificate then, and an
+    emptied disk is no reason to remove a good one.
     """
     for group in groups:
         for replica in host.status(group).replicas:
@@ -105,7 +105,7 @@ def living_twin(host: RaftHost, groups: Sequence[int], node: str, replica_id: st
 async def move_replica(host: RaftHost, groups: Sequence[int], replica_id: str, address: str) -> str:
     """Puts the address of a replica into the configurations of the groups that this node leads.
 
-    Returns what is not done yet, for people; empty when every group has it, or not the replica.
+    Returns a message on what is left to do; empty once no group has an old address of the replica.
     """
     problems = []
     for group in groups:

@@ -79,7 +79,7 @@ class Admission:
         node: str,
         cluster_id: str,
     ) -> None:
-        """`configurations()` gives one per group of this node."""
+        """`configurations()` returns the Raft configuration of each group of this node."""
         self._files = files
         self._driver = driver
         self._configurations = configurations
@@ -251,7 +251,7 @@ class Admission:
 
 
 def _checked_request(request: peer_pb2.JoinRequest) -> ec.EllipticCurvePublicKey:
-    """The newcomer's public key. Raises InvalidArgument."""
+    """Validates a join request, and returns the new node's public key. Raises InvalidArgument."""
     if not _NODE_NAME.fullmatch(request.node):
         raise InvalidArgument(f"{request.node!r} is not a valid node name")
     if node_of_replica(request.replica_id) != request.node or len(request.replica_id) > 64:

@@ -71,7 +71,7 @@ class TlsFiles:
             lock.release()
 
     def write(self, authority: Issued, key: bytes, certificate_pem: bytes) -> None:
-        """Writes everything, the certificate last: with it the node has what it needs."""
+        """Writes the TLS files durably. The certificate comes last: it shows that all are there."""
         if self.ca_key is not None:
             failpoint("enrolment.before_ca_key")
             write_durably(self.ca_key, authority.key_pem)
@@ -85,7 +85,8 @@ class TlsFiles:
 
 
 def own_key(files: TlsFiles) -> tuple[ec.EllipticCurvePrivateKey, bytes]:
-    """The node's private key and its PEM; made and kept when there is none. It never leaves."""
+    """Returns the node's private key and its PEM, creating the key file if there is no usable one.
+    The key never leaves the node."""
     with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
         pem = files.key.read_bytes()
         key = serialization.load_pem_private_key(pem, password=None)

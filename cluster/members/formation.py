@@ -229,7 +229,8 @@ class Formation:
         return by_name
 
     async def _begin(self, founders: Mapping[str, peer_pb2.IdentifyResponse]) -> None:
-        """The first founder by name founds the cluster, unless there is one already."""
+        """Founds the cluster if this node is the first founder by name and no cluster exists yet.
+        Otherwise waits a moment."""
         is_first = self.identity.node == min(founders)
         founding = Founding(str(uuid.uuid4()), frozenset(f.replica_id for f in founders.values()))
         if self._plan.record is None:

@@ -87,7 +87,7 @@ class Survivor:
 
     @property
     def reach(self) -> tuple[tuple[int, int], ...]:
-        """How far its log goes, by group: (term, index) of the last entry (Raft 5.4.1)."""
+        """Returns (term, index) of the survivor's last log entry in each group (Raft 5.4.1)."""
         return tuple((g.last_term, g.last_index) for g in self.groups)
 
 

@@ -46,7 +46,7 @@ class MemberCalls:
     """
 
     def __init__(self, node: str, peers: Mapping[str, str], clients: PeerClients) -> None:
-        """`peers` are the addresses of the configuration file, for nodes of no configuration."""
+        """`peers` are the configuration file's addresses, used until this node has a cluster."""
         self._node = node
         self._peers = dict(peers)
         self._clients = clients
@@ -95,7 +95,7 @@ class MemberCalls:
     async def _ask_peer(
         self, other: PeerAddress, request: core_pb2.CoreStatusRequest
     ) -> core_pb2.CoreStatus:
-        """One node's view, with what its clock showed against this one's."""
+        """Asks a peer for its status, and adds the offset of its clock from this node's."""
         asked_ms = _clock_ms()
         timeout_s = _STATUS_TIMEOUT_S + 2 * self.round_trip_s(other.node)
         answer = await self._clients.status(other, request, min(timeout_s, _STATUS_TIMEOUT_S_MAX))
@@ -165,7 +165,8 @@ class MemberCalls:
         return answer
 
     async def _compare_and_start(self) -> None:
-        """Compares first, because a node may exit over what it finds once its pass has started."""
+        """Compares the repositories across nodes, then starts every node's scrub. The comparison
+        comes first, because a node may exit over what it finds once its scrub has started."""
         assert self.verify_here is not None
         self._diverged, self._missed = {}, {self._node}  # unless it comes to an end
         found, missed = await self._compare()

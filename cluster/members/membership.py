@@ -134,7 +134,7 @@ class Membership:
         self.desired_members = _NOTHING  # as this node's directory had them last
 
     def waits_for(self, group: int) -> str:
-        """Why the step of a group that this node leads does not go on; empty: it does."""
+        """Returns what blocks the membership step of a group that this node leads, or ""."""
         return self._waits.get(group, "")
 
     # ---- the loop

@@ -69,14 +69,14 @@ class IncomingDerived:
             self._drop(chunk.kind)
 
     def stage(self, digest: bytes) -> None:
-        """Puts them beside their pack in quarantine. Blocks."""
+        """Moves the received derived files next to their pack in quarantine. Blocks."""
         for kind, path in list(self._files.items()):
             with contextlib.suppress(OSError):
                 path.replace(self._layout.quarantine_derived(digest, kind))
                 del self._files[kind]
 
     def discard(self) -> None:
-        """Removes those that were not staged. Blocks."""
+        """Removes the received files that were not staged. Blocks."""
         for kind in list(self._files):
             self._drop(kind)
 

@@ -208,7 +208,7 @@ class PackExchange:
     # ---- this node's own packs
 
     async def adopt(self, header: peer_pb2.PackHeader) -> None:
-        """Takes notice of a pack that a worker of this node put into quarantine, durably.
+        """Records as held a pack that a worker of this node has put durably into quarantine.
 
         Raises NotFound when it is not there with the announced sizes.
         """
@@ -219,7 +219,7 @@ class PackExchange:
             self._held.add(header.group, header.digest)
 
     async def keep(self, header: peer_pb2.PackHeader, data: bytes) -> None:
-        """Puts a pack of this node, its index behind it, into quarantine, durably.
+        """Writes `data`, a pack followed by its index, durably into this node's quarantine.
 
         Raises InvalidArgument, CorruptPack, StorageFull, FatalError.
         """
@@ -371,7 +371,7 @@ class PackExchange:
             self._files.soon(reader.close)
 
     async def _batches(self, reader: PackReader) -> AsyncIterator[bytes]:
-        """The rest of a pack and its index; a thread reads a batch at a time."""
+        """Yields the rest of a pack and its index in batches, which a thread reads."""
         while batch := await self._files.read(reader.read, self._limits.batch_bytes):
             yield batch
 
@@ -494,11 +494,10 @@ class PackExchange:
         requests: AsyncIterator[peer_pb2.StagePackRequest],
         enough: Callable[[], Awaitable[Any]],
     ) -> None:
-        """Lets the sender stop by itself before it is answered.
+        """Tells the sender to stop, and discards its requests in flight before it is answered.
 
-        An answer in the middle of its writing is lost: grpc.aio replaces the status by INTERNAL
-        when a write fails. So the headers say first that it is enough, and what is on its way is
-        read.
+        An answer that comes while the sender writes is lost: grpc.aio replaces the status by
+        INTERNAL when a write fails. So the response headers tell it to stop first.
         """
         await enough()
         drained_bytes = 0
@@ -749,7 +748,7 @@ class _IncomingPack:
         size_bytes: int,
         check_space: Callable[[int], None],
     ) -> None:
-        """`check_space` raises StorageFull when so many bytes may not be written any more."""
+        """`check_space(size)` raises StorageFull if the disk cannot take `size` more bytes."""
         self._writer = writer
         self._run = run
         self._batch_bytes = batch_bytes
@@ -808,7 +807,7 @@ class FileThreads:
         self._on_fatal = on_fatal
 
     async def close(self) -> None:
-        """Waits for what is under way; later calls raise Unavailable."""
+        """Waits for the running file operations; later calls raise Unavailable."""
         await asyncio.get_running_loop().run_in_executor(None, self._executor.shutdown)
 
     async def read(self, function: Callable[..., T], *arguments: Any) -> T:
@@ -839,7 +838,8 @@ class FileThreads:
             raise fatal from error
 
     def soon(self, function: Callable[[], None]) -> None:
-        """Closes files, not awaited: the caller may be in the middle of a cancellation."""
+        """Runs `function`, which closes files, in a thread. Does not wait, because the caller may
+        be in the middle of a cancellation."""
         try:
             self._executor.submit(function)
         except RuntimeError:  # closed meanwhile

@@ -87,7 +87,7 @@ def packs_inside(command: log_pb2.Command) -> list[log_pb2.PackAddition]:
 
 
 def pack_header(group: int, need: PackNeed | PackLocation) -> peer_pb2.PackHeader:
-    """The same pack in the words of the peer API."""
+    """Returns the pack's header as a message of the peer API."""
     return peer_pb2.PackHeader(
         group=group,
         digest=need.digest,

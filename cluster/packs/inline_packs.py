@@ -37,7 +37,7 @@ _ENTRY_BYTES_MIN = 1024  # a smaller one holds no index: that begins with 256 nu
 
 
 def sync_packs_now(layout: GroupLayout, store: StateStore) -> None:
-    """Makes durable what entries brought until now, and remembers how far that is. Blocks.
+    """Syncs the inline packs applied so far, and records the log index that this covers. Blocks.
 
     Raises FatalError.
     """
@@ -109,8 +109,8 @@ def _packs_of(data: bytes) -> Iterator[tuple[str, log_pb2.PackAddition]]:
 def _restore(
     layout: GroupLayout, repository_id: str, pack: log_pb2.PackAddition, *, named: bool
 ) -> bool:
-    """Writes the pack into its folder; not when that was retired, which is done durably, nor when
-    apply refuses the pack, or never wrote it."""
+    """Rewrites an inline pack in its repository's folder; returns whether it did. Skips it if the
+    folder was retired, which is durable, or if apply refuses the pack or never wrote it."""
     paths = layout.pack_paths(repository_id, pack.digest)
     if not (named or any(path.exists() for path in paths)) or not paths[0].parent.is_dir():
         return False
@@ -140,8 +140,8 @@ def _ending_on_failure(doing: str) -> Iterator[None]:
 
 
 def without_bytes(command: log_pb2.Command) -> tuple[log_pb2.Command, Mapping[bytes, bytes]]:
-    """The command without the bytes of its packs, and what its packs were, by digest: the
-    bytes of the pack and of the index behind them."""
+    """Returns a copy of the command without its packs' bytes, and those bytes by digest. Each value
+    is a pack followed by its index."""
     plain = log_pb2.Command()
     plain.CopyFrom(command)
     taken = {}

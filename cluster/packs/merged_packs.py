@@ -40,7 +40,7 @@ class MergedPacks:
         self._are_left = False
 
     async def run(self) -> None:
-        """Runs for ever."""
+        """Removes packs that merges have replaced whenever the disk is short of room, for ever."""
         space, due_at = self._space, 0.0
         while True:
             await asyncio.sleep(_LOOK_INTERVAL_S)

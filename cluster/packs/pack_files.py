@@ -255,7 +255,8 @@ def _are_there(paths: tuple[Path, Path]) -> bool:
 
 
 def _places(layout: GroupLayout, header: peer_pb2.PackHeader, part: int) -> Iterator[Path]:
-    """Where the pack (0) or the index (1) may be; a promotion moves them one after the other."""
+    """Yields the paths where the pack (`part` 0) or its index (1) may be. A promotion moves them
+    one after the other."""
     if (oid := lfs_oid(header.digest)) is not None:
         yield layout.lfs_path(oid)
         return
@@ -303,8 +304,8 @@ def _open_part(layout: GroupLayout, header: peer_pb2.PackHeader, part: int) -> i
 
 
 def sweep_temporary(layout: GroupLayout) -> int:
-    """Removes what half-received packs left, and files made for packs that never came; for the
-    start of a node. Returns how many files."""
+    """Removes half-received packs and unused spare files from quarantine when a node starts.
+    Returns the number of files removed."""
     removed = 0
     if layout.quarantine.is_dir():
         for kind in ("stage", "spare"):

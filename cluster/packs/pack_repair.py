@@ -281,7 +281,7 @@ def _timed_count(connection: sqlite3.Connection) -> tuple[int, float]:
 
 
 def _is_deleted(connection: sqlite3.Connection, location: PackLocation) -> bool:
-    """Whether the folder of the pack's repository belongs into retired/."""
+    """Whether the pack's repository is deleted, so that its folder belongs in retired/."""
     query = "SELECT 1 FROM repositories WHERE repository_id = ? AND deleted_ms IS NOT NULL"
     return connection.execute(query, (location.repository_id,)).fetchone() is not None
 

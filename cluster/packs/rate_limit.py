@@ -13,7 +13,7 @@ class RateLimit:
     """Limits the total bytes per second of several transfers, which must share one event loop."""
 
     def __init__(self, bytes_per_s: int, monotonic: Callable[[], float] = time.monotonic) -> None:
-        """0: no limit."""
+        """Limits the rate to `bytes_per_s`; 0 means no limit."""
         self._bytes_per_s = bytes_per_s
         self._monotonic = monotonic
         self._free_at = monotonic()

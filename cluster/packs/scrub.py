@@ -79,8 +79,8 @@ class Scrubber:
         bytes_per_s: int,
         metrics: ClusterMetrics,
     ) -> None:
-        """A pass begins `interval_s` after the last one, 0: only when asked for; `bytes_per_s` 0
-        is as fast as it goes."""
+        """Sets up the scrub. A pass begins `interval_s` after the last one, or only on request if
+        that is 0. A `bytes_per_s` of 0 means no rate limit."""
         self._host = host
         self._layouts = dict(layouts)
         self._readers = {group: StateReader(layout) for group, layout in layouts.items()}
@@ -135,7 +135,7 @@ class Scrubber:
                 reader.close()
 
     def _was_interrupted(self) -> bool:
-        """Whether a process died while it healed, or could not: the damage is still there."""
+        """Whether a repair failed or a crash interrupted it, so that the damage is still there."""
         return any((layout.damaged / _HEALING).exists() for layout in self._layouts.values())
 
     # ---- one pass

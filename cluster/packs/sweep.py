@@ -135,14 +135,14 @@ class Sweeper:
         self._clock = clock
 
     async def run(self) -> None:
-        """Runs for ever."""
+        """Sweeps every group at each interval, for ever."""
         while True:
             await asyncio.sleep(self._retention.interval_s)
             for group in sorted(self._layouts):
                 await self.sweep(group)
 
     async def sweep(self, group: int, replaced_s_max: float | None = None) -> int:
-        """Removes what may go in one group; returns how many files and folders. `replaced_s_max`
+        """Removes a group's unneeded files and folders, and returns their number. `replaced_s_max`
         shortens the retention of removed packs, and the log is cut for them."""
         loop = asyncio.get_running_loop()
         if not self._retention.sweep:
@@ -431,8 +431,8 @@ def _read_log(raft: RaftGroup, scanned: int, bytes_max: int) -> list[LogEntry]:
 
 
 def _named_in(records: Sequence[LogEntry]) -> dict[bytes, int]:
-    """The packs that entries add, each with its last index; those that the entries bring along
-    too, which apply may just write."""
+    """Returns the last log index that adds each pack, by digest. Includes inline packs, which apply
+    may be writing right now."""
     named: dict[bytes, int] = {}
     for data, index, _ in records:
         if index > 1 and is_command(data):

@@ -214,8 +214,8 @@ def key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 @contextlib.contextmanager
 def as_file(content: bytes) -> Iterator[str]:
-    """A path that can be read once, for a library that reads keys from files only; nothing gets to
-    a disk.
+    """Yields a path from which `content` can be read once, for a library that reads keys only from
+    files. Nothing is written to disk.
 
     Raises ConfigError for more than a pipe holds.
     """
@@ -336,7 +336,8 @@ def read_certificates(
 def checked_key(
     certificate: x509.Certificate, key_file: Path, certificate_name: str, section: str
 ) -> bytes:
-    """The key in PEM, once it is seen to be private and the certificate's. Raises ConfigError."""
+    """Reads a key file as PEM. Raises ConfigError unless the file is private and the key matches
+    the certificate."""
     what = f"{section}.key_file {str(key_file)!r}"
     pem = read_private(key_file, "key_file", section)
     try:

@@ -138,7 +138,7 @@ _HANDSHAKE = re.compile(r"(?:Tls|Ssl) handshake failed.*?(\w+)(?::\s*([^:]+))?(?
 
 
 def tls_problem(peer: PeerAddress, details: str) -> str:
-    """What is wrong between two certificates, in words; empty when gRPC's `details` tell no such.
+    """Describes the certificate problem that gRPC's `details` show; empty if they show none.
 
     gRPC reports only this side's verdict. A peer that does not accept our certificate closes the
     connection without a word and writes why into its own log.

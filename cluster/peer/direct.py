@@ -70,7 +70,7 @@ class DirectConnections:
         return int(self._listening[0].getsockname()[1]) if self._listening else 0
 
     def listen(self, host: str, port: int) -> None:
-        """Awaits callers at `port` of `host`; 0 takes a free one.
+        """Listens for direct connections at `host` and `port`; port 0 picks a free one.
 
         Raises FatalError (EXIT_CONFIG) when the address can't be bound.
         """

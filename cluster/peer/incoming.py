@@ -71,10 +71,10 @@ class Incoming:
     # ---- event loop
 
     async def read(self, context: Context) -> str:
-        """Delivers frame by frame until the stream ends or `cancel`; returns why no more are taken,
-        empty when there is no reason but that.
+        """Delivers frames until the stream ends, `cancel` is called, or a problem stops delivery.
+        Returns that problem, or "".
 
-        Raises DecodeError for what is no frame.
+        Raises DecodeError for data that is not a frame.
         """
         self._reader = self._loop.create_task(self._read(context))
         try:
@@ -119,7 +119,7 @@ class Incoming:
     # ---- event loop or Raft thread
 
     def _take(self, frame: peer_pb2.RaftFrame) -> str:
-        """Delivers a frame, unless it returns why not."""
+        """Delivers a frame's messages to Raft. Returns why the frame is refused, or ""."""
         if problem := self._problem():
             return problem
         if frame.from_replica not in ("", self.replica_id):

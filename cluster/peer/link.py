@@ -213,7 +213,8 @@ class PeerLink:
         self._update(cause)
 
     def _update(self, cause: str) -> None:
-        """Brings the queue and what was reported in line with the two streams."""
+        """Updates the queue after either stream opened or closed, and reports the link as connected
+        or disconnected if that has changed."""
         connected = self._incoming and self._outgoing
         with self._lock:
             # With the peer heard, messages may wait for the hello of the stream that is being
@@ -385,7 +386,7 @@ class PeerLink:
             self._inbox.release(sender)
 
     def _send_directly(self, sender: FrameWriter) -> None:
-        """Sends all that is queued; with the lock held."""
+        """Sends all queued messages over the direct connection. The caller holds the lock."""
         while (frame := self._next_frame()) is not None:
             sender.send(frame)
             self._counters.bytes_sent.inc(len(frame))

@@ -163,7 +163,7 @@ class _CallerCheck(aio.ServerInterceptor):
     """
 
     def __init__(self, problem: Callable[[str, str], str]) -> None:
-        """`problem(node, method)` says why the node must not call the method; empty: it may."""
+        """`problem(node, method)` returns why the node must not call the method, or ""."""
         self._problem = problem
 
     async def intercept_service(

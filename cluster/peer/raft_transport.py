@@ -243,7 +243,7 @@ class PeerTransport:
         }
 
     def unreached(self) -> set[str]:
-        """The replica ids of members that this node calls in vain."""
+        """Returns the replica ids of the members to which this node has no open stream."""
         return {r for r, link in self._links.items() if r in self._members and not link.is_up}
 
     def unheard(self) -> set[str]:

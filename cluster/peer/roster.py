@@ -28,7 +28,7 @@ class Roster:
     """
 
     def __init__(self, configurations: Callable[[], Iterable[log_pb2.Configuration]]) -> None:
-        """`configurations()` gives one per group of this node."""
+        """`configurations()` returns the Raft configuration of each group of this node."""
         self._configurations = configurations
 
     def replica_problem(self, replica_id: str) -> str:

@@ -136,11 +136,12 @@ class SnapshotReceiver:
         return self._progress.get(group)
 
     def wanted(self, group: int) -> frozenset[bytes]:
-        """Packs in quarantine that wait for their snapshot: not to be swept."""
+        """Returns the packs that an incoming snapshot needs; the sweep must keep them."""
         return self._wanted.get(group, frozenset())
 
     async def close(self) -> None:
-        """Ends the pulls, whose files are used after a restart; a switch comes to its end."""
+        """Cancels the downloads, whose files are reused after a restart. Waits for a running switch
+        to a snapshot to finish."""
         tasks = list(self._running.values())
         for task in tasks:
             task.cancel()
@@ -295,8 +296,8 @@ class SnapshotReceiver:
         packs: Sequence[PackLocation],
         pace: RateLimit,
     ) -> frozenset[bytes]:
-        """Returns the digests of the packs that no node has. Waiting for them would bring none
-        back, and the cluster would take in no replica any more."""
+        """Fetches a snapshot's missing packs, and returns the digests of those that no node has.
+        Waiting would bring none of those back, and no replica could join the cluster any more."""
         missing = {p.digest: p for p in packs if not self._held.has(group, p.digest)}
         size = sum(map(_pack_size, missing.values()))
         progress = self._progress[group]

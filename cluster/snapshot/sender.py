@@ -68,7 +68,8 @@ class SnapshotSource:
         metrics: ClusterMetrics,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`locks` keep a group's store in place; `founding` stands for no configuration yet."""
+        """`locks` keep a group's store from being replaced. `founding` is the configuration of a
+        state that has applied none yet."""
         self._stores = stores
         self._layouts = layouts
         self._locks = locks
@@ -214,7 +215,7 @@ class SnapshotSource:
 
 
 def remove_copies(layout: GroupLayout) -> None:
-    """Removes what an earlier process kept; for the start of a node."""
+    """Removes the snapshot copies that an earlier process kept. Called when a node starts."""
     shutil.rmtree(_folder(layout), ignore_errors=True)
 
 

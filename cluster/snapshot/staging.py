@@ -71,7 +71,7 @@ class StagedSnapshot:
 
     @classmethod
     def begin(cls, layout: GroupLayout, manifest: peer_pb2.SnapshotManifest) -> StagedSnapshot:
-        """Goes on with what is staged when it is of the same manifest, or starts over."""
+        """Resumes the staged snapshot if it has the same manifest, or else starts a new one."""
         staged = cls(layout, manifest)
         if _read_manifest(staged._folder / "manifest") != manifest:
             staged.discard()
@@ -163,15 +163,15 @@ class StagedSnapshot:
         return position.applied_index, position.applied_term
 
     def packs(self) -> list[PackLocation]:
-        """The packs without which the snapshot must not come into force: those that no tier has.
+        """Returns the packs needed to install the snapshot: the live packs that no tier has.
 
         Raises CorruptPack, and InvalidArgument for a state that this program doesn't know.
         """
         return list(self._read(live_packs))
 
     def distinct_packs(self) -> list[PackLocation]:
-        """`packs`, but a pack that forks share only once: one copy serves them all. The LFS
-        files follow; a fetch puts them in their place."""
+        """Returns the packs, then the LFS files, that the snapshot needs on this disk, each once.
+        One copy of a pack serves all forks, and a fetch puts an LFS file in its final place."""
         return list({pack.digest: pack for pack in self._read(stored_files)}.values())
 
     def _read(
@@ -212,9 +212,9 @@ class StagedSnapshot:
 
 
 def finish_interrupted(layout: GroupLayout, store: StateStore, journal: Journal) -> None:
-    """Ends a switch that a crash interrupted; before the engine opens the group's log.
+    """Completes or abandons a switch to a snapshot that a crash interrupted.
 
-    `store` has just been opened. Raises FatalError.
+    Call it right after opening `store`, before the engine opens the group's log. Raises FatalError.
     """
     record = _folder(layout) / "SWITCH"
     if not record.exists():
