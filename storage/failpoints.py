@@ -70,7 +70,7 @@ def disable_all() -> None:
 
 @contextlib.contextmanager
 def enabled(name: str, action: Action, *, first_hit: int = 1) -> Iterator[None]:
-    """`enable` for the body of a `with` statement."""
+    """Enables a failpoint for the body of a `with` statement."""
     enable(name, action, first_hit=first_hit)
     try:
         yield

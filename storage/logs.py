@@ -50,7 +50,7 @@ class Work:
     __slots__ = ("request_id",)
 
     def __init__(self, request_id: bytes = b"") -> None:
-        """`request_id` may become known later; empty: it is not."""
+        """Holds a request's id for log lines. The id is empty until it is known."""
         self.request_id = request_id
 
 
@@ -68,7 +68,7 @@ def forget_work(token: contextvars.Token[Work | None]) -> None:
 
 
 def current_work() -> Work | None:
-    """What this task works for; None: for no request."""
+    """Returns the request that this task works for, or None."""
     return _work.get()
 
 
@@ -114,7 +114,7 @@ class _Formatter(logging.Formatter):
         self._second, self._moment = -1, ""
 
     def _time(self, record: logging.LogRecord) -> str:
-        """RFC 3339, UTC. Most lines share their second with the one before."""
+        """Formats a record's time in RFC 3339, UTC. Caches the second, which most lines share."""
         second = int(record.created)
         if second != self._second:
             self._moment = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))

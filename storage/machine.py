@@ -48,7 +48,7 @@ class MemoryLimits:
     """The memory limits of this process's cgroups. It is false if there is none."""
 
     def __init__(self, worker_bytes_max: int, root: Path = _ROOT) -> None:
-        """Leaves out limits below `worker_bytes_max`: whoever sets that counts on swap."""
+        """Reads the memory limits, except those below `worker_bytes_max`: that implies swap."""
         self._limits = [each for each in _memory_limits(root) if each[2] >= worker_bytes_max]
 
     def __bool__(self) -> bool:

@@ -56,7 +56,7 @@ def path_of(address: str) -> str:
 
 
 def normalize_address(address: str) -> str:
-    """`normalize_path` for a read, which may name a moment."""
+    """Normalizes the repository path of a read, and keeps the moment that may follow it."""
     path, moment = split_address(address)
     return path if moment is None else f"{path}{AT}{moment}"
 

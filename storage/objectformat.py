@@ -60,7 +60,7 @@ class ObjectFormat(enum.Enum):
 
     @property
     def zero(self) -> bytes:
-        """The raw id of no object."""
+        """The raw all-zero id, which stands for no object."""
         return bytes(self.hash_bytes)
 
     def new_hash(self, data: bytes = b"") -> Hash:

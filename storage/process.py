@@ -101,8 +101,8 @@ def run_process(name: str, main: Callable[[], int | None]) -> int:
 
 
 def run_child(name: str, main: Callable[[], int | None]) -> int:
-    """`run_process` for a process that the supervisor starts; it may open as many files as the
-    system lets it, whatever the shell's soft limit is."""
+    """Sets up a child of the supervisor, runs `main` with `run_process`, and returns the exit code.
+    Lifts the soft limit on open files to the hard limit."""
     die_with_parent()
     sys.excepthook = print_traceback
     if pipe := os.environ.pop(REPORTS_VARIABLE, ""):

@@ -113,7 +113,7 @@ class _Samples:
             self._new["MainThread", ("(start of the process)",)] = time.process_time_ns()
 
     def take(self) -> None:
-        """Gives the time that each running thread has used to the stack that it has now.
+        """Takes a sample: charges each running thread's CPU time to its current stack.
 
         A thread that waits now has used its time elsewhere, so that time goes to its next sample.
         """

@@ -180,7 +180,7 @@ def _error_frame(error: QuorepoError, *, retire: bool = False) -> Failed:
 
 
 def _text(value: object) -> str:
-    """Valid Unicode: an error may quote a file name that is not UTF-8."""
+    """Converts a value to valid Unicode. An error may quote a file name that is not UTF-8."""
     return str(value).encode("utf-8", "backslashreplace").decode()
 
 
@@ -190,7 +190,8 @@ def _send(answers: IO[bytes], report: Report) -> None:
 
 
 def _take_over_pipes() -> tuple[IO[bytes], IO[bytes]]:
-    """The two pipes, moved away from 0 and 1: a stray print must not end up between frames."""
+    """Returns the request and answer pipes, moved off stdin and stdout, so that a stray print
+    cannot end up between frames."""
     requests = os.fdopen(os.dup(0), "rb")
     answers = os.fdopen(os.dup(1), "wb")
     nothing = os.open(os.devnull, os.O_RDONLY)

@@ -139,7 +139,7 @@ class DiskReserve:
         statvfs: Callable[[Path], os.statvfs_result] | None = None,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        """A reserve of 0 is switched off."""
+        """Tracks the free space of the file system at `path`. A reserve of 0 means no reserve."""
         self._path = path
         self._reserve_bytes = reserve_bytes
         self._reserve_inodes = reserve_inodes

@@ -15,9 +15,11 @@ from quorepo.storage.disk.layout import DIGEST_BYTES, GroupLayout
 
 
 def retired_packs(layout: GroupLayout) -> set[bytes]:
-    """Digests of the packs in retired/packs, for the sweeper: it may unlink one (both files, the
-    index first) once retention is over for every row of `removed_packs` that names it, and neither
-    the pack table nor the journal does; take it out of DurablePacks before.
+    """Returns the digests of the packs in retired/packs.
+
+    The sweeper may unlink a pack once retention is over for all its rows in `removed_packs`, and
+    neither the pack table nor the journal names it. It must first take the pack out of
+    DurablePacks, then unlink the index, then the pack.
     """
     if not layout.retired_pack_folder.is_dir():
         return set()
@@ -79,7 +81,7 @@ def held_packs(layout: GroupLayout) -> set[bytes]:
 
 
 def packs_anywhere(layout: GroupLayout) -> set[bytes]:
-    """`held_packs`, and the packs of deleted repositories that are still in retired/."""
+    """Returns the digests of `held_packs`, plus those of deleted repositories in retired/."""
     held = held_packs(layout)
     for _, packs, indexes in _packs_by_repository(layout.retired):
         held |= packs & indexes

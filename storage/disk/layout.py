@@ -198,9 +198,9 @@ def ensure_repository(
 ) -> None:
     """Creates a bare repository that git, pygit2 and dulwich open, durably. It holds no refs.
 
-    A retired one of this id comes back: a deletion that is replayed retires it again. With
-    `deleted` it stays retired, and a new one is made there. The refs live in the state machine;
-    HEAD here only makes the folder a repository.
+    Restores a retired repository of this id; a replayed deletion retires it again. With `deleted`,
+    the repository stays in retired/, or is created there. The refs live in the state machine; HEAD
+    here only makes the folder a repository.
     """
     repository = layout.repository(repository_id)
     if repository.is_dir():
@@ -223,7 +223,7 @@ def ensure_repository(
 def ensure_repositories(
     layout: GroupLayout, formats: Mapping[str, ObjectFormat], sync: Sync = fsync_paths
 ) -> None:
-    """`ensure_repository` for many, by id. The new ones share one call of `sync`."""
+    """Creates or restores the missing repositories, by id. New ones share one call of `sync`."""
     new: dict[Path, ObjectFormat] = {}
     for repository_id, object_format in formats.items():
         repository = layout.repository(repository_id)
@@ -247,7 +247,8 @@ def _create_repositories(homes: Mapping[Path, ObjectFormat], sync: Sync = fsync_
 
 
 def begin_repository(home: Path) -> Path:
-    """Makes the empty folders under another name: a folder that has its final name is whole."""
+    """Creates a repository's empty folders under a temporary name, and returns that path. Only a
+    complete repository gets its final name."""
     building = home.with_suffix(".tmp")
     if building.exists():
         shutil.rmtree(building)
@@ -275,10 +276,10 @@ def promote_pack(
 ) -> None:
     """Moves a staged pack into its repository: pack, then idx, then fsync of both folders.
 
-    Already there is fine. When another repository of the group took the staged file (the same
-    pack was pushed to both), its file is linked. `holders`: ids of repositories that should have
-    it, taken one by one and only then; without the right one all of the group are searched.
-    `deleted`: the repository is, and its folder in retired/. Raises PackNowhere, CopyFailed.
+    The pack may be there already. If another repository of the group took the staged file (the same
+    pack was pushed to both), its file is linked. Only then are `holders` read, one by one: the ids
+    of repositories that should have the pack. If none has it, the whole group is searched.
+    `deleted` means that the repository is in retired/. Raises PackNowhere, CopyFailed.
     """
     targets = (layout.deleted_pack_paths if deleted else layout.pack_paths)(repository_id, digest)
     _move_pack(layout, digest, targets, holders)
@@ -288,7 +289,7 @@ def promote_pack(
 
 
 def promote_packs(layout: GroupLayout, packs: Iterable[tuple[str, bytes]]) -> None:
-    """`promote_pack` for many (repository id, digest), with one sync of each folder at the end.
+    """Moves staged packs (repository id, digest) into place, then syncs each folder once.
 
     All packs that `store_pack` wrote must be synced before. Raises PackNowhere, CopyFailed.
     """
@@ -405,8 +406,8 @@ def derived_path(pack_path: Path, digest: bytes, kind: str) -> Path:
 
 
 def pack_copies(layout: GroupLayout, digest: bytes) -> Iterator[tuple[Path, Path]]:
-    """The same pack in any repository of the group, deleted ones last. Looks into one repository
-    after the other, so only a pack that few of them have takes long."""
+    """Yields the paths of a pack and its index in each repository that has it, deleted ones last.
+    The search is lazy, so only a pack that few repositories have takes long."""
     below = f"objects/pack/pack-{_checked_hex(digest)}"
     for root in (layout.repositories, layout.retired):
         for name in sorted(os.listdir(root)) if root.is_dir() else ():

@@ -16,8 +16,8 @@ log = logging.getLogger(__name__)
 
 
 def note_unreadable(layout: GroupLayout, digest: bytes) -> None:
-    """Leaves the name of a pack for the scrub. Raises nothing: the reader has an error to tell
-    already."""
+    """Reports an unreadable pack to the scrub, by a marker file. Never raises, because the reader
+    already has an error to report."""
     try:
         layout.suspects.mkdir(mode=0o700, parents=True, exist_ok=True)
         (layout.suspects / digest.hex()).touch()
@@ -29,7 +29,7 @@ def note_unreadable(layout: GroupLayout, digest: bytes) -> None:
 
 
 def take_unreadable(layout: GroupLayout) -> set[bytes]:
-    """The names that were left since the last call. Raises OSError."""
+    """Returns the digests of the reported packs, and removes their markers. Raises OSError."""
     if not layout.suspects.is_dir():
         return set()
     taken = set()

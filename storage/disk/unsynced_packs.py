@@ -34,8 +34,8 @@ def store_pack(
 ) -> None:
     """Writes a pack into its repository, whole, and not durably yet: `sync_packs` does that.
 
-    Over files of the same names: they may be what a power cut left of them. Takes what it uses out
-    of `spares`; one that was swept meanwhile is replaced.
+    Overwrites files of the same names, which a power cut may have left incomplete. Uses up empty
+    files from `spares`, and creates a new file if a spare was swept meanwhile.
     """
     for target, data in zip(layout.pack_paths(repository_id, digest), (pack, index), strict=True):
         if spares:

@@ -23,7 +23,7 @@ class BundleHeaderParser:
     """
 
     def __init__(self, *, refs_max: int, ref_name_bytes_max: int) -> None:
-        """The limits limits.refs_per_push_max and limits.ref_name_bytes_max."""
+        """Creates a parser, bounded by limits.refs_per_push_max and limits.ref_name_bytes_max."""
         self._refs_max = refs_max
         self._line_bytes_max = ref_name_bytes_max + _LINE_EXTRA_BYTES
         self._buffer = bytearray()

@@ -37,7 +37,7 @@ class CommitCache(dict[bytes, Commit]):
         self.trees = TreeEnds()
 
     def clear(self) -> None:
-        """Forgets all of it."""
+        """Forgets the cached commits, object types and tag targets."""
         super().clear()
         self.kinds.clear()
         self.tags.clear()
@@ -76,7 +76,7 @@ class CommitReader:
         self._hex_bytes = 2 * objects.object_format.hash_bytes
 
     def get(self, oid: bytes) -> Commit:
-        """Raises NotFound when the object is missing, CorruptPack when it is no commit."""
+        """Returns a parsed commit. Raises NotFound, or CorruptPack if the object is no commit."""
         commit = self._cache.get(oid)
         if commit is None:
             commit = self._find(oid)

@@ -47,7 +47,7 @@ def has_derived(pack: PackFile, kind: str) -> bool:
 
 
 def write_derived(pack: PackFile, kind: str, content: bytes) -> None:
-    """Replaces the file, without a sync: after a power cut its checksum tells.
+    """Writes a pack's derived file without a sync. Its checksum reveals a power cut's damage.
 
     First ask `is_sound` of the packs that gave the content. A file that was made from damaged bytes
     has a right checksum, outlives the healing, and travels to forks, nodes and backups.

@@ -29,14 +29,14 @@ def entry_types(objects: PackSet, pack: PackFile) -> bytes:
 
 
 def stage_entry_table(layout: GroupLayout, pack: PackFile, types: bytes) -> None:
-    """Writes the file of a large pack in quarantine."""
+    """Writes the entry table of a pack in quarantine, if the pack is large."""
     if pack.object_count >= TABLE_OBJECTS_MIN:
         content = encode_entries(pack.digest, pack.entry_table(), types)
         stage_derived(layout, pack.digest, ENTRIES_KIND, content)
 
 
 def write_entry_table(objects: PackSet, pack: PackFile) -> None:
-    """Writes the file of a large stored pack, unless it has a sound one."""
+    """Writes the entry table of a large stored pack, unless the pack has a sound table."""
     if pack.object_count >= TABLE_OBJECTS_MIN and pack.entry_table().types is None:
         content = encode_entries(pack.digest, pack.entry_table(), entry_types(objects, pack))
         if pack.is_sound():

@@ -22,7 +22,7 @@ EARLY_KEEPALIVE = b"0005\x02"
 
 
 def sends_pack(request: FetchRequest, negotiation: Negotiation) -> bool:
-    """Whether the answer ends with a pack, or with acknowledgments that ask for more haves."""
+    """Whether the answer ends with a pack, rather than with acknowledgments of haves."""
     if not request.wants or not request.negotiates:
         return False
     if request.done:
@@ -125,7 +125,7 @@ def _preamble_v2(request: FetchRequest, negotiation: Negotiation) -> bytes:
 
 
 def _sections_v2(request: FetchRequest, negotiation: Negotiation) -> list[bytes]:
-    """Lines and markers, not framed yet."""
+    """Returns the unframed lines and markers of the v2 sections that precede the pack."""
     lines: list[bytes] = []
     if not request.wants and not request.haves:
         return lines

@@ -298,9 +298,8 @@ class _Fields:
 
 
 def _read_v2_header(reader: _LineReader, fields: _Fields) -> bytes | None:
-    """The command; None for a body of nothing but a flush. Server options are for hooks, which
-    there are none of: they are accepted, as git's server accepts them, and mean nothing.
-    """
+    """Reads a v2 request's header and returns its command; None if the body is only a flush.
+    Accepts server options as git does, and ignores them, because there are no hooks."""
     command: bytes | None = None
     # A client that names no format means SHA-1, as in git's serve.c.
     object_format = ObjectFormat.SHA1.name_bytes

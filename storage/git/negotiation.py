@@ -32,9 +32,10 @@ def negotiate(
     deepen_not: Sequence[bytes] = (),
     visible: VisibleObjects | None = None,
 ) -> Negotiation:
-    """Raises NotFound for a want that no tip reaches, InvalidArgument for an impossible depth.
+    """Finds a fetch's common objects and shallow boundary, and whether the server is ready.
 
-    `visible`, when given, is that of the same tips.
+    `visible` reuses an earlier walk from the same tips. Raises NotFound for a want that no tip
+    reaches, InvalidArgument for an impossible depth.
     """
     check_wants(reader, request.wants, tips, visible)
     wants = reader.roots(request.wants)

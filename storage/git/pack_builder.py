@@ -89,7 +89,7 @@ def select_contents(
     tips: Sequence[bytes],
     count: Callable[[int], None] | None = None,
 ) -> Selection:
-    """`select_objects`, but a stored pack goes whole if the wants reach most of it."""
+    """Selects the objects to send. Reuses a whole stored pack if the wants reach most of it."""
     whole = whole_pack_for(reader, request, negotiation, tips) if tips else None
     if whole is None:
         return select_objects(reader, request, negotiation, tags, count, by_parts=request.ofs_delta)

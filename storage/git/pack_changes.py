@@ -77,7 +77,7 @@ class PackChanges:
     """An immutable index of the trees and blobs that each commit of one pack changed."""
 
     def __init__(self, contents: mmap.mmap, graph: CommitGraph) -> None:
-        """`contents` is a whole file; see `_checked`."""
+        """Reads the tables in place from a mapped file, which must have passed `_checked`."""
         *_, commits, entries, items, extras, paths = _HEADER.unpack_from(contents)
         self._graph = graph
         self._contents = contents
@@ -181,7 +181,7 @@ class PackChanges:
         return [first, *(bisect_right(self._starts, item) - 1 for item in items)]
 
     def back_to(self, ranks: Collection[int], rank: int) -> int:
-        """Goes back from a commit to one of `ranks`, at most to the next merge or root."""
+        """Follows parents to one of `ranks`, a merge or a root, and returns that commit's rank."""
         parents, merges = self._parents, self._extras
         while rank not in ranks and rank not in merges and parents[rank] != NOTHING:
             rank = parents[rank]
@@ -258,7 +258,7 @@ def _checked(contents: mmap.mmap, pack: PackFile, graph: CommitGraph) -> bool:
 
 
 def encode_changes(pack: PackFile, tables: ChangeTables) -> bytes:
-    """The file of a pack."""
+    """Encodes a pack's tables of changes as the content of their derived file."""
     body = b"".join(
         bytes(table)
         for table in (

@@ -37,7 +37,7 @@ _PATHS_MAX = 512  # of one commit, as in the changed-path filters of git
 def write_pack_changes(
     objects: PackSet, pack: PackFile, progress: Callable[[str], None] = lambda text: None
 ) -> None:
-    """Makes the file of one pack of `objects`."""
+    """Builds a pack's tables of changes, and stores them if the packs that it read are sound."""
     tables = _Builder(objects, pack).build(progress)
     if are_sources_sound(objects, [pack]):
         write_derived(pack, CHANGES_KIND, encode_changes(pack, tables))
@@ -98,7 +98,7 @@ class _Builder:
         return tables
 
     def _describe_entries(self) -> None:
-        """Types, offsets and bases of all entries."""
+        """Adds the type, offset and delta base of every pack entry to the tables."""
         pack = self._pack
         self._tables.types += entry_types(self._objects, pack)
         self._tables.offsets.extend(pack.iter_offsets())

@@ -27,7 +27,7 @@ class Splice:
     def __init__(
         self, pack: PackFile, out: PackOutput, copy: Callable[[PackFile, int, int], None]
     ) -> None:
-        """`copy` writes the bytes of a pack from one offset to another to `out`."""
+        """Starts splicing `pack` into `out`. `copy` writes a byte range of a pack to `out`."""
         self._pack = pack
         self._out = out
         self._copy = copy
@@ -79,7 +79,7 @@ class Splice:
         return None if new == distance else (offset + start, offset + end, encode_distance(new))
 
     def _replace(self, start: int, end: int, data: bytes) -> int:
-        """Returns by how many bytes the answer grows."""
+        """Writes `data` in place of a byte range of the pack; returns the growth in bytes."""
         self._copy(self._pack, self._copied, start)
         self._out.emit(data)
         self._copied = end

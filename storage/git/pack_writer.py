@@ -176,9 +176,8 @@ class _PackWriter:
                 self._earlier[oid] = earlier
 
     def _copy_whole_packs(self, total: int, by_reference: bool) -> None:
-        """Copy every pack all of whose objects are sent. Largest first; a pack that shares an
-        object with one before it goes the long way.
-        """
+        """Copies each pack whose objects are all sent, the largest first. Skips a pack that shares
+        an object with an earlier one, or that new deltas may shrink."""
         chosen = self._chosen
         packs = sorted(self._objects.packs, key=lambda pack: -pack.object_count)
         for pack in packs:
@@ -374,7 +373,7 @@ class _PackWriter:
         self._write_copied(oid, entry, type_num, reference)
 
     def _reference(self, base: bytes, base_position: int) -> tuple[int, bytes]:
-        """How a delta names its base: by distance, or by id where it is at the client."""
+        """Returns a delta's type and base reference: a distance if possible, else the base's id."""
         if self._ofs_delta and base_position > 0:
             return OFS_DELTA, encode_distance(self._out.position - base_position)
         return REF_DELTA, base
@@ -463,6 +462,6 @@ class _PackWriter:
         self._written += 1
 
     def _resolved(self, pack: PackFile, offset: int) -> bytes:
-        """An entry that has the whole object."""
+        """Encodes the object at `offset` as a pack entry that is no delta."""
         type_num, content = self._objects.get_at(pack, offset)
         return encode_header(type_num, len(content)) + zlib.compress(content, _COMPRESSION_LEVEL)

@@ -63,7 +63,7 @@ def peel_without_load(
 
 
 def keep_peeled(repository: PackSetDescription, refs: Iterable[tuple[bytes, bytes]]) -> None:
-    """Writes the file for these (name, id), before the packs are evicted. Raises OSError."""
+    """Stores the peeled values of refs (name, id) before the packs are evicted. Raises OSError."""
     oids = {oid for name, oid in refs if not name.startswith(BRANCHES)}
     found = peel_without_load(repository, oids, PackCache(cache_bytes_max=_CACHE_BYTES_MAX))
     if not found:

@@ -56,7 +56,7 @@ class Block:
     )
 
     def __init__(self, lines: bytes, count: int, has_tags: bool, width: int) -> None:
-        """`lines` are those of `Form.PEELED`, `width` the bytes of an object id."""
+        """Creates a block from ref lines in `Form.PEELED`. An object id has `width` bytes."""
         self._forms: dict[Form, bytes] = {Form.PEELED: lines}
         if not has_tags:
             self._forms |= {Form.PLAIN: lines, Form.V0: lines}
@@ -91,7 +91,7 @@ class Block:
 
     @property
     def stored(self) -> bytes:
-        """The lines that the constructor takes."""
+        """The block's ref lines in `Form.PEELED`, as the constructor takes them."""
         return self._forms[Form.PEELED]
 
     def rows(self) -> list[RefRow]:
@@ -132,7 +132,7 @@ class Block:
         return start, end + 1 if end >= 0 and line.partition(_PEELED)[0] == name else start
 
     def patched(self, changes: _Changes) -> list[Block]:
-        """The blocks in this block's place after the changes."""
+        """Returns the blocks that replace this block once the changes are applied."""
         if len(changes) > _SEARCHES_MAX or self.count + len(changes) > 2 * _BLOCK_ROWS:
             return _merged(self.rows(), changes, self.width)
         block = self
@@ -157,7 +157,7 @@ class Block:
 
     @property
     def digest(self) -> bytes:
-        """SHA-256 of all that the block says."""
+        """The SHA-256 of the block's ref lines, with their peeled values."""
         if self._digest is None:
             self._digest = hashlib.sha256(self._forms[Form.PEELED]).digest()
         return self._digest
@@ -235,11 +235,11 @@ class RefTable(Sequence[RefRow]):
         return bisect_right(self._firsts, name) - 1
 
     def starting_with(self, prefix: bytes) -> RefTable:
-        """The refs whose names start so."""
+        """Returns a table of the refs whose names start with `prefix`."""
         return self._between(self._place(prefix), self._place(_after(prefix)))
 
     def names(self, prefix: bytes) -> Iterator[bytes]:
-        """The names that start so, in order."""
+        """Yields the ref names that start with `prefix`, in order."""
         for block in self._cut(self._place(prefix), self._place(_after(prefix))):
             yield from (name for name, _, _ in block.rows())
 

@@ -66,7 +66,7 @@ def read_ref_table(path: Path) -> tuple[RefsOrigin, RefTable] | None:
 
 
 def write_ref_table(path: Path, origin: RefsOrigin, table: RefTable) -> None:
-    """Replaces the file. Not synced: after a power cut its checksum tells."""
+    """Writes a ref table's cache file without a sync. Its checksum reveals a power cut's damage."""
     lines = [block.stored for block in table.blocks]
     header = {
         "origin": asdict(origin),

@@ -77,7 +77,7 @@ def select_objects(
 
 
 def is_plain(object_filter: ObjectFilter) -> bool:
-    """Whether it keeps everything, or everything but files."""
+    """Whether the filter keeps all objects, or all but blobs."""
     return object_filter in (ObjectFilter(), ObjectFilter(blob_bytes_limit=0))
 
 
@@ -221,7 +221,7 @@ class _Enumeration:
         self._count(len(chosen))
 
     def _walk_filtered(self, roots: Iterable[bytes], named: Iterable[bytes]) -> None:
-        """As `_walk`, with depths: a tree that shows up nearer to a root again is walked again."""
+        """Selects the trees and blobs that the filter keeps. Rewalks a tree met nearer a root."""
         chosen = self.selection.chosen
         bound = self._filter
         depth_max = bound.tree_depth

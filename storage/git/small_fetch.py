@@ -74,7 +74,7 @@ def small_pack(
 
 
 def _stay_small(count: int) -> None:
-    """Checks a count: first of the commits, and then of all objects."""
+    """Raises TooMuchWork if `count` commits or objects are too many for a small fetch."""
     if count > _SELECTED_MAX:
         give_up()
 

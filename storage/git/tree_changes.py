@@ -83,7 +83,8 @@ class TreeChanges:
         grafts: Container[bytes],
         keeps_blobs: bool = True,
     ) -> None:
-        """`keeps_blobs` False: they are left out, and the client is not taken to have any."""
+        """Prepares to select what `commits` changed. Without `keeps_blobs`, it selects no blobs,
+        and assumes that the client has none."""
         self._reader = reader
         self._selection = selection
         self._commits = commits

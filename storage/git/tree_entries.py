@@ -59,7 +59,7 @@ class TreeEntries:
     """
 
     def __init__(self, objects: PackSet, ends: TreeEnds | None = None) -> None:
-        """`ends` is a cache of entry offsets that readers of one repository can reuse."""
+        """Creates a tree reader. Readers of one repository can share `ends`, an offset cache."""
         self._objects = objects
         self._hash_bytes = objects.object_format.hash_bytes
         self._findall = named_entry_pattern(self._hash_bytes).findall

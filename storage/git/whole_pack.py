@@ -220,7 +220,8 @@ def merged_roots(packs: PackSet) -> PackRoots:
 
 
 def find_roots(objects: PackSet, pack: PackFile) -> PackRoots:
-    """Reads all trees and commits of a pack whose objects are among `objects`."""
+    """Finds the objects of a pack that none of its others refers to. Reads all its trees and
+    commits, which must be among `objects`."""
     referred, kinds = _references(objects, pack)
     roots = {oid: kinds.get(oid, 0) for oid in pack.iter_oids() if oid not in referred}
     is_closed = len(referred) + len(roots) == pack.object_count

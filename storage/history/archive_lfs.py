@@ -26,7 +26,7 @@ class LfsContents(Struct):
     sizes: dict[str, int]  # by id in hex
 
     def of(self, pointer: Pointer, path: bytes) -> bytes | LfsContent:
-        """The content at a path. Raises NotFound."""
+        """Returns the content of a pointer's LFS file. Raises NotFound, which names `path`."""
         if not pointer.size:  # git-lfs uploads no empty file
             return b""
         if self.sizes.get(pointer.oid.hex()) != pointer.size:

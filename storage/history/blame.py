@@ -59,7 +59,7 @@ class WantedLines:
         return found
 
     def move(self, changed: Sequence[Hunk]) -> list[WantedLines]:
-        """Makes these the lines of the old version. Returns those that it does not have."""
+        """Renumbers these lines for the version before the hunks; returns those that it lacks."""
         lines, start = self.lines, self.start
         kept = []
         # From the end, so that the numbers of the lines before are still right.

@@ -102,7 +102,7 @@ def _dates(seconds: int, zone: int) -> dict[bytes, bytes]:
 
 
 def _ago(seconds: int) -> str:
-    """`--date=relative`, with git's rounding."""
+    """Formats an age as `--date=relative` does, with git's rounding."""
     if seconds < 0:
         return "in the future"
     minutes = (seconds + 30) // 60
@@ -135,7 +135,7 @@ def _human(moment: time.struct_time, now: time.struct_time, zone: int) -> str:
 
 
 def trailers(body: bytes, keys: Sequence[bytes], options: Mapping[bytes, bytes | bool]) -> bytes:
-    """`%(trailers)` of the message after its subject."""
+    """Expands `%(trailers)`. `body` is the commit message after its subject."""
     block = re.split(rb"\n[ \t\r]*\n", body.rstrip())[-1].lstrip(b"\n")
     items = [item for item in re.split(rb"\n(?![ \t])", block) if not item.startswith(b"#")]
     count = sum(bool(_TRAILER.match(item)) or item.startswith(_BY_GIT) for item in items)

@@ -57,8 +57,8 @@ class History:
         budget: int | None = None,
         reached: Callable[[Collection[bytes]], set[bytes]] | None = None,
     ) -> None:
-        """`budget`: how many commits and trees may be looked at before `TooMuchWork`. `reached`,
-        of a fork: selects the stored objects that its refs reach or once reached."""
+        """Creates a reader that raises TooMuchWork after `budget` commits and trees. For a fork,
+        `reached` selects the stored objects that its refs reach or once reached."""
         self.objects = objects
         self.reached = reached
         self.hash_bytes = objects.object_format.hash_bytes

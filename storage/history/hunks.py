@@ -63,7 +63,7 @@ class _Texts(pygit2.OdbBackend):
         return _BLOB, self._texts[oid]
 
     def compared(self, old: bytes, new: bytes) -> Any:
-        """libgit2's hunks."""
+        """Diffs two texts with libgit2, and returns its hunks, without context lines."""
         self._texts = {_OLD: old, _NEW: new}
         one, other = self._repository[_OLD], self._repository[_NEW]
         return one.diff(other, flags=_FLAGS, context_lines=0, interhunk_lines=0).hunks

@@ -35,7 +35,7 @@ class Match(Protocol):
     """A match of a regular expression, from either `re` or RE2."""
 
     def start(self) -> int:
-        """The place of its first byte."""
+        """Returns the offset of the match's first byte."""
 
 
 class Pattern(Protocol):

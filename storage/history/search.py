@@ -41,7 +41,9 @@ def search(
     *,
     each_line: bool = False,
 ) -> tuple[list[Match], str]:
-    """(matching lines in order of paths, what ended the search early: "bytes", "matches" or "").
+    """Searches a tree's files. Returns the matching lines in the order of their paths, and the
+    limit that ended the search: "bytes", "matches" or "".
+
     `each_line`: a file without a match may still have a line that matches. Raises CpuTimeSpent.
     """
     wanted = PathFilter(paths)

@@ -23,7 +23,7 @@ class Similarity:
     """Scores how similar two files are, for rename detection. It caches the chunks that it read."""
 
     def __init__(self, history: History, blob_bytes_max: int) -> None:
-        """Files above `blob_bytes_max` are like no other one."""
+        """Creates a scorer, for which a file above `blob_bytes_max` is similar to no other."""
         self.compared_bytes = 0  # of the smaller files, and more for each that was read
         self._history = history
         self._blob_bytes_max = blob_bytes_max

@@ -71,7 +71,7 @@ class PartWriter:
     """Writes the records and bytes of a streamed response to a file, and reports its progress."""
 
     def __init__(self, file: IO[bytes], flushed: Callable[[int], None]) -> None:
-        """`flushed` hears how many bytes of the file can be read, every chunk or so."""
+        """Writes parts to `file`. Calls `flushed` with the readable size about once per chunk."""
         self._file = file
         self._flushed = flushed
         self._written = self._reported = 0
@@ -144,7 +144,7 @@ class PartList:
 
 
 def decode_part(kind: bytes, body: bytes) -> Part:
-    """Raises msgspec.DecodeError for a malformed record."""
+    """Returns a decoded record, or content bytes. Raises msgspec.DecodeError for a bad record."""
     part: Part = decode(body, Record) if kind == b"J" else body
     return part
 

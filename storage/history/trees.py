@@ -73,7 +73,7 @@ def list_tree(
 
 
 def lfs_pointer(history: History, oid: bytes, size: int) -> LfsPointer | None:
-    """What a blob of `size` bytes says, if it is a pointer."""
+    """Parses a blob of `size` bytes as a Git LFS pointer; returns None if it is not one."""
     if size >= _LFS_BYTES_MAX:
         return None
     content = history.blob(oid)

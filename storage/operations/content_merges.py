@@ -21,7 +21,7 @@ class Contents:
     """Merges three versions of a file line by line, with libgit2."""
 
     def __init__(self, folder: Path) -> None:
-        """`folder` is an empty scratch folder, which the caller removes."""
+        """Creates a file merger. `folder` is an empty scratch folder, which the caller removes."""
         self._folder = folder
 
     @functools.cached_property

@@ -120,7 +120,8 @@ def edit(
     converts: bool,
     own_urls: Sequence[str],
 ) -> tuple[bytes, list[str], dict[int, Pointer]]:
-    """The tree after all actions, warnings about clones, and the new LFS files by action's index.
+    """Applies file actions to a tree. Returns the new tree's id, warnings about clones, and the new
+    LFS files by the index of their action.
 
     `converts` stores the contents as `git add` would, by the attributes of the new tree. If
     clones would ask an LFS server outside `own_urls`, no content becomes a pointer.
@@ -169,7 +170,8 @@ def _changed(
 def _converted(
     objects: NewObjects, old: bytes | None, new: bytes, files: dict[bytes, Entry], has_lfs: bool
 ) -> tuple[dict[bytes, Entry], dict[bytes, Pointer]]:
-    """The new entries by path, and the new pointers by the id of the blob that each replaces."""
+    """Converts files as `git add` does. Returns the new entries by path, and the new LFS pointers
+    by the id of the blob that each replaces."""
     pointers = {}
     history = objects.history
     attributes, converted = Attributes(history, new), {}
@@ -201,7 +203,7 @@ def _converted(
 
 
 def _apply(objects: NewObjects, root: _Folder, action: Action) -> bytes | None:
-    """Returns the id of the action's content, if it has any."""
+    """Applies one file action to `root`. Returns the id of the action's content, if it has any."""
     source = action.previous_path if action.kind == "move" else action.path
     found = _find(root, source)
     _expect(action, source, found)

@@ -228,7 +228,7 @@ def _merge(merger: _Merger, spec: Merge) -> _Made:
 
 
 def _pick(merger: _Merger, spec: Pick) -> _Made:
-    """A cherry-pick, or with `revert` the opposite."""
+    """Cherry-picks or reverts a commit. Returns the new commit's id and the answer."""
     ours, commit = spec.ours, spec.commit
     old_tree, tree = merger.objects.tree_of(ours), merger.objects.tree_of(commit)
     parent = merger.parent_tree(commit, spec.mainline)

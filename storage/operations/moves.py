@@ -111,7 +111,7 @@ class _Search:
         self._hints: set[tuple[bytes, bytes | None]] = set()
 
     def run(self, sources: list[Side], targets: list[Side]) -> None:
-        """Fills `moves`."""
+        """Detects renames from `sources` to `targets`, and records them in `moves`."""
         groups: dict[tuple[bytes, int], tuple[list[Side], list[Side]]] = {}
         for index, sides in enumerate((sources, targets)):
             for side in sides:

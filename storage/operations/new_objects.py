@@ -63,7 +63,7 @@ class NewObjects:
         self._new = {oid: made for oid, made in self._new.items() if oid in found}
 
     def add(self, type_num: int, content: bytes) -> bytes:
-        """The id of an object, which is kept if the repository does not have it."""
+        """Adds an object, unless the repository has it, and returns its id."""
         # Hashed here, then compressed, inflated, checked and hashed again: more than a read.
         charge(4 * len(content))
         hasher = self._packs.object_format.new_hash()
@@ -133,9 +133,10 @@ class NewObjects:
         copied: Sequence[bytes] = (),
         is_derived: bool = False,
     ) -> bytes:
-        """A commit; people as `Name <mail> seconds +hhmm`, all in UTF-8 or in `encoding`.
+        """Adds a commit and returns its id.
 
-        `Signer.signed` explains the last two arguments.
+        `author` and `committer` are `Name <mail> seconds +hhmm`. All text is in UTF-8 or in
+        `encoding`. `Signer.signed` explains the last two arguments.
         """
         lines = [b"tree " + tree.hex().encode()]
         lines += [b"parent " + parent.hex().encode() for parent in parents]
@@ -147,7 +148,7 @@ class NewObjects:
         return self.add(COMMIT, content)
 
     def add_tag(self, target: bytes, name: bytes, tagger: bytes, message: bytes) -> bytes:
-        """An annotated tag of any object."""
+        """Adds an annotated tag of any object, and returns the tag's id."""
         kind = TYPE_NAMES[self.get(target)[0]]
         head = b"object %b\ntype %b\ntag %b\ntagger %b\n\n" % (
             target.hex().encode(), kind, name, tagger,

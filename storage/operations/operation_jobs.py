@@ -241,7 +241,7 @@ def make_small(
     limits: StorageLimits,
     fsck: FsckPolicy,
 ) -> Made:
-    """Does what `Operate` does, in memory; call it below `read_budget.at_once`.
+    """Makes a commit or tag in memory, as `Operate` would. Call it inside `read_budget.at_once`.
 
     Raises TooMuchWork when the operation is too large for that, or a pack is not open.
     """

@@ -242,7 +242,7 @@ def _one_line(text: bytes) -> bytes:
 
 
 def _tidy(message: bytes) -> bytes:
-    """As `git stripspace`."""
+    """Removes trailing whitespace and extra blank lines, as `git stripspace` does."""
     lines = (line.rstrip(_SPACE) for line in message.split(b"\n"))
     paragraphs = (
         b"\n".join(group) for has_text, group in itertools.groupby(lines, bool) if has_text
@@ -251,7 +251,7 @@ def _tidy(message: bytes) -> bytes:
 
 
 def _person(sender: bytes) -> bytes:
-    """`Name <mail>` of `Name <mail>`, `"Name" <mail>`, `mail (Name)` or `mail`."""
+    """Normalizes a sender such as `"Name" <mail>`, `mail (Name)` or `mail` to `Name <mail>`."""
     text = _QUOTED.sub(
         lambda found: re.sub(rb"\\(.)", rb"\1", found[1] or found[2] or b""),
         sender[:_FROM_BYTES_MAX],

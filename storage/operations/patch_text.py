@@ -105,7 +105,7 @@ def as_git_wrote(text: bytes) -> tuple[bytes, bool]:
 
 
 def file_patches(text: bytes) -> Iterator[FilePatch]:
-    """The changes in their order. Raises InvalidArgument."""
+    """Parses a patch, and yields the change of each file in order. Raises InvalidArgument."""
     lines = _Lines(text)
     _skip_text(lines, None)
     while lines.next:
@@ -202,7 +202,7 @@ def _git_header(lines: _Lines) -> FilePatch:
 
 
 def _plain_header(lines: _Lines) -> FilePatch:
-    """A header without `diff --git`, as `diff -u`, quilt, Mercurial and Subversion write it."""
+    """Parses a header without `diff --git`, from `diff -u`, quilt, Mercurial or Subversion."""
     labels = [lines.take()[4:].removesuffix(b"\n") for _ in range(2)]
     (old, is_new), (new, is_gone) = map(_side, labels)
     if not lines.next.startswith(b"@@"):

@@ -41,8 +41,8 @@ class Replay:
         self, objects: NewObjects, contents: Contents, commits: Sequence[bytes], onto: bytes,
         known: bytes, growths: dict[bytes, Growth],
     ) -> None:  # fmt: skip
-        """The search for reverts leaves out what commit `known` reaches. `growths` is a cache by
-        commit, which replays onto one branch share."""
+        """Prepares to replay `commits` on `onto`. The search for reverts skips what commit `known`
+        reaches. `growths` is a cache by commit, which replays onto one branch share."""
         self.warnings: list[str] = []
         self._objects = objects
         self._trials = ThreeWay(objects, contents)

@@ -14,9 +14,8 @@ Entry = tuple[int, bytes]  # mode and id
 def rewritten(
     objects: NewObjects, tree: bytes, files: Mapping[bytes, Entry | None]
 ) -> tuple[bytes, list[bytes]]:
-    """The id of `tree` with `files` by path, None for those that go; and the paths where a file and
-    a folder would both be. Folders that became empty go.
-    """
+    """Writes `files` into `tree` by path; None deletes a file, and emptied folders go too. Returns
+    the new tree's id, and the paths where a file and a folder collide."""
     edits: dict[bytes, dict[bytes, Entry | None]] = {b"": {}}  # by folder, with a slash at the end
     for path, entry in files.items():
         folder, name = _split(path)

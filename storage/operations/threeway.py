@@ -196,7 +196,7 @@ class _Merge:
         return rewritten(self._objects, self._ours, files)
 
     def _follow(self, path: bytes, mine: Move | None, others: Move | None) -> None:
-        """Puts what one side did to a file that the other one moved where the file is now."""
+        """Carries one side's change of a file to the path to which the other side renamed it."""
         old, ours, theirs = self._paths[path]
         if ours is None and theirs is None:
             self._follow_removed(path, mine, others)
@@ -241,7 +241,7 @@ class _Merge:
         return is_same and all(self._paths[n][_OURS] == self._paths[n][_THEIRS] for n in targets)
 
     def _resolve(self) -> None:
-        """Finds the results, and merges the lines of files that both sides changed."""
+        """Records each path's merged entry or conflict. Merges lines where both sides changed."""
         for path, (old, ours, theirs) in self._paths.items():
             if path in self._refused:
                 instead = None if ours is theirs is None else self._unlike_all()

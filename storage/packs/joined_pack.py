@@ -38,10 +38,11 @@ class JoinedPack:
         return len(self._sent) + len(self._bases)
 
     def add(self, pack: bytes, index: bytes, thin_bytes: int) -> bool:
-        """Takes a pack whose appended bases begin at `thin_bytes`, if it fits; returns whether.
+        """Adds a pack unless it would duplicate an object; returns whether it did.
 
-        git refuses a pack that has an object twice. Only an appended base may be in several packs:
-        it is whole and named by id, so one copy serves all, and no chain of deltas changes.
+        Its appended bases begin at `thin_bytes`. git refuses a pack that has an object twice. Only
+        an appended base may be in several packs: it is whole and named by id, so one copy serves
+        all, and no chain of deltas changes.
         """
         width = self._format.hash_bytes
         rows = _rows(index, width)

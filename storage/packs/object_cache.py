@@ -29,7 +29,7 @@ class ObjectCache:
         self._lock = threading.Lock()
 
     def get(self, key: tuple[int, int]) -> tuple[int, bytes] | None:
-        """(type number, content), or None."""
+        """Returns a cached object's (type number, content), or None."""
         with self._lock:
             found = self._objects.get(key)
             if found is not None:

@@ -100,7 +100,7 @@ class PackSet:
         cache: ObjectCache | None = None,
         shared: PackList | None = None,
     ) -> None:
-        """`shared`: a list that begins with `packs`."""
+        """Creates a set of `packs`. It reuses the list `shared`, which must begin with them."""
         self.packs = tuple(packs)
         self.object_format = object_format
         self._cache = ObjectCache() if cache is None else cache

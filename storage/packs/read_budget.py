@@ -46,7 +46,7 @@ def at_once(function: Callable[[], _Result], budget: ReadBudget) -> _Result:
 
 
 def is_limited() -> bool:
-    """Whether this runs below `at_once`."""
+    """Whether the caller runs under a read budget, inside `at_once`."""
     return _budget.get() is not None
 
 
@@ -61,6 +61,6 @@ def charge(size: int) -> None:
 
 
 def give_up() -> None:
-    """Raises TooMuchWork below `at_once`, because the next step always takes long."""
+    """Raises TooMuchWork if a read budget applies. Call it before a step that always takes long."""
     if _budget.get() is not None:
         raise TooMuchWork

@@ -88,7 +88,7 @@ class Fsck:
         self._names: dict[bytes, Name] = {}
 
     def commit(self, oid: bytes, content: bytes) -> None:
-        """Checks a commit; refers to its tree and parents."""
+        """Checks a commit, and records its references to its tree and parents."""
         match = self._commit.match(content)
         if match and b"\0" not in content and (b"\n\n" in content or content[-1:] == b"\n"):
             tree, parents = match.groups()
@@ -124,7 +124,7 @@ class Fsck:
             self.report(oid, "nulInCommit", "NUL byte in the commit object body")
 
     def tag(self, oid: bytes, content: bytes) -> None:
-        """Checks an annotated tag; refers to its target."""
+        """Checks an annotated tag, and records its reference to its target."""
         self._check_headers(oid, content)
         position = self._expect(oid, content, 0, b"object ", "missingObject")
         target = self._object_id(oid, content, position, b"object", "badObjectSha1")
@@ -157,8 +157,8 @@ class Fsck:
             self.report(oid, "extraHeaderEntry", "invalid format - extra header(s) after 'tagger'")
 
     def tree(self, oid: bytes, content: bytes, origin: Origin | None = None) -> None:
-        """Checks a tree; refers to its entries, gitlinks excepted. `origin`: where it stands in the
-        pack, if it does."""
+        """Checks a tree, and records its references to its entries, except gitlinks. `origin` is
+        the tree's place in the pack, if it has one."""
         if origin is not None:
             replaced = replaced_entries(origin, content, self._right_trees, self._hash_bytes)
             if replaced is not None:
@@ -243,7 +243,7 @@ class Fsck:
         return flags
 
     def _check_entries(self, oid: bytes, entries: set[Entry]) -> None:
-        """Checks names of entries that were not seen before, and refers to their objects."""
+        """Checks the names of new tree entries, and records their references to objects."""
         refer = self._refer
         known_names = self._names
         for mode, name, entry_oid in entries:
@@ -348,8 +348,8 @@ class Fsck:
         return end
 
     def report(self, oid: bytes, message_id: str, text: str, file: bytes = b"") -> None:
-        """Raises CorruptPack, or keeps a warning, or does nothing, as the policy says. `file`: the
-        name of the one that is to blame, in its folder."""
+        """Reports a flaw as the policy says: raises CorruptPack, keeps a warning, or ignores it.
+        `file` is the name of the tree entry at fault."""
         severity = self._policy.severity(message_id)
         if severity == "error":
             where = f" (file {file[:_NAME_BYTES_SHOWN].decode('utf-8', 'backslashreplace')!r})"

@@ -131,10 +131,10 @@ class FsckPolicy:
     __slots__ = ("_severities", "overrides")
 
     def __init__(self, overrides: Mapping[str, str] | None = None) -> None:
-        """`overrides` maps message ids (as git spells them, in any case) to ignore, warn or error.
+        """Creates a policy. `overrides` maps git's message ids to ignore, warn or error.
 
-        Raises InvalidArgument for an unknown id or severity, or when a message is to be relaxed
-        without which objects cannot be read.
+        The case of an id does not matter. Raises InvalidArgument for an unknown id or severity, or
+        for relaxing a check without which objects cannot be read.
         """
         self.overrides: dict[str, Severity] = {}
         for key, severity in (overrides or {}).items():

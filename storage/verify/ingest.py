@@ -273,8 +273,8 @@ class _Ingest:
         return result
 
     def _stage_derived(self, pack: PackFile, layout: GroupLayout) -> None:
-        """Writes down what the check has read anyway, so that no first clone reads it again. It is
-        the last step, and frees each table of the check to have memory for the next file."""
+        """Writes the pack's roots, commit graph and entry table, so that no first clone has to. It
+        is the last step, and frees each table of the check to have memory for the next file."""
         if len(self._resolver.objects) < ROOTS_OBJECTS_MIN or self._resolver.externals:
             return  # of a thin pack not all references were looked at
         roots, digest = self._connectivity.roots(), pack.digest

@@ -14,7 +14,7 @@ FRAME_HEADER: Final = struct.Struct(">L")
 
 
 def encode_frame(value: dict[str, Any]) -> bytes:
-    """One frame. Raises ValueError when it is too long, TypeError when it is not JSON."""
+    """Encodes a JSON frame. Raises ValueError if it is too long, TypeError if it is not JSON."""
     return b"".join(framed(json.dumps(value, separators=(",", ":")).encode()))
 
 

@@ -110,7 +110,7 @@ class Order(Struct):
         return cls(f"{type(job).__module__}:{type(job).__name__}", rest, slot, kept)
 
     def whole_repository(self, known: PackLists) -> PackSetDescription:
-        """The repository with all its packs, which `known` then has in the order's slot."""
+        """Returns the repository with its full pack list, and stores that list in `known`."""
         kept = known.get(self.slot, ())[: self.kept]
         if len(kept) != self.kept:
             raise ValueError(f"the order counts on {self.kept} known packs, not {len(kept)}")

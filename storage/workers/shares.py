@@ -128,7 +128,7 @@ class Line(Generic[_Slot]):
     def __init__(
         self, each_max: int, waiting_max: int, on_refusal: Callable[[], None] = lambda: None
     ) -> None:
-        """`each_max`: most slots that one user holds at a time."""
+        """Creates a queue for slots, of which one user holds at most `each_max` at a time."""
         self._each_max = each_max
         self._waiting_max = waiting_max
         self._on_refusal = on_refusal
@@ -219,7 +219,7 @@ class Slots:
         self.line: Line[None] = Line(sys.maxsize, sys.maxsize)
 
     def ask(self, caller: str) -> Waiter[None]:
-        """A request for a slot, which `end` must follow."""
+        """Requests a slot and returns the waiter, which the caller must later pass to `end`."""
         waiter = self.line.join(caller)
         # This overtakes nobody unfairly: every waiter for whom there was room has its slot.
         if self.shares.has_room(caller):
@@ -267,10 +267,12 @@ class FairSemaphore:
         patience_s: float,
         on_refusal: Callable[[], None] = lambda: None,
     ) -> None:
-        """`what` names the waiters in errors. A caller that waited for `patience_s` may have one of
-        the `extra` slots, and no user has two of those. A name that has a slot leaves the extra
-        one to its user's other names. A caller that holds no slot `about` the same thing may
-        have a further one, but not the last."""
+        """Creates `count` regular slots and `extra` more. `what` names the waiters in errors.
+
+        A caller that waited for `patience_s` may have an extra slot, and no user has two of those.
+        A name that has a slot leaves the extra one to its user's other names. A caller that holds
+        no slot `about` the same thing may have a further one, but not the last.
+        """
         self._free, self._extra_free = count, extra
         self._line: Line[bool] = Line(count + extra, waiting_max, on_refusal)
         self._what = what

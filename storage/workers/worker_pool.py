@@ -258,14 +258,17 @@ class WorkerPool:
         ] = contextlib.nullcontext,
         has_spares: bool = False,
     ) -> None:
-        """Up to `size` processes; at most `queue_max` jobs wait for one of them, besides those of
-        `admitted` work. `on_wait` hears how many seconds each job waited, and `on_refusal` of each
-        job too many. `caller` names the user of the running task. The user with the fewest workers
-        is next, and no user gets all of three or more workers. `account` gives the function
-        that counts the CPU seconds of the running task's job.
+        """Creates a pool of up to `size` worker processes.
+
+        At most `queue_max` jobs wait, besides those of `admitted` work. `on_wait` gets the seconds
+        that each job waited, and `on_refusal` is called for each refused job. `caller` names the
+        user of the running task. The user with the fewest workers is next, and no user gets all of
+        three or more workers. `account` gives the function that counts the CPU seconds of the
+        running task's job.
+
         A job that finds no free worker waits in a block of `waiting`. Each job, with its wait, runs
         in a block of `around`, which makes sure that its packs are on the disk.
-        `has_spares`: up to two more processes run trials.
+        With `has_spares`, up to two more processes run trials.
         """
         if size < 1 or queue_max < 0:
             raise ValueError(f"a pool of {size} workers with a queue of {queue_max}")
@@ -479,8 +482,8 @@ class WorkerPool:
         return Unavailable(died)
 
     async def _acquire(self, affinity: str, trial: _Trial | None = None) -> _Worker:
-        """An idle worker, if possible the one that did the last job for the same repository. With
-        a `trial` it may be a spare one."""
+        """Waits for an idle worker, and prefers the one that last served the same repository. With
+        a `trial`, it may return a spare worker."""
         if self._closing.is_set():
             raise _closed()
         waiter = self._line.join(self._caller(), affinity)
@@ -617,7 +620,7 @@ class WorkerPool:
 
 
 async def _watch_trial(worker: _Worker) -> None:
-    """Kills the worker when its job has had the time of a trial."""
+    """Kills the worker once its trial job has used up its CPU time or wall time."""
     now, cpu_s_max = asyncio.get_running_loop().time, worker.charged_s + _TRIAL_CPU_S
     ends_s = now() + _TRIAL_S_MAX
     while worker.charged_s < cpu_s_max and now() < ends_s:
