@@ -42,7 +42,7 @@ _Field = descriptor_pb2.FieldDescriptorProto
 
 
 def reference() -> str:
-    """The whole document."""
+    """Returns the reference of the gRPC API as Markdown."""
     files = [file for file in _descriptors().file if file.name.startswith("quorepo/v1/")]
     parts = [_INTRODUCTION]
     for file in sorted(files, key=lambda file: file.name):

@@ -21,7 +21,7 @@ _PEM_KEY = re.compile(r"-----BEGIN ((?:RSA )?PUBLIC KEY)-----[A-Za-z0-9+/=\s]+--
 
 
 def role_value(role: str) -> access_pb2.Role.ValueType:
-    """A role in the words of the API. Raises InvalidArgument."""
+    """Converts a role's name to the API's enum value. Raises InvalidArgument."""
     return choice("role", _ROLES, role)
 
 

@@ -65,7 +65,7 @@ class Attempts:
         changes: bool = False,
         repeatable: bool = True,
     ) -> None:
-        """Begins the call's time.
+        """Creates the retry state of a call, and starts its timeout.
 
         Args:
             nodes: the number of endpoints; the first round over them is quick.
@@ -148,8 +148,8 @@ class Attempts:
         )
 
     def without_data(self, failure: Exception) -> Exception:
-        """The error of a call whose next attempt can't read the caller's own data: `failure`,
-        unless an attempt before it may have happened."""
+        """Returns the error for a call that cannot read the caller's data: `failure`, or
+        OutcomeUnknown if an earlier attempt may have been applied."""
         if self._certainty.is_certain():
             return failure
         unknown = self._unknown(self._certainty.doubt)

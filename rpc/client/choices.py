@@ -71,7 +71,7 @@ def _none_of(what: str, asked: str, words: Iterable[str]) -> str:
 
 
 def _warn(text: str) -> None:
-    """The warning points at the first line outside the client."""
+    """Issues a warning that points at the first calling line outside the client."""
     level, frame = 1, inspect.currentframe()
     while frame is not None and frame.f_globals.get("__name__", "").startswith(f"{__package__}."):
         level, frame = level + 1, frame.f_back

@@ -29,12 +29,12 @@ from quorepo.v1 import (
 
 
 def to_bytes(value: str | bytes) -> bytes:
-    """Names and paths may be given as text."""
+    """Returns a name or a path as bytes. Text is encoded in UTF-8."""
     return value.encode() if isinstance(value, str) else bytes(value)
 
 
 def request_uuid(given: str | uuid.UUID | None) -> str:
-    """The id of a call that changes something; the same in all its attempts."""
+    """Returns the given request id as text, or a new one. All attempts of a change share it."""
     return str(given or new_request_uuid())
 
 

@@ -46,7 +46,7 @@ def first_message_sync(
     patience_s: Callable[[], float] | None,
     works: Callable[[], bool],
 ) -> Any:
-    """Does `first_message` for a blocking call."""
+    """Blocks until a stream's first message arrives, with the timeouts of `first_message`."""
     if patience_s is None:
         return next(messages, None)
     is_over, gave_up = threading.Event(), threading.Event()

@@ -37,13 +37,13 @@ class Session:
     """
 
     def __init__(self, consistency: str) -> None:
-        """`consistency`: "session", "linearizable" or "local", for reads that do not say."""
+        """Sets the default consistency of reads: "session", "linearizable" or "local"."""
         self._default = consistency
         self._lock = threading.Lock()
         self._seen: LRUCache[str, tuple[int, int] | None] = LRUCache(_PATHS_MAX)
 
     def wanted(self, path: str, asked: str | None) -> Consistency:
-        """The consistency of a read of the repository at `path`; empty: of no single one."""
+        """Returns the consistency for a read. `path` is empty unless it reads one repository."""
         level = asked or self._default
         if level == "session" and path:
             with self._lock:

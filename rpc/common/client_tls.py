@@ -7,7 +7,8 @@ from pathlib import Path
 
 
 def client_context(*, ca_file: Path | None = None, ca_pem: bytes | None = None) -> ssl.SSLContext:
-    """Trusts only the given CAs; without any, those of the system. Blocks. Raises OSError."""
+    """Returns a TLS context that trusts only the given CAs, or without any, those of the system.
+    Blocks. Raises OSError."""
     cadata = None if ca_pem is None else ca_pem.decode()
     context = ssl.create_default_context(cafile=ca_file, cadata=cadata)
     # Python 3.13 sets both flags. The strict checks refuse a CA without `keyUsage`, which a plain

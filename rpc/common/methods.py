@@ -49,7 +49,7 @@ class Method:
 
     @property
     def name(self) -> str:
-        """SERVICE/METHOD."""
+        """The method's name in the form SERVICE/METHOD."""
         return self.path.removeprefix(f"/{PACKAGE}.")
 
     def path_for(self, request: Message) -> str:

@@ -104,7 +104,7 @@ def parse_bytes(text: str) -> int:
 
 
 def size_text(size_bytes: float) -> str:
-    """Such as `812 B` or `1.2 MiB`."""
+    """Formats a size for people, such as `812 B` or `1.2 MiB`."""
     if size_bytes < 1024:
         return f"{size_bytes:.0f} B"
     power = min(5, (int(size_bytes).bit_length() - 1) // 10)

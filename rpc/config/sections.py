@@ -578,5 +578,5 @@ class LogSection(Section):
 
 
 def start_logging(process: str, node: str, section: LogSection) -> None:
-    """Logging of one process of `node`, as its configuration has it."""
+    """Sets up the logging of one process of `node`, with the configured level and format."""
     configure_logging(process, node, section.level, section.format)

@@ -41,10 +41,10 @@ def tls_files(config: NodeConfig) -> TlsFiles:
 
 
 def enrol(config: NodeConfig, path: Path) -> None:
-    """Returns once the certificate is there, renewed when it ends soon.
+    """Obtains the node's certificate if it is missing, or renews it if it expires soon.
 
     Raises:
-        ConfigError: it can't be made; what was there is as it was.
+        ConfigError: the certificate cannot be made; existing files are unchanged.
     """
     cluster, files = config.cluster, tls_files(config)
     now = datetime.datetime.now(datetime.UTC)

@@ -42,7 +42,7 @@ class Initialized:
 
 
 def initialize(folder: Path, plan: InitPlan) -> Initialized:
-    """Writes the folder.
+    """Writes a new node's configuration file and secrets into `folder`.
 
     Raises:
         ConfigError: the plan does not fit together, or something is there already; nothing was

@@ -41,7 +41,7 @@ def _run() -> int:
 
 
 def main() -> int:
-    """Returns the process's exit code."""
+    """Runs the process that joins a cluster, and returns its exit code."""
     return run_child("quorepo join", _run)
 
 

@@ -24,7 +24,7 @@ _BIND_AGAIN_S = 1.0
 
 
 def probe_context(credentials: Credentials) -> ssl.SSLContext:
-    """Shows the node's own certificate, which needs no renewal here: a kubelet verifies none."""
+    """Returns a TLS context with the node's certificate. Kubelets verify none, so it may expire."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     with as_file(credentials.certificate_pem) as certificate, as_file(credentials.key_pem) as key:
         context.load_cert_chain(certificate, key)
@@ -32,7 +32,7 @@ def probe_context(credentials: Credentials) -> ssl.SSLContext:
 
 
 async def answer_probes(address: str, tls: ssl.SSLContext | None) -> None:
-    """Listens until it is cancelled."""
+    """Answers `/healthz` with 200 and all other HTTP requests with 503, until it is cancelled."""
     host, port = split_address(address)
     while True:
         try:

@@ -64,8 +64,8 @@ class RestartPolicy:
     failed_starts_max: int = 5  # of a process that was never healthy; then the node ends
 
     def next_backoff_s(self, previous_s: float, ran_s: float) -> float:
-        """The wait before the next start, after one that ran for `ran_s`; 0 previously means
-        none."""
+        """Returns the wait before restarting a process that ran for `ran_s`. `previous_s` is the
+        previous wait, or 0 if there was none."""
         if ran_s >= self.healthy_after_s or previous_s == 0:
             return self.backoff_s_min
         return min(previous_s * 2, self.backoff_s_max)
@@ -126,7 +126,7 @@ class Supervisor:
         watch: ErrorWatch | None = None,
         stops_on_hangup: bool = False,
     ) -> None:
-        """Unless `stops_on_hangup`, SIGHUP makes the children reload their files."""
+        """Creates a supervisor. SIGHUP reloads the children's files, unless `stops_on_hangup`."""
         self._stops_on_hangup = stops_on_hangup
         self._listening_since: dict[str, float] = {}  # by child, in the loop's time
         self._children = tuple(children)

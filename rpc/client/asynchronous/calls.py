@@ -41,7 +41,7 @@ class Calls:
 
     @property
     def endpoint_count(self) -> int:
-        """How many calls in a row it takes until each endpoint had its turn."""
+        """The number of endpoints. Consecutive calls go to them in turn."""
         return self._transport.endpoint_count
 
     def attempts(self, request_id: str, timeout_s: float | None = None) -> Attempts:
@@ -54,7 +54,7 @@ class Calls:
         consistency: Consistency | None,
         timeout_s: float | None,
     ) -> Any:
-        """See `Client.call`."""
+        """Makes the unary or streaming call that takes this request, for `Client.call`."""
         method, messages = requests.checked(request)
         if timeout_s is not None and timeout_s <= 0:
             raise InvalidArgument.unsent("timeout_s has to be above 0")
@@ -75,7 +75,7 @@ class Calls:
         timeout_s: float | None = None,
         attempts: Attempts | None = None,
     ) -> Any:
-        """A call with one request and one answer. `attempts`: in place of the method's own."""
+        """Makes a unary call. `attempts` replaces the method's default retry state."""
         method = requests.method_of(request)
         request = self._prepared(method, request, consistency)
         attempts = attempts or self._attempts(method, request, timeout_s)
@@ -93,7 +93,7 @@ class Calls:
         whole: Message | None = None,
         timeout_s: float | None = None,
     ) -> Any:
-        """A call that sends a stream: see `Transport.upload`. `first` has the request id."""
+        """Makes a client-streaming call with `Transport.upload`. `first` has the request id."""
         method, header = requests.method_of(first), requests.header_of(first)
         attempts = self._attempts(method, header, timeout_s)
         with explaining_refusal(header):
@@ -108,7 +108,7 @@ class Calls:
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
     ) -> AsyncGenerator[Any, None]:
-        """A call that a stream answers. `more`: the rest of a stream of requests."""
+        """Yields the answers of a streaming call. `more` are further messages of the request."""
         method = requests.method_of(request)
         first = self._prepared(method, request, consistency)
         sent = (lambda: iter((first, *more))) if method.descriptor.client_streaming else None
@@ -130,7 +130,7 @@ class Calls:
         repeatable: bool = True,
         timeout_s: float | None = None,
     ) -> AsyncGenerator[Any, None]:
-        """`stream` for a request that is complete: see `Transport.stream`."""
+        """Yields the answers of `Transport.stream` to a request whose fields are filled in."""
         method, header = requests.method_of(first), requests.header_of(first)
         attempts = self._attempts(method, header, timeout_s)
         if attempts.changes:  # the stream may break off before it tells the new revision

@@ -57,10 +57,10 @@ class Client:
         attempt_timeout_s: float = 10.0,
         consistency: Consistency = "session",
     ) -> None:
-        """Connects to nothing yet.
+        """Creates a client. It does not connect yet.
 
         Args:
-            endpoints: HOST:PORT of the nodes' gRPC API, best of all of them; default:
+            endpoints: HOST:PORT of the nodes' gRPC API, ideally of all nodes; default:
                 QUOREPO_ENDPOINT, else 127.0.0.1:7421.
             token: the access token; default: QUOREPO_TOKEN.
             token_file: a file with the token instead, read for each call.

@@ -97,16 +97,16 @@ class Imports:
         return operation
 
     async def get(self, name: str) -> LongRunningOperation:
-        """How far an operation is; every endpoint is asked until one knows it.
+        """Returns an operation's progress. Asks the endpoints until one knows the operation.
 
         Raises:
-            NotFound: none does; nothing was made.
+            NotFound: no endpoint knows it; nothing was made.
         """
         answer = await self._ask(pb.GetOperationRequest(name=name))
         return codecs.long_running_operation(answer.operation)
 
     async def wait(self, name: str) -> LongRunningOperation:
-        """The operation when it is over; asks again until then.
+        """Polls an operation until it has ended, and returns it.
 
         Raises:
             NotFound: the node that ran it is gone, and nothing was made.
@@ -125,7 +125,7 @@ class Imports:
     async def pages(
         self, token: str | None = None, *, page_size: int = 1000
     ) -> AsyncIterator[Page[LongRunningOperation]]:
-        """`list` in pages. Each page is of the next node in turn: give the client one endpoint."""
+        """Yields pages of operations. Give the client one endpoint: each page asks the next."""
         request = pb.ListOperationsRequest(page_size=page_size, page_token=token or "")
         while True:
             answer: pb.ListOperationsResponse = await self._calls.unary(request)
@@ -159,7 +159,7 @@ class Imports:
 def _messages(
     header: pb.CreateRepositoryFromBundleRequest.Header, bundle: bytes | os.PathLike[str]
 ) -> Iterator[Message]:
-    """The stream of one attempt."""
+    """Yields the messages of one upload attempt: the header, the bundle's chunks, its SHA-256."""
     kind = pb.CreateRepositoryFromBundleRequest
     digest = hashlib.sha256()
     yield kind(header=header)

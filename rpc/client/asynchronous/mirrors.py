@@ -84,7 +84,7 @@ class Mirrors:
         accept_missing_lfs: bool = False,
         request_id: str | None = None,
     ) -> AccessChange:
-        """Lets a mirror go on as the caller.
+        """Resumes a mirror, which then acts as the caller.
 
         Args:
             authorization: replaces its credential.

@@ -114,7 +114,7 @@ class Transfers:
         body: bytes | os.PathLike[str] | AsyncIterator[bytes],
         timeout_s: float | None,
     ) -> AsyncIterator[bytes]:
-        """One call: the chunks of its answer, whose digest is checked."""
+        """Sends a request, yields the chunks of its answer, and then checks their digest."""
         request = _Body(kind, header, body)
         digest = hashlib.sha256()
         expected_digest: bytes | None = None
@@ -157,7 +157,7 @@ class _Body:
         self.failure: Exception | None = None  # of the caller's own iterator or file
 
     async def messages(self) -> AsyncIterator[Any]:
-        """Header, chunks, digest; a header alone when it asks for refs."""
+        """Yields the request's header, chunks and digest; only the header if it asks for refs."""
         yield self._kind(header=self._header)
         if self._header.advertise:
             return

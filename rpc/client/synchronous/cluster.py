@@ -46,7 +46,7 @@ class Cluster:
         self._calls = calls
 
     def status(self, *, this_node_only: bool = False) -> ClusterStatus:
-        """Nodes and groups as the next node in turn sees them."""
+        """Returns the status of nodes and groups, as the node that answers sees it."""
         request = pb.GetStatusRequest(this_node_only=this_node_only)
         return taken(ClusterStatus, self._calls.unary(request))
 
@@ -80,10 +80,10 @@ class Cluster:
         force: str = "",
         request_id: str | None = None,
     ) -> MembershipAnswer:
-        """Takes in a node that waits at `peer_address`: a learner, and a voter once it caught up.
+        """Adds the node that waits at `peer_address` as a learner. It votes once it caught up.
 
         Args:
-            peer_address: HOST:PORT; empty: it called already.
+            peer_address: HOST:PORT; empty: the node has contacted the cluster already.
             keep_learner: it gets no vote before `promote_node`.
         """
         request = pb.AddNodeRequest(node=name, peer_address=peer_address, keep_learner=keep_learner)
@@ -119,7 +119,7 @@ class Cluster:
         force: str = "",
         request_id: str | None = None,
     ) -> MembershipAnswer:
-        """Takes a node back that runs on an empty disk; `peer_address` if it moved."""
+        """Readmits a node that runs on an empty disk. Give `peer_address` if it has moved."""
         request = pb.ReplaceNodeRequest(node=name, peer_address=peer_address)
         return self._change(request, dry_run, force, request_id)
 
@@ -142,7 +142,7 @@ class Cluster:
     def cancel_change(
         self, change_id: str = "", *, request_id: str | None = None
     ) -> MembershipChange:
-        """Takes a running `add_node` or `replace_node` back, or gives a promotion up."""
+        """Cancels a running `add_node`, `replace_node` or promotion."""
         request = pb.CancelMembershipChangeRequest(change_id=change_id)
         answer = self._once(request, request_id)
         return taken(MembershipChange, answer)
@@ -150,7 +150,7 @@ class Cluster:
     def drain_node(
         self, name: str, *, dry_run: bool = False, request_id: str | None = None
     ) -> MembershipPlan:
-        """The node hands over what it leads and takes no writes; it stays a member."""
+        """Makes a node hand over its leaderships and take no writes. It stays a member."""
         request = pb.DrainNodeRequest(node=name, dry_run=dry_run)
         answer = self._once(request, request_id)
         return taken(MembershipPlan, answer.plan)
@@ -158,7 +158,7 @@ class Cluster:
     def undrain_node(
         self, name: str, *, dry_run: bool = False, request_id: str | None = None
     ) -> MembershipPlan:
-        """The node may lead and takes writes again."""
+        """Lets a drained node lead and take writes again."""
         request = pb.UndrainNodeRequest(node=name, dry_run=dry_run)
         answer = self._once(request, request_id)
         return taken(MembershipPlan, answer.plan)
@@ -177,7 +177,7 @@ class Cluster:
     def create_join_token(
         self, node: str = "", *, lifetime_s: int = 3600, keep_learner: bool = False
     ) -> NewJoinToken:
-        """A secret with which one node may join, once; `node`: only one of that name.
+        """Creates a token with which one node may join, once. `node` limits it to that name.
 
         Each call makes a new token; unused tokens expire. With `keep_learner` the node gets no vote
         before `promote_node`.
@@ -210,7 +210,7 @@ class Cluster:
         self._once(request, request_id)
 
     def verify(self, *, start: bool = False) -> Verification:
-        """How far every node's check of its stored packs is; `start`: begins one, or joins it."""
+        """Returns each node's progress in checking its packs. `start` begins or joins a check."""
         request = pb.VerifyRequest(start=start)
         return taken(Verification, self._calls.unary(request))
 
@@ -235,7 +235,7 @@ class Cluster:
         return taken(MembershipAnswer, answer)
 
     def _once(self, request: Any, request_id: str | None) -> Any:
-        """A call that changes something: all its attempts are one request."""
+        """Sends a change under one request id, so that retries apply it only once."""
         request.request_id = uuid.UUID(codecs.request_uuid(request_id)).bytes
         return self._calls.unary(request)
 

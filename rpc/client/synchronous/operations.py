@@ -175,7 +175,7 @@ class Operations:
         """Makes a branch.
 
         Raises:
-            ReferenceMismatch: there is one.
+            ReferenceMismatch: the branch exists already.
         """
         request = pb.CreateBranchRequest(
             request_id=codecs.request_uuid(request_id),
@@ -218,10 +218,10 @@ class Operations:
         tagger: Signature | None = None,
         request_id: str | None = None,
     ) -> TagResult:
-        """Makes a tag, with a message an annotated one, which needs a tagger.
+        """Creates a tag. With a `message` the tag is annotated, and needs a `tagger`.
 
         Raises:
-            ReferenceMismatch: there is one.
+            ReferenceMismatch: the tag exists already.
         """
         request = pb.CreateTagRequest(
             request_id=codecs.request_uuid(request_id),
@@ -419,7 +419,7 @@ class Operations:
         resolved: Resolved | None = None,
         request_id: str | None = None,
     ) -> CommitResult:
-        """Takes back on a branch what a commit changed.
+        """Adds a commit to a branch that undoes the changes of `commit`.
 
         Raises:
             MergeConflict: and nothing was changed.
@@ -583,7 +583,7 @@ def _patch_messages(
 def _messages(
     opening: Sequence[pb.CommitFilesRequest], actions: Sequence[FileAction]
 ) -> Iterator[pb.CommitFilesRequest]:
-    """The stream of one attempt."""
+    """Yields the messages of one attempt: `opening`, each action with its content, a SHA-256."""
     digest = hashlib.sha256()
     yield from opening
     for action in actions:

@@ -91,7 +91,7 @@ class Repositories:
         expires_in_s: float | None = None,
         request_id: str | None = None,
     ) -> tuple[Repository, MintedToken]:
-        """`create` and `access.mint_token` in one call."""
+        """Creates a repository and a token for it in one call. See `access.mint_token`."""
         mint = mint_options(write, as_name, ttl_s, also_read)
         target = pb.CreateTarget(
             path=path, token_refs=ref_patterns("refs", refs), expires_in_s=expires_in_s
@@ -251,7 +251,7 @@ class Repositories:
         expires_in_s: float | None = None,
         request_id: str | None = None,
     ) -> tuple[ForkedRepository, MintedToken]:
-        """`fork`, and `access.mint_token` for the fork, in one call."""
+        """Forks a repository and mints the fork's token in one call. See `access.mint_token`."""
         target = pb.ForkTarget(
             path=new_path,
             token_refs=ref_patterns("refs", refs),
@@ -281,7 +281,7 @@ class Repositories:
         return answer
 
     def delete(self, path: str, *, request_id: str | None = None) -> Deletion:
-        """Takes a repository from its path; for a while `undelete` brings it back.
+        """Deletes a repository. For a while, `undelete` can bring it back.
 
         Raises:
             NotFound

@@ -113,7 +113,7 @@ class Transfers:
         body: bytes | os.PathLike[str] | Iterator[bytes],
         timeout_s: float | None,
     ) -> Iterator[bytes]:
-        """One call: the chunks of its answer, whose digest is checked."""
+        """Sends a request, yields the chunks of its answer, and then checks their digest."""
         request = _Body(kind, header, body)
         digest = hashlib.sha256()
         expected_digest: bytes | None = None
@@ -156,7 +156,7 @@ class _Body:
         self.failure: Exception | None = None  # of the caller's own iterator or file
 
     def messages(self) -> Iterator[Any]:
-        """Header, chunks, digest; a header alone when it asks for refs."""
+        """Yields the request's header, chunks and digest; only the header if it asks for refs."""
         yield self._kind(header=self._header)
         if self._header.advertise:
             return

@@ -76,7 +76,7 @@ class Transport:
 
     @property
     def endpoint_count(self) -> int:
-        """How many calls in a row it takes until each endpoint had its turn."""
+        """The number of endpoints. Consecutive calls go to them in turn."""
         return len(self._options.endpoints)
 
     def close(self) -> None:
@@ -96,7 +96,7 @@ class Transport:
         return False
 
     def unary(self, method: Method, request: Message, attempts: Attempts) -> Any:
-        """One call with one answer, repeated as `attempts` allows.
+        """Makes a unary call, and retries it as `attempts` allows.
 
         Raises:
             ApiError
@@ -113,15 +113,15 @@ class Transport:
         *,
         whole: Message | None = None,
     ) -> Any:
-        """A call that sends a stream; `messages` makes it anew for each attempt.
+        """Makes a client-streaming call. `messages` creates the stream for each attempt.
 
         Args:
-            whole: all of it in one message, which is sent first. Nodes of an older version refuse
-                that without a look at the request id, so only what `messages` are answered counts.
+            whole: the request as one message, which is tried first. Older nodes refuse that
+                without a look at the request id, so only their answer to `messages` counts.
 
         Raises:
             ApiError
-            Exception: of `messages`, that is of the caller's own data; nothing was changed.
+            Exception: `messages` could not read the caller's own data; nothing was changed.
         """
 
         def start(endpoint: _Endpoint, attempt_timeout_s: float, metadata: _Metadata) -> Any:
@@ -153,7 +153,7 @@ class Transport:
         repeatable: bool = True,
         timeout_s: float | None = None,
     ) -> Generator[Any, None, None]:
-        """A call that is answered by a stream; repeated only until its first message arrives.
+        """Yields the answers of a streaming call. Retries only until the first one arrives.
 
         Args:
             request: the only message, or the first one of `messages`.
@@ -205,7 +205,7 @@ class Transport:
             time.sleep(delay_s)
 
     def _one_message(self, method: Method, request: Message) -> _Start:
-        """A request of one message; on the wire that is a stream too, sent in one write."""
+        """Returns a function that sends `request` in one write. On the wire it is a stream too."""
 
         def start(endpoint: _Endpoint, attempt_timeout_s: float, metadata: _Metadata) -> Any:
             channel = endpoint.channel if method.quick else endpoint.work_channel
@@ -290,8 +290,8 @@ class Transport:
         return error
 
     def _pick(self, attempts: Attempts, unready_will_do: bool) -> _Endpoint:
-        """The next endpoint in turn that serves; waits for one for the client's own `timeout_s`,
-        not past the call's: a call that may take hours is not begun by hours of looking.
+        """Returns the next endpoint that serves. Waits at most the client's `timeout_s`, even if
+        the call may take hours, and never past the call's deadline.
 
         Args:
             unready_will_do: a local read is answered by a node without a leader too.
