@@ -14,12 +14,11 @@ from functools import partial
 
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.access.guard import Guard
-from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.repository_view import DerivedView, RepositoryView
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.errors import PermissionDenied
 from quorepo.storage.git.advertise import RefsView
 from quorepo.storage.git.ref_table import RefMap
-from quorepo.storage.packs.pack_set import PackSet
 
 
 class VisibleRefs:
@@ -62,15 +61,14 @@ class VisibleRefs:
                 )
 
 
-class _Visible(RepositoryView):
+class _Visible(DerivedView):
     """A repository view without the refs and old commits that are hidden from one caller.
 
     It reads through the full view, which caches the results.
     """
 
     def __init__(self, whole: RepositoryView, hidden: tuple[bytes, ...], since_ms: int = 0) -> None:
-        self.__dict__.update(whole.__dict__)
-        self._whole = whole
+        super().__init__(whole)
         self._without = hidden
         self.since_ms = since_ms
         if hidden:
@@ -82,10 +80,6 @@ class _Visible(RepositoryView):
     def head(self) -> bytes:
         head = self._whole.head
         return b"" if is_hidden(head, self._without) else head
-
-    @property
-    def packs(self) -> PackSet:
-        return self._whole.packs
 
     @property
     def knows_refs(self) -> bool:

@@ -315,37 +315,39 @@ class RepositoryView:
         return Then(row, StoredTable(origin, table, 0))
 
 
-class PastView(RepositoryView):
+class DerivedView(RepositoryView):
+    """The base of views that show other refs than a cached view, but share its packs."""
+
+    def __init__(self, whole: RepositoryView) -> None:
+        self.__dict__.update(whole.__dict__)
+        self._whole = whole
+
+    @property
+    def packs(self) -> PackSet:
+        """The packs of the cached view, which the cache of views opens and closes."""
+        return self._whole.packs
+
+
+class PastView(DerivedView):
     """A repository view with the refs of an earlier revision and the packs of the present."""
 
     def __init__(self, present: RepositoryView, moment: Moment, then: Then) -> None:
-        self.__dict__.update(present.__dict__)
-        self._present = present
+        super().__init__(present)
         self.address = f"{present.path}{AT}{moment}"
         self.row, self.stored = then
         self.refs = RefMap(then.stored.table)
         self._refs_view = self._git_view = None
         self._encoded = {}
 
-    @property
-    def packs(self) -> PackSet:
-        """The packs of the present view, which the cache of views opens and closes."""
-        return self._present.packs
 
-
-class SelectedView(RepositoryView):
+class SelectedView(DerivedView):
     """A repository view with the refs that one reader of a cache may use, sorted by name."""
 
     def __init__(self, whole: RepositoryView, rows: Sequence[RefRow]) -> None:
-        self.__dict__.update(whole.__dict__)
-        self._whole, self._encoded = whole, {}
+        super().__init__(whole)
         self.refs = RefMap(table := RefTable.of(rows, self.object_format))
         self._refs_view = self._git_view = RefsView(None, None, table, self.object_format)
-
-    @property
-    def packs(self) -> PackSet:
-        """The packs of the whole view, which the cache of views opens and closes."""
-        return self._whole.packs
+        self._encoded = {}
 
 
 def _digests_of(rows: tuple[PackRow, ...], before: RepositoryView | None) -> tuple[bytes, ...]:
