@@ -432,7 +432,9 @@ class Edge:
             self.visible_repositories, self.origins, self.clock, self.failures, self.metrics,
             config.imports, config.limits, config.node,
         )
-        self.permits = Permits(self.directory, self.owners, self.states, self.outbound_policy)
+        self.permits = Permits(
+            self.auditor, self.directory, self.owners, self.states, self.outbound_policy
+        )
         self.pulls = PullRuns(
             self.core, self.disk, lfs_imports, self.new_repositories, self.permits, self.push_slots,
             self.reads, self.repository_rules, self.entry_limit, self.rule_checker,
@@ -448,7 +450,7 @@ class Edge:
             config.node,
         )
         self.logins.ask_forge = ForgeLogins(self.folders, sessions).identify
-        fills = CacheFills(self.auditor, self.folders, self.pulls, self.clock, self.failures)
+        fills = CacheFills(self.folders, self.pulls, self.clock, self.failures)
         self.caches = Caches(fills, self.folders, self.reads, sessions, self.clock, self.metrics)
         self.reads.sources = Freshness(
             self.access_changes, self.caches, self.directory, self.folders, self.permits,
@@ -474,9 +476,9 @@ class Edge:
             self.states, self.outbound_policy, self.origins, config.node,
         )
         self.mirror_runner = MirrorRunner(
-            self.access_changes, self.auditor, self.caches, self.core, self.directory, self.folders,
-            self.permits, self.pulls, self.reads, self.mirror_sender, self.clock, self.failures,
-            self.metrics, config.node,
+            self.access_changes, self.caches, self.core, self.directory, self.folders, self.permits,
+            self.pulls, self.reads, self.mirror_sender, self.clock, self.failures, self.metrics,
+            config.node,
         )
 
     def _wire_upkeep(self, config: NodeConfig) -> None:

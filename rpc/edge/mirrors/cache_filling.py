@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from quorepo.rpc.edge.access.owners import owner_name
 from quorepo.rpc.edge.access.ref_rules import rules_for
-from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.imports.lfs_import import LfsImport, LfsOutcome
 from quorepo.rpc.edge.lfs.content import LfsFile
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
@@ -65,7 +64,6 @@ class NotTaken(Rejected):
 class CacheFills:
     """Runs a node's writes into caches, and lets readers who need the same thing share one."""
 
-    auditor: Auditor
     folders: FolderRepositories
     pulls: PullRuns
     clock: Clock
@@ -140,9 +138,7 @@ class CacheFills:
         self, mirror: Mirror, session: Session, work: Callable[[Fill], Awaitable[None]]
     ) -> None:
         with counted_as(share_of_owner(owner_name(mirror.record.owner), mirror.path)):
-            identity = await self.pulls.permits.identity(mirror)
-            with self.auditor.visit(identity, "mirror pull", "mirror", "", None) as visit:
-                visit.is_read = False
+            async with self.pulls.permits.as_owner(mirror) as identity:
                 await work(Fill(self, MirrorWriter(self.pulls, mirror, identity), session))
 
     async def reached(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+from collections.abc import AsyncIterator
 
 from quorepo.cluster.state.mirror_lookups import mirrors_of
 from quorepo.rpc.edge.access.mirror_records import folder_of
 from quorepo.rpc.edge.access.outbound_policy import OutboundPolicy
 from quorepo.rpc.edge.access.owners import Owners
+from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.mirrors.pauses import Pauses
 from quorepo.rpc.edge.mirrors.records import PULL, Mirror
 from quorepo.rpc.edge.reads.directory import Directory
@@ -26,6 +29,7 @@ class Permits:
     Lives in the edge's event loop.
     """
 
+    auditor: Auditor
     directory: Directory
     owners: Owners
     states: States
@@ -58,9 +62,8 @@ class Permits:
 
     async def require_outbound(self, *, learner_may: bool = False) -> None:
         """Raises Unavailable or Rejected if this node must not talk to other servers."""
-        if (
-            self.outbound_policy.is_rehearsal
-        ):  # as Unavailable, a client would repeat it for an hour
+        if self.outbound_policy.is_rehearsal:
+            # As Unavailable, a client would repeat it for an hour.
             raise Rejected("no mirror runs in a rehearsal")
         if reason := await self.outbound_policy.reason(learner_may=learner_may):
             raise Unavailable(f"no mirror runs here, because {reason}")
@@ -77,6 +80,14 @@ class Permits:
             raise PermissionDenied(why, next_step="quorepo mirror resume PATH")
         owner = self.owners.admin_of(now.record.owner, "mirror", now.resource)
         return dataclasses.replace(owner, mirror=now.lineage.encode())
+
+    @contextlib.asynccontextmanager
+    async def as_owner(self, mirror: Mirror) -> AsyncIterator[Identity]:
+        """Runs the block as an audited request of the mirror's owner. Raises as `identity`."""
+        owner = await self.identity(mirror)
+        with self.auditor.visit(owner, f"mirror {mirror.direction}", "mirror", "", None) as visit:
+            visit.is_read = mirror.direction != PULL
+            yield owner
 
     def current(self, mirror: Mirror) -> Mirror:
         """This version of the mirror with its present credential and state. Raises Unavailable."""

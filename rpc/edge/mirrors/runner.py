@@ -33,7 +33,6 @@ from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.mirror_records import MirrorRecord
 from quorepo.rpc.edge.access.owners import owner_name
-from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.background import BackgroundJob, leads
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.imports.fetching import SourceFailed
@@ -155,7 +154,6 @@ class MirrorRunner:
     """Schedules the runs of all mirrors, and records their results."""
 
     access_changes: AccessChanges
-    auditor: Auditor
     caches: Caches
     core: Core
     directory: Directory
@@ -373,9 +371,7 @@ class MirrorRunner:
         with self._surviving("could not sweep a cache", mirror.path):
             try:
                 if await self.caches.tend(mirror) and mirror.overwrite:
-                    owner = await self.permits.identity(mirror)
-                    with self.auditor.visit(owner, "mirror pull", "mirror", "", None) as visit:
-                        visit.is_read = False
+                    async with self.permits.as_owner(mirror):
                         await self._expire_if_unread(self._now(mirror))
             except QuorepoError as error:
                 log.warning("cache not swept", extra=fields(path=mirror.path, error=str(error)))
@@ -414,12 +410,8 @@ class MirrorRunner:
         turn.due = time.monotonic() + asked_s + pause_s * _RANDOM.uniform(0.9, 1.1)
 
     async def _run_as_owner(self, mirror: Mirror) -> Outcome:
-        identity = await self.permits.identity(mirror)
-        mirror = self.permits.current(mirror)  # the turn's may be older
-        with self.auditor.visit(
-            identity, f"mirror {mirror.direction}", "mirror", "", None
-        ) as visit:
-            visit.is_read = mirror.direction == PUSH
+        async with self.permits.as_owner(mirror) as identity:
+            mirror = self.permits.current(mirror)  # the turn's may be older
             view = await self.reads.open(mirror.path)
             if view.repository_id != mirror.repository_id:
                 raise Unavailable("the repository was renamed meanwhile")
