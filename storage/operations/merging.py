@@ -211,6 +211,7 @@ def _merge(merger: _Merger, spec: Merge) -> _Made:
         raise Rejected(
             "refusing to merge unrelated histories",
             next_step="set allow_unrelated_histories to allow that",
+            needs_field="allow_unrelated_histories",
         )
     if mode == "ff":
         raise Rejected("the branch can't be fast-forwarded", next_step="merge with a commit")

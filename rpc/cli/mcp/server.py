@@ -80,6 +80,7 @@ def _as_text(tool: Callable[..., Answer]) -> Callable[..., str]:
             return json.dumps(tool(**arguments), ensure_ascii=False, default=_text)
         except ApiError as error:
             message = f"{error.reason}: {error}"
+            # Nodes of 0.7.0 name the field only in their advice.
             advised = re.search(r"\bset (allow_\w+)", error.next_step)
             field = error.metadata.get("needs_field", advised[1] if advised else "")
             if step := _NEXT_STEPS.get(field):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import Any
+from typing import NamedTuple
 
 import click
 
@@ -14,9 +14,18 @@ from quorepo.rpc.cli.common.options import Settings, common_options
 from quorepo.rpc.cli.common.output import emit_done, note
 from quorepo.rpc.cli.common.unit_options import Duration
 
-_LAGS = "ready, but no node may stop while a voter is behind"
 _POLL_INTERVAL_S = 0.3
 _KNOWN_AFTER_S = 15.0  # the cluster has heard of most joining nodes by then
+
+
+class _NodeState(NamedTuple):
+    """What the cluster's status says of the awaited node."""
+
+    text: str
+    has_answer: bool = True  # from any node
+    is_member: bool = False
+    serves: bool = False
+    awaits_voter: bool = False
 
 
 @click.command("wait")
@@ -44,16 +53,16 @@ def wait(settings: Settings, node: str, limit_s: float) -> None:
     """
     started = time.monotonic()
     first_answer: float | None = None
-    last_state, is_invited = "", False
+    last_text, is_invited = "", False
     while True:
-        found, state, answered = _look(settings, node)
+        state = _node_state(settings, node)
         now = time.monotonic()
-        if found is not None and found.reachable and found.ready and not state.startswith(_LAGS):
+        if state.serves and not state.awaits_voter:
             break
-        if answered and first_answer is None:
+        if state.has_answer and first_answer is None:
             first_answer = now
         is_late = first_answer is not None and now > first_answer + _KNOWN_AFTER_S
-        is_unknown = answered and found is None and is_late and not is_invited
+        is_unknown = state.has_answer and not state.is_member and is_late and not is_invited
         if is_unknown and not (is_invited := _has_join_token(settings, node)):
             raise Failure(
                 f"there is no node {node!r}; nothing was changed",
@@ -61,15 +70,15 @@ def wait(settings: Settings, node: str, limit_s: float) -> None:
                 exit_code=EXIT_FAILED,
             )
         if now >= started + limit_s:
-            what = "still waits" if state.startswith(_LAGS) else "does not serve"
+            what = "still waits" if state.awaits_voter else "does not serve"
             raise Failure(
-                f"{node} {what} after {limit_s:g} s: {state}; nothing was changed",
+                f"{node} {what} after {limit_s:g} s: {state.text}; nothing was changed",
                 next_step="quorepo cluster health",
                 exit_code=EXIT_UNAVAILABLE,
             )
-        if state != last_state:
-            note(f"{node}: {state}")
-            last_state = state
+        if state.text != last_text:
+            note(f"{node}: {state.text}")
+            last_text = state.text
         time.sleep(_POLL_INTERVAL_S)
     waited_s = round(time.monotonic() - started, 1)
     emit_done({"node": node, "waited_s": waited_s}, settings.output, f"{node} serves")
@@ -89,9 +98,8 @@ def _has_join_token(settings: Settings, node: str) -> bool:
     )
 
 
-def _look(settings: Settings, node: str) -> tuple[Any, str, bool]:
-    """The node as the cluster sees it now, what it does instead of serving, and whether any node
-    answered. Raises Failure when waiting cannot help."""
+def _node_state(settings: Settings, node: str) -> _NodeState:
+    """Asks the cluster about the node. Raises Failure when waiting cannot help."""
     from quorepo.rpc.cli.status import ask_status, node_state, status_document
     from quorepo.rpc.edge.health.judgement import awaited_voters
 
@@ -100,12 +108,13 @@ def _look(settings: Settings, node: str) -> tuple[Any, str, bool]:
     except Failure as failure:
         if failure.exit_code != EXIT_UNAVAILABLE:  # a wrong token, for example
             raise
-        return None, failure.cause, False
+        return _NodeState(failure.cause, has_answer=False)
     found = next((one for one in status.nodes if one.name == node), None)
     if found is None:
-        return None, "the cluster does not know it yet", True
+        return _NodeState("the cluster does not know it yet")
     if found.ready and found.member == "voter" and (awaited := awaited_voters(status)):
-        return found, f"{_LAGS} ({', '.join(awaited)})", True
+        text = f"ready, but no node may stop while a voter is behind ({', '.join(awaited)})"
+        return _NodeState(text, is_member=True, serves=found.reachable, awaits_voter=True)
     document = status_document(status)
-    (state,) = [node_state(one, document) for one in document["nodes"] if one["name"] == node]
-    return found, state, True
+    (text,) = [node_state(one, document) for one in document["nodes"] if one["name"] == node]
+    return _NodeState(text, is_member=True, serves=found.reachable and found.ready)

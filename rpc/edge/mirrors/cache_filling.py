@@ -32,7 +32,7 @@ from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.uploads import Upload
 from quorepo.rpc.edge.request.visits import counted_as, share_of_owner, user_served
-from quorepo.rpc.edge.writes.push_checks import early_refusals
+from quorepo.rpc.edge.writes.push_checks import early_refusals, is_stale_reason
 from quorepo.rpc.edge.writes.verification import Target, Verification
 from quorepo.storage.errors import CorruptPack, LimitExceeded, QuorepoError, Rejected, Unavailable
 from quorepo.storage.git.commit_reader import existing
@@ -53,7 +53,6 @@ _LEASE_MS, _POLL_S = 15_000, 0.05
 _RETRY_S, _LASTING_S = 60.0, 86400.0
 _TASKS_MAX, _LFS_PROCESSES_MAX, _ATTEMPTS_MAX = 1000, 4, 3
 _WITHOUT = "tell an admin of this folder, or fetch without the cache"
-_STALE = "cannot lock ref"
 
 
 class NotTaken(Rejected):
@@ -315,7 +314,7 @@ class Fill:
             if not refused:
                 return {}
             view = await self._view()
-            if not any(why.startswith(_STALE) for why in refused.values()):
+            if not any(map(is_stale_reason, refused.values())):
                 break
         reasons = {c.new: refused[c.name] for c in changes if c.new and c.name in refused}
         accepted = await fills.reached(view, reasons)

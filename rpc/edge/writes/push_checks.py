@@ -66,6 +66,11 @@ def stale_reason(change: RefChange, actual: bytes | None, object_format: ObjectF
     return f"cannot lock ref '{_text(change.name)}': stale info: expected {expected}, is {found}"
 
 
+def is_stale_reason(reason: str) -> bool:
+    """Whether a refusal comes from `stale_reason`, so that another attempt may succeed."""
+    return reason.startswith("cannot lock ref")
+
+
 def conflict_reason(name: bytes, existing: bytes) -> str:
     """Returns git's message (refs.c) for conflicting ref names such as `a` and `a/b`."""
     return f"'{_text(existing)}' exists; cannot create '{_text(name)}'"

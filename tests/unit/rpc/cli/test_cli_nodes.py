@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from support.cli import Run, Stub, runner
 
+from quorepo.rpc.cli.common.failures import EXIT_UNAVAILABLE, Failure
 from quorepo.rpc.cli.node import wait as node_wait
 from quorepo.rpc.node.default_paths import DEFAULT_CONFIG
 from quorepo.v1 import cluster_pb2
@@ -127,9 +129,10 @@ def test_wait_outlasts_the_slow_start_of_a_node_with_a_join_token(run, monkeypat
 
 
 def test_wait_does_not_take_a_missing_answer_for_a_wrong_name(run, monkeypatch):
-    away, back = node("n2", reachable=False), node("n2")
-    looks = iter([(away, "away", True), (None, "no node answers", False), (back, "ready", True)])
-    monkeypatch.setattr(node_wait, "_look", lambda *_: next(looks))
+    away, back = (answer(node("n1"), node("n2", reachable=each)) for each in (False, True))
+    silence = Failure("no node answers", exit_code=EXIT_UNAVAILABLE)
+    ask = Mock(side_effect=[away, silence, back])
+    monkeypatch.setattr("quorepo.rpc.cli.status.ask_status", ask)
     monkeypatch.setattr(node_wait, "_KNOWN_AFTER_S", -1)
     monkeypatch.setattr(node_wait, "_POLL_INTERVAL_S", 0)
     assert run("node", "wait", "n2").exit_code == 0
