@@ -93,8 +93,8 @@ class EdgeStop:
             await _wait(failed, _LOOK_INTERVAL_S)
 
     def _writes(self) -> int:
-        visits = self.edge.guard.visits
-        running = sum(isinstance(visit, AuditedVisit) and visit.is_change for visit in visits)
+        visits = (visit for visit in self.edge.guard.visits if isinstance(visit, AuditedVisit))
+        running = sum(visit.is_change or visit.fills_cache for visit in visits)
         return running + (0 if self.ssh is None else len(self.ssh.lfs_uploads))
 
     async def _hand_over(self) -> None:

@@ -2,13 +2,12 @@
 
 import contextlib
 import dataclasses
-import socket
 import subprocess
 from pathlib import Path
 
 from support.edge import free_ports
 from support.other_clients import ROOT, installed
-from support.waiting import eventually
+from support.waiting import eventually, listens
 
 
 @dataclasses.dataclass
@@ -46,13 +45,12 @@ def running_nginx(folder, server):
         f"http {{ access_log off; {temporary}\n{server}}}\n"
     )
 
-    def listens():
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
-
     with subprocess.Popen([program, "-e", "stderr", "-p", folder, "-c", "nginx.conf"]) as process:
         try:
-            eventually(lambda: process.poll() is not None or listens(), what="nginx listens")
+            eventually(
+                lambda: process.poll() is not None or listens(f"127.0.0.1:{port}"),
+                what="nginx listens",
+            )
             assert process.poll() is None
             yield Nginx(process.pid, f"127.0.0.1:{port}", certificate, key)
         finally:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 from collections.abc import Callable
 from typing import TypeVar
@@ -53,3 +54,10 @@ def meet(monkeypatch, part, method, count):
         return await real(*arguments)
 
     monkeypatch.setattr(part, method, waiting)
+
+
+def listens(address: str) -> bool:
+    """Whether HOST:PORT takes a connection."""
+    host, _, port = address.rpartition(":")
+    with socket.socket() as probe:
+        return probe.connect_ex((host, int(port))) == 0

@@ -31,7 +31,7 @@ from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.uploads import Upload
-from quorepo.rpc.edge.request.visits import counted_as, share_of_owner, user_served
+from quorepo.rpc.edge.request.visits import counted_as, note_cache_fill, share_of_owner, user_served
 from quorepo.rpc.edge.writes.push_checks import early_refusals, is_stale_reason
 from quorepo.rpc.edge.writes.verification import Target, Verification
 from quorepo.storage.errors import CorruptPack, LimitExceeded, QuorepoError, Rejected, Unavailable
@@ -89,6 +89,7 @@ class CacheFills:
         work: Callable[[Fill], Awaitable[None]],
     ) -> bool:
         """Runs the work, or waits for running work on one of its keys. Returns whether it ran."""
+        note_cache_fill()
         for key in keys:
             if other := self._running.get((mirror.repository_id, key)):
                 await asyncio.wait([task := other[1]])
@@ -138,6 +139,7 @@ class CacheFills:
     ) -> None:
         with counted_as(share_of_owner(owner_name(mirror.record.owner), mirror.path)):
             async with self.pulls.permits.as_owner(mirror) as identity:
+                note_cache_fill()
                 await work(Fill(self, MirrorWriter(self.pulls, mirror, identity), session))
 
     async def reached(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
@@ -322,7 +324,7 @@ class Fill:
 
     async def _download(self, view: RepositoryView, wants: Wants, upload: Upload) -> None:
         pulls = self._pulls
-        pulls.transactions.backlog.check()
+        pulls.new_repositories.check_room()  # or the forge would send a pack in vain
         haves = await pulls.reads.states.in_thread(lambda: _haves(view, wants))
         with upload.path.open("wb") as file:
 

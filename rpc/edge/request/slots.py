@@ -200,7 +200,8 @@ class PushSlots(RequestSlots):
 
     def check_open(self) -> None:
         super().check_open()
-        if self.drained:
+        # Balancers still send clones to a drained node.
+        if self.drained and not ((visit := current_visit()) and visit.fills_cache):
             raise NotAcceptingWork(
                 "this node is drained and takes no pushes; nothing was changed",
                 next_step="use another node",

@@ -123,6 +123,12 @@ def note_failure(error: Exception) -> None:
         visit.failure = error
 
 
+def note_cache_fill() -> None:
+    """Records that the running task fills a cache, or waits for a fill."""
+    if (visit := _current.get()) is not None:
+        visit.fills_cache = True
+
+
 def note_repository(path: str, repository_id: str, counter: int | None = None) -> None:
     """Records that the task uses a repository, and checks rights again if its id has changed.
 
@@ -183,7 +189,7 @@ class Visit:
         *("_close", "_guard", "_last_words", "_reset", "_task", "deadline"),
         *("allowed", "ended_by", "identity", "lacked", "messages", "request_digest", "used"),
         *("action", "client", "has_proposed", "number", "repository", "usage", "via"),
-        *("may_tell_cancel", "moment", "pasts", "counters", "keep_alive"),
+        *("may_tell_cancel", "moment", "pasts", "counters", "keep_alive", "fills_cache"),
         *("_reset_phases", "failure", "phases", "conversation", "relies_on_advertisement"),
     )
 
@@ -200,6 +206,7 @@ class Visit:
         self.conversation: Conversation | None = None
         self.keep_alive: Callable[[], Awaitable[None]] | None = None  # sends one keepalive
         self.relies_on_advertisement = False  # a push that got no read index of its own
+        self.fills_cache = False  # a read must write; a drain allows that, and a stop waits for it
         self.may_tell_cancel = False  # in the answer, because a cancel cuts none of its frames
         # For the list of running requests, which leaves out a visit without an action.
         self.number = next(_numbers)

@@ -427,6 +427,21 @@ def test_lfs_files_come_when_they_are_asked_for(api, old, cache, work, endpoint,
         assert "LFS files that nobody fetched" in done.stderr
 
 
+def test_a_drained_node_fills_its_cache_for_readers(api, old, cache, work):
+    cache()
+    serve_lfs(old, b"large")
+    commit, slots = advance(old, files={"a.bin": pointer(b"large")}), api.under_test.edge.push_slots
+    api.under_test.core.draining = True
+    try:
+        eventually(lambda: slots.drained, what="the edge knows")
+        work.git("fetch", old.here, "main")
+        assert stored(api, old)[MAIN] == commit
+        assert Lfs(api.under_test.address, old.path).download(b"large") == b"large"
+    finally:
+        api.under_test.core.draining = False
+        eventually(lambda: not slots.drained, what="the edge knows")
+
+
 def test_sync_stores_all_branches_and_tags(api, old, cache):
     cache()
     refs_of(old.here)

@@ -1,6 +1,8 @@
 """Mirrors on real nodes. All that needs no Raft is in tests/edge/mirrors."""
 
 import datetime
+import os
+import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -11,7 +13,7 @@ from support.git import clone, git, refs_in, refs_of
 from support.http_backend import backend, bare_clone
 from support.importing import hanging
 from support.ssh import make_key, needs_openssh, with_key
-from support.waiting import PATIENCE_S, eventually
+from support.waiting import PATIENCE_S, eventually, listens
 
 from quorepo import Client, errors
 from quorepo.types import MirrorFolder
@@ -103,6 +105,21 @@ def test_all_nodes_of_a_cache_share_its_first_download(demo, source, work, tmp_p
         eventually(lambda: downloads and len(source.seen) > 6, what="each node has its listing")
         go_on.set()
         assert {refs_in(job.result())["refs/heads/main"] for job in jobs} == {work.head()}
+    assert len(downloads) == 1
+
+
+def test_a_stopping_node_finishes_a_clone_that_fills_its_cache(demo, source, work, tmp_path):
+    downloads, go_on = hold_downloads(source)
+    with connect(demo) as client, ThreadPoolExecutor(1) as pool:
+        add_cache(client, source, "stopped/")
+        node = demo.nodes[name := demo.leader(1)]
+        job = pool.submit(clone, demo.url(name, "stopped/app"), tmp_path / "job")
+        eventually(lambda: downloads)
+        os.kill(node.pid, signal.SIGTERM)
+        eventually(lambda: not listens(node.http.removeprefix("http://")), what="it is stopping")
+        go_on.set()
+        eventually(lambda: not node.alive(), what="it has ended")
+        assert refs_in(job.result())["refs/heads/main"] == work.head()
     assert len(downloads) == 1
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -16,7 +15,7 @@ from support.git import WorkTree, refs_of, through_the_api
 from support.git_lfs import LfsTree
 from support.load.balancer import Balancer
 from support.ssh import make_key, needs_openssh, with_key
-from support.waiting import PATIENCE_S, eventually
+from support.waiting import PATIENCE_S, eventually, listens
 
 pytestmark = [pytest.mark.system, needs_openssh]
 
@@ -46,12 +45,6 @@ def wait_in_hook(work: WorkTree, go: Path) -> Path:
     hook.write_text(f"#!/bin/sh\ntouch {waits}\nuntil [ -e {go} ]; do sleep 0.05; done\n")
     hook.chmod(0o755)
     return waits
-
-
-def listens(address: str) -> bool:
-    host, _, port = address.rpartition(":")
-    with socket.socket() as probe:
-        return probe.connect_ex((host, int(port))) == 0
 
 
 def test_pushes_under_way_survive_the_stop_of_the_leader(demo: Demo, tmp_path: Path) -> None:
