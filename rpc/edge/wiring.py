@@ -717,7 +717,7 @@ class Edge:
     # ---- the servers, which the caller starts and stops
 
     def git_application(self) -> web.Application:
-        """git over HTTP, /healthz and /readyz."""
+        """Creates the HTTP application that serves git, /healthz and /readyz."""
         public_url = self.config.advertise.public_url
         go_imports = GoImports(self.directory, self.guard, self.logins, self.reads, public_url)
         site = self._site(self.config) if self.config.web.enabled else None
@@ -779,7 +779,7 @@ class Edge:
         ]
 
     def metrics_application(self) -> web.Application:
-        """GET /metrics."""
+        """Creates the HTTP application that serves /metrics."""
         return metrics_application(
             self.metrics, self.core, self.readiness, self.logins, self.guard, self.refused_logins,
             self.config.metrics, TrustedProxies(self.config.listen.trusted_proxies),

@@ -258,7 +258,7 @@ class Fill:
             renewal.cancel()
 
     async def _bisect(self, wants: Wants) -> None:
-        """Takes the wants. If their pack is refused, it finds one want that is the cause."""
+        """Stores the wants. If their pack is refused, it finds one want that is the cause."""
         try:
             refused, pause_s = await self._take(wants), _RETRY_S
         except (CorruptPack, LimitExceeded) as fault:

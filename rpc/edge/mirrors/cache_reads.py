@@ -343,7 +343,7 @@ class CacheRead:
         return next(telling) is listing
 
     async def _store(self, wants: Wants) -> None:
-        """Returns when refs keep the wants, whoever has downloaded them."""
+        """Downloads the wants and sets their refs, or waits for another reader who does."""
         while changes := await self._fills.changes(self._mirror, await self._view(), wants):
             keys, work = {c.new for c in changes}, functools.partial(Fill.objects, wants=wants)
             if await self._fills.share(self._mirror, self._session, keys, work):

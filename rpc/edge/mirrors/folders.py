@@ -118,7 +118,7 @@ class FolderRepositories:
         return view is None or await self._is_unfinished(view)
 
     async def _is_unfinished(self, view: RepositoryView) -> bool:
-        """Whether a node has got, or died, between a folder's repository and its mirror."""
+        """Whether a folder created this repository and it is empty, so it may lack its mirror."""
         return not view.refs and await self.reads.creator(view.repository_id) == _CREATOR
 
     async def _create(self, path: str, object_format: ObjectFormat | None) -> None:
@@ -154,7 +154,7 @@ class FolderRepositories:
         path, name = planned.path, planned.path.removeprefix(planned.record.folder.path)
 
         async def seal(repository_id: str) -> None:
-            """Comes before the repository, which watchers would see and writers could fill."""
+            """Stores the sealed mirror first, so that no user sees or fills the new repository."""
             if planned.record.is_sealed and await self.reads.find(path) is None:
                 await self._add_mirror(planned, repository_id)
 

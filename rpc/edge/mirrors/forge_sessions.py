@@ -70,7 +70,7 @@ class Listing:
         self.is_followed = False  # by the stored refs
 
     def covers(self, prefix: bytes) -> bool:
-        """Whether it has every ref that begins so."""
+        """Whether the listing includes every ref with this prefix."""
         after = bisect_right(self.prefixes, prefix)
         return prefix == HEAD or (after > 0 and prefix.startswith(self.prefixes[after - 1]))
 
@@ -185,7 +185,7 @@ class Session:
         return self.confirmed(key for key in latest if isinstance(key, bytes))
 
     async def check(self, asker: str) -> Remote:
-        """Requires a recent yes of the forge. A no counts against the asker's budget."""
+        """Checks that the forge accepts the credential. Refusals count against the asker."""
         if self.refusal and monotonic() < self._refused_at + _REFUSAL_S:
             raise copy.deepcopy(self.refusal)
         # A redirect ends as soon as a new repository takes the path.

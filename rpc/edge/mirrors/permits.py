@@ -69,7 +69,7 @@ class Permits:
             raise Unavailable(f"no mirror runs here, because {reason}")
 
     async def identity(self, mirror: Mirror) -> Identity:
-        """The owner, if the mirror still stands after every change that was acknowledged so far.
+        """Returns the owner's identity, after a read index confirms that the mirror may still run.
 
         Raises: Unavailable, PermissionDenied.
         """

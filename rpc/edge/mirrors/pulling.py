@@ -120,7 +120,7 @@ class PullRuns:
     async def run(
         self, mirror: Mirror, view: RepositoryView, identity: Identity, note: Note
     ) -> Outcome:
-        """Raises a QuorepoError that names the cause; refs that were set before stay set.
+        """Updates a mirror from its source. After a QuorepoError, refs that were set stay set.
 
         `note` stores what the next run must know even if this one never ends.
         """
@@ -451,7 +451,7 @@ class _Pull:
         return files
 
     async def _bring_older_files(self) -> tuple[str, bytes]:
-        """Tries each file that the history of the mirror's refs lacks. Gives warning and loss."""
+        """Downloads the LFS files that older commits lack. Returns the warning and the loss."""
         parts, mirror = self._parts, self._mirror
         view = await parts.reads.open(self._view.path)
         if view.repository_id != mirror.repository_id:

@@ -144,7 +144,7 @@ class Mirror:
 
     @property
     def key(self) -> tuple[str, str]:
-        """Stays the same through renames."""
+        """The mirror's id, which stays the same through renames."""
         return self.repository_id, self.name
 
     @property
@@ -154,7 +154,7 @@ class Mirror:
 
     @property
     def resource(self) -> Resource:
-        """Its repository or folder."""
+        """The mirror's repository or folder, for checks of rights."""
         return Resource(self.path, "" if self.is_folder else self.repository_id)
 
     @property

@@ -377,7 +377,7 @@ class MirrorRunner:
                 log.warning("cache not swept", extra=fields(path=mirror.path, error=str(error)))
 
     async def _take(self, turn: _Turn) -> None:
-        """One run and its record. Never raises."""
+        """Runs the mirror once and stores the result. Never raises."""
         mirror = turn.mirror
         about = {"path": mirror.path, "direction": mirror.direction, "host": mirror.source.host}
         result: Outcome | str

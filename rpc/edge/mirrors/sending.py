@@ -70,7 +70,7 @@ class MirrorSender:
         overwrite: bool,
         spares: SpareProcesses | None = None,
     ) -> tuple[int, dict[bytes, str]]:
-        """The number of changed refs, and the reason for each ref that was left alone.
+        """Pushes the chosen refs. Returns how many changed, and why each other was left alone.
 
         Raises SourceFailed, SourceNotAllowed, LimitExceeded, StorageFull, Unavailable. Some refs
         may have changed then.
@@ -234,7 +234,7 @@ class _Transfer:
     async def _push(
         self, names: Sequence[bytes], values: Mapping[bytes, bytes], *, can_shrink: bool
     ) -> list[str] | None:
-        """One push. Returns why each ref was refused, or None if the pack is too large.
+        """Pushes once. Returns why each ref was refused, or None if the pack is too large.
 
         The remote compares each old value, so no work of others is overwritten.
         """

@@ -228,12 +228,12 @@ class RepositoryView:
 
     @property
     def knows_refs(self) -> bool:
-        """Whether `refs_view` is there already: then it reads nothing."""
+        """Whether `refs_view` is cached, so that a call reads nothing."""
         return self._refs_view is not None
 
     @property
     def knows_git_view(self) -> bool:
-        """Whether `git_view` is there already."""
+        """Whether `git_view` is cached."""
         return self._git_view is not None
 
     def git_view(self) -> RefsView:
@@ -275,13 +275,13 @@ class RepositoryView:
         return found | {oid: peel(self.packs, oid) for oid in oids - found.keys()}
 
     def encoded(self, key: str, encode: Callable[[RefsView], bytes]) -> bytes:
-        """`encode(git_view)`, remembered under `key` for the life of this view."""
+        """Returns `encode(git_view)`, cached under `key` for the life of this view."""
         if key not in self._encoded:
             self._encoded[key] = encode(self.git_view())
         return self._encoded[key]
 
     def has_encoded(self, key: str) -> bool:
-        """Whether `encoded` of this key is remembered: then nothing of this view is slow."""
+        """Whether `encoded` has cached this key, so that a call returns at once."""
         return key in self._encoded
 
     def resolve(self, name: bytes) -> bytes | None:
@@ -296,7 +296,7 @@ class RepositoryView:
     def then(
         self, incarnation: int, counter: int, head: bytes, former: Mapping[bytes, bytes | None]
     ) -> Then:
-        """An earlier revision, from the values that differ from this one's. Reads packs."""
+        """Builds an earlier revision from the refs that had other values then. Reads packs."""
         values = dict(former)
         row = dataclasses.replace(
             self.row,
@@ -351,7 +351,7 @@ class SelectedView(DerivedView):
 
 
 def _digests_of(rows: tuple[PackRow, ...], before: RepositoryView | None) -> tuple[bytes, ...]:
-    """Takes over the digests of `before` if `rows` begin with its rows."""
+    """Returns the digests of the packs, and reuses those of `before` if its rows come first."""
     digests: tuple[bytes, ...] = ()
     if before is not None and rows[: len(before.pack_rows)] == before.pack_rows:
         digests = before._digests
