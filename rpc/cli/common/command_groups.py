@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import difflib
 import importlib
+import sys
 
 import click
 
@@ -43,12 +44,34 @@ class CommandGroup(click.Group):
             and not name.startswith("-")
             and not ctx.resilient_parsing
         ):
-            known = self.list_commands(ctx)
-            nearest = difflib.get_close_matches(name, known, n=1, cutoff=0.5)
-            hint = f"did you mean {ctx.command_path} {nearest[0]}?" if nearest else ""
-            hint = hint or f"known are {', '.join(known)}"
+            hint = self._hint(ctx, name)
             raise click.UsageError(f"no command {name!r}, nothing was tried; {hint}", ctx)
         return super().resolve_command(ctx, args)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        # click would cut a sentence at the line's end, where a warning may stand.
+        rows = [(name, one.get_short_help_str(sys.maxsize)) for name, one in self._listed(ctx)]
+        with formatter.section("Commands"):
+            formatter.write_dl(rows)
+
+    def _listed(self, ctx: click.Context) -> list[tuple[str, click.Command]]:
+        """Returns the names and commands that the help shows."""
+        found = ((name, self.get_command(ctx, name)) for name in self.list_commands(ctx))
+        return [(name, command) for name, command in found if command and not command.hidden]
+
+    def _hint(self, ctx: click.Context, typed: str) -> str:
+        """Suggests the subcommands that have this word in their name, or else a similar name."""
+        known = dict(self._listed(ctx))
+        below = [
+            f"{name} {subcommand}"
+            for name, group in known.items()
+            if isinstance(group, CommandGroup)
+            for subcommand, _ in group._listed(ctx)
+            if typed in (subcommand, *subcommand.split("-"))
+        ]
+        if meant := below or difflib.get_close_matches(typed, [*known, "--help"], n=1):
+            return f"did you mean {ctx.command_path} {' or '.join(meant)}?"
+        return f"known are {', '.join(known)}"
 
 
 class LazyGroup(CommandGroup):

@@ -30,6 +30,8 @@ EXIT_CODES = {
     EXIT_REFUSED: "refused by a safety check or not confirmed; nothing was changed",
     EXIT_FOUND: "a check found a problem; nothing was changed",
     EXIT_PARTLY: "mirror sync: not in sync, some refs may have changed; node shrink: partly done",
+    69: "serve: the machine lacks a listener's address",
+    70: "serve: a process cannot start",
     74: "serve: I/O error of the disk",
     75: "serve: this node runs already",
     78: "serve: wrong configuration, or an incompatible data directory",

@@ -71,6 +71,13 @@ def test_yaml_and_json_are_the_same_document(run: Run, command: tuple[str, ...])
     assert run("-o", "yaml", *command).stdout == as_yaml.stdout
 
 
+def test_a_group_lists_whole_sentences_and_no_hidden_command(run: Run) -> None:
+    listed = " ".join(run("cluster", "--help").stdout.partition("Commands:")[2].split())
+    assert "audited changes for good" in listed
+    assert "..." not in listed
+    assert "promote" not in listed + run("cluster", "xyz").stderr
+
+
 def test_nothing_is_coloured_where_nobody_looks(run: Run) -> None:
     for environment in ({"NO_COLOR": "1"}, {"NO_COLOR": None}):
         assert "\x1b" not in run("status", **environment).output
@@ -84,7 +91,14 @@ def test_tables_have_no_blanks_at_the_end_of_a_line(run: Run) -> None:
 
 @pytest.mark.parametrize(
     ("typed", "meant"),
-    [(("stauts",), "quorepo status"), (("repo", "crate"), "quorepo repo create")],
+    [
+        (("stauts",), "quorepo status"),
+        (("repo", "crate"), "quorepo repo create"),
+        (("help",), "quorepo --help?"),
+        (("import",), "quorepo repo import?"),
+        (("token",), "quorepo node token or user token?"),
+        (("upgrade",), "quorepo cluster finish-upgrade?"),
+    ],
 )
 def test_an_unknown_command_is_answered_with_the_nearest(
     run: Run, typed: tuple[str, ...], meant: str
