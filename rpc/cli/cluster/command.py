@@ -22,6 +22,8 @@ from quorepo.rpc.cli.node.change_dialog import change_document, refuse_impossibl
 
 _CODES = {"healthy": 0, "degraded": EXIT_FOUND, "unavailable": EXIT_UNAVAILABLE}
 
+_LEVEL_OF_0_7 = 12
+
 
 @click.group("cluster", cls=CommandGroup)
 def command() -> None:
@@ -112,7 +114,8 @@ def finish_upgrade(dry_run: bool, yes: bool, settings: Settings) -> None:
     """Raises a held level, which turns new features on and ends the way back.
 
     Nodes that start with QUOREPO_HOLD_LEVEL=1 hold the level. All members must serve with the new
-    release.
+    release. If you came from 0.7.0 or earlier, copy the backup first: those releases cannot restore
+    it afterwards.
 
     \b
     Example:
@@ -123,6 +126,8 @@ def finish_upgrade(dry_run: bool, yes: bool, settings: Settings) -> None:
     with api_client(settings) as client:
         plan = client.call(cluster_pb2.FinishUpgradeRequest(dry_run=True))
         rise = f"from {plan.former_level} to {plan.level}"
+        if plan.former_level <= _LEVEL_OF_0_7 < plan.level:
+            note("the former release cannot restore a backup after the rise; copy that first")
         if plan.level == plan.former_level:
             done = f"the cluster is at level {plan.level} already: nothing was changed"
         elif dry_run:
