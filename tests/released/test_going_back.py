@@ -133,7 +133,9 @@ def test_the_level_waits_for_a_node_that_never_served_and_for_the_operator(forme
         assert demo.levels("n1")[0] == FORMER.level
         demo.cli("backup", "now")
         shutil.copytree(archive, tmp_path / "copy", ignore=shutil.ignore_patterns("incoming"))
-        assert f"rose from {FORMER.level} to {LEVEL}" in demo.cli(*FINISH).stdout
+        finished = demo.cli(*FINISH)
+        assert f"rose from {FORMER.level} to {LEVEL}" in finished.stdout
+        assert ("cannot restore a backup" in finished.stderr) == (FORMER.version == "0.7.0")
         eventually(lambda: demo.levels("n2")[0] == LEVEL, what="the new level")
         assert "Upgrade:" not in demo.cli("status", node="n2").stdout
         assert "nothing was changed" in demo.cli(*FINISH).stdout
