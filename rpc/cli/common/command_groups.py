@@ -70,7 +70,7 @@ class CommandGroup(click.Group):
             if typed in (subcommand, *subcommand.split("-"))
         ]
         if meant := below or difflib.get_close_matches(typed, [*known, "--help"], n=1):
-            return f"did you mean {ctx.command_path} {' or '.join(meant)}?"
+            return f"did you mean {ctx.command_path} {' or '.join(sorted(meant, key=len))}?"
         return f"known are {', '.join(known)}"
 
 

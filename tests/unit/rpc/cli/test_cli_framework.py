@@ -95,8 +95,8 @@ def test_tables_have_no_blanks_at_the_end_of_a_line(run: Run) -> None:
         (("stauts",), "quorepo status"),
         (("repo", "crate"), "quorepo repo create"),
         (("help",), "quorepo --help?"),
-        (("import",), "quorepo repo import?"),
-        (("token",), "quorepo node token or user token?"),
+        (("import",), "quorepo repo import or repo cancel-import?"),
+        (("token",), "quorepo node token or user token or access token?"),
         (("upgrade",), "quorepo cluster finish-upgrade?"),
     ],
 )
