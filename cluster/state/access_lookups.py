@@ -232,7 +232,7 @@ def policies_with_paths(connection: Connection, kind: str) -> list[tuple[str, Po
 
 
 def issuer(connection: Connection, name: str) -> list[bytes]:
-    """The record of the issuer of this name."""
+    """Returns a list with the named issuer's record; empty if there is no such issuer."""
     query = "SELECT record FROM issuers WHERE name = ?"
     return [record for (record,) in connection.execute(query, (name,))]
 

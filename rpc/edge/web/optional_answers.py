@@ -23,7 +23,7 @@ _T = TypeVar("_T")
 async def optional_answer(
     history: HistoryReads, view: RepositoryView, question: Question[_T]
 ) -> tuple[_T] | None:
-    """Returns a worker's answer, or None if none came in time. A later request may succeed."""
+    """Returns a worker's answer in a tuple, or logs a failure or timeout and returns None."""
     try:
         async with asyncio.timeout(_WAIT_S):
             return await history.ask(

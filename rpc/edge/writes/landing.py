@@ -494,7 +494,7 @@ def _receipt(result: log_pb2.Result) -> Receipt | None:
 
 
 def _answer(made: Landed) -> dict[str, Any]:
-    """Returns a receipt's fields. The log stores them as JSON for retries, so keep the keys."""
+    """Returns a landing's result. The log stores it as JSON for retries, so keep the keys."""
     return {
         "old": made.onto.hex(),
         "new": made.tip.hex(),

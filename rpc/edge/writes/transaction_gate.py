@@ -79,7 +79,7 @@ class Terms:
         return bool(self.callbacks) or any(rule.matches(name) for rule in self.rules)
 
     def may_refuse(self, changes: Sequence[RefChange]) -> bool:
-        """Whether the changes must be examined."""
+        """Whether a rule, callback, quota or LFS check could refuse one of the changes."""
         if (self.uses_lfs or self.quotas) and any(change.new for change in changes):
             return True
         if any(rule.protects for rule in self.rules) and any(map(is_judged_by_name, changes)):
