@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 import threading
 from collections import OrderedDict
+from collections.abc import Container
 
 CACHE_BYTES_MAX = 96 * 1024 * 1024  # git's core.deltaBaseCacheLimit
 _OVERHEAD_BYTES = 150  # of one cached object besides its content
@@ -46,6 +47,16 @@ class ObjectCache:
             while len(self._objects) > (1 if self._bytes > self._bytes_max else self._objects_max):
                 _, (_, dropped) = self._objects.popitem(last=False)
                 self._bytes -= len(dropped) + _OVERHEAD_BYTES
+
+    def keep_only(self, pack_numbers: Container[int]) -> None:
+        """Drops the objects of all other packs."""
+        with self._lock:
+            keys = list(self._objects)
+        for key in keys:
+            if key[0] not in pack_numbers:
+                with self._lock:  # for each object, so that no reader waits for the whole scan
+                    if dropped := self._objects.pop(key, None):
+                        self._bytes -= len(dropped[1]) + _OVERHEAD_BYTES
 
     @property
     def bytes_held(self) -> int:

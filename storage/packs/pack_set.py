@@ -349,6 +349,8 @@ class PackCache:
                     if not removed.isdisjoint(shared.packs):
                         del self._lists[repository]
                         self._held.pop(repository, None)
+            # A pack that is opened again gets a new number, so nobody could find those objects.
+            self._objects.keep_only({pack.number for pack in packs if pack not in removed})
         return removed
 
     def _forget_damaged(self, layout: GroupLayout) -> None:

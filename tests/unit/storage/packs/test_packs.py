@@ -237,6 +237,7 @@ def test_the_cache_lets_go_of_packs_that_were_removed(tmp_path: Path) -> None:
     for path in store.layout.pack_paths(store.repository_id, removed):
         path.unlink()
     assert {pack.digest for pack in store.cache.let_removed_go()} == {removed}
+    assert store.cache._objects.bytes_held // 20_000 == 2  # its object has left the memory too
     gc.collect()
     assert store.cache.open_packs == 2
     assert not store.cache.let_removed_go()
