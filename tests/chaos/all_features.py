@@ -13,6 +13,7 @@ import contextlib
 import json
 import os
 import random
+import re
 import shutil
 import statistics
 import subprocess
@@ -177,9 +178,16 @@ def _use_of(supervisor):
     """Of a node's processes without the workers, which come and go."""
     children = Path(f"/proc/{supervisor}/task/{supervisor}/children").read_text().split()
     folders = [Path(f"/proc/{pid}") for pid in (supervisor, *children)]
-    pages = [int((folder / "statm").read_text().split()[1]) for folder in folders]
-    mib = [count * os.sysconf("SC_PAGE_SIZE") >> 20 for count in pages]
+    mib = [_resident_mib(folder) for folder in folders]
     return sum(mib), sum(len(os.listdir(folder / "fd")) for folder in folders), mib
+
+
+def _resident_mib(process):
+    """Leaves out mapped packs. They are page cache, and follow the latest reads by up to 100 MiB.
+    Each mapping has a descriptor, so a leak of them shows among the open files."""
+    smaps = (process / "smaps").read_text()
+    mappings = re.findall(r"^([0-9a-f]+-.*)\n(?:.*\n)*?Rss: +(\d+)", smaps, re.MULTILINE)
+    return sum(int(kib) for header, kib in mappings if ".pack" not in header) >> 10
 
 
 def be_copy(folder, base_port):
