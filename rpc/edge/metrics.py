@@ -212,6 +212,8 @@ class EdgeMetrics:
             "kind",
             "result",
         )
+        for kind in ("question", "download", "first download"):
+            self.forge_requests.labels(kind, "failed")
         self.mirror_runs = self._counter(
             "quorepo_mirror_runs",
             "Runs of mirrors, by direction (pull, push) and result (ok, failed).",
