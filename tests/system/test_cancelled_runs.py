@@ -129,7 +129,7 @@ def ci_with(folder, rules, script=".ci/run"):
     (folder / "tests/support").mkdir(parents=True)
     for name in ("support/leave_nothing.py", "support/suites.py", "suites.toml"):
         shutil.copy2(ROOT / "tests" / name, folder / "tests" / name)
-    targets = [*CI_STEPS, "promtool", "seaweedfs", "browser", "kubernetes", "actionlint"]
+    targets = [*CI_STEPS, "promtool", "seaweedfs", "browser", "kubernetes", "actionlint", "guest"]
     (folder / "Makefile").write_text(f"{' '.join(targets)}:\n{rules}\n")
     return str(folder / script)
 
