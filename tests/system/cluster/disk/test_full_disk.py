@@ -235,7 +235,9 @@ def test_all_disks_fill_under_pushes_and_nothing_acknowledged_is_lost(
 
 
 def test_an_lfs_file_that_does_not_fit_is_refused_and_leaves_nothing(disks: SmallDisks) -> None:
-    roomy, content = disks.leader(STORAGE), os.urandom(40 * MIB)
+    """An upload's last 32 MiB wait for no peer. So a smaller file may be whole before the refusal
+    comes, and is then left to the sweep."""
+    roomy, content = disks.leader(STORAGE), os.urandom(64 * MIB)
     others = [name for name in disks.nodes if name != roomy]
     link = lfs_at(disks, roomy, "full/lfs").link("upload", content)
     for name in others:
