@@ -222,6 +222,7 @@ def test_all_disks_fill_under_pushes_and_nothing_acknowledged_is_lost(
         assert {ref: refs.get(ref) for ref in acknowledged} == acknowledged
         assert not refused.keys() & refs.keys()
     clone(disks.url("n2", path), tmp_path / "clone", "--mirror")
+    disks.fill("n2", LOW)  # it may have dropped cached answers to make room for that clone
     for name in names:  # so a balancer keeps the nodes
         eventually(lambda name=name: _readiness(disks, name) == [503, 200, 200], what=name)
 
