@@ -27,7 +27,7 @@ pytestmark = [
 
 STORAGE = 1
 MIB = 1024 * 1024
-DISK = 96 * MIB
+DISK = 128 * MIB
 RESERVE = 16 * MIB
 LOW = RESERVE * 3 // 4  # no new pushes, but what others accepted is still taken over
 FULL = RESERVE // 4  # nothing at all
