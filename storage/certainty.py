@@ -36,6 +36,6 @@ class Certainty(Generic[_Cause]):
 
     @property
     def doubt(self) -> _Cause:
-        """The cause of the latest unknown attempt. Ask only after `is_certain` said no."""
+        """The error of the last attempt with an unknown outcome. Needs `is_certain` to be false."""
         assert self._doubt is not None, "no attempt had an unknown outcome"
         return self._doubt

@@ -47,7 +47,7 @@ def is_stored(parent: Path, repository_id: str, digest: bytes) -> bool:
 
 
 def repository_packs(layout: GroupLayout) -> Iterator[tuple[str, bytes]]:
-    """(repository id, digest) of all pack files in repositories of the group, halves too."""
+    """Yields (repository id, digest) for each pack of the group that has a .pack or an .idx."""
     for repository_id, packs, indexes in _packs_by_repository(layout.repositories):
         yield from ((repository_id, digest) for digest in sorted(packs | indexes))
 

@@ -401,7 +401,7 @@ def _remove_derived(folder: Path, packs: set[str]) -> None:
 
 
 def derived_path(pack_path: Path, digest: bytes, kind: str) -> Path:
-    """Where the derived file of a pack lies that is in its repository (git/derived.py)."""
+    """Returns the path of a derived file (git/derived.py) for a pack in its repository's folder."""
     return pack_path.parent.parent / "info" / f"{DERIVED_PREFIX}{digest.hex()}.{kind}"
 
 

@@ -30,7 +30,7 @@ class Bundle(Struct):
 
 
 def base_bundle(reader: CommitReader, tips: Sequence[bytes]) -> Bundle | None:
-    """The bundle for a client that may see what `tips` reach; None when no pack is fit for it.
+    """Describes a bundle of what `tips` reach in the closed pack; None if there is no such pack.
 
     The names of its refs are made up, since branches move and the bundle stays the same: git keeps
     them as refs/bundles/base-1 and so on, and only uses them to tell what it has.

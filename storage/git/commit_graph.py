@@ -183,7 +183,7 @@ def scan_in_memory(stored: PackSet, objects: PackSet) -> None:
 
 
 def is_at_hand(objects: PackSet) -> bool:
-    """Whether `commit_graphs` has only small packs to scan: milliseconds, not seconds."""
+    """Returns whether `commit_graphs` takes milliseconds, because all large packs have a graph."""
     return all(
         pack in _graphs or pack.object_count < GRAPH_OBJECTS_MIN or has_derived(pack, COMMITS_KIND)
         for pack in objects.packs
@@ -191,7 +191,7 @@ def is_at_hand(objects: PackSet) -> bool:
 
 
 def is_nearly_read(objects: PackSet) -> bool:
-    """Whether `commit_graphs` has at most a few small packs to scan: a millisecond."""
+    """Returns whether `commit_graphs` takes about a millisecond, because nearly all is cached."""
     missing = [pack for pack in objects.packs if pack not in _graphs]
     return sum(pack.object_count for pack in missing) <= _SCANNED_AT_ONCE_MAX
 
@@ -220,8 +220,10 @@ def _provide(objects: PackSet, missing: Sequence[PackFile]) -> None:
 
 
 def are_sources_sound(objects: PackSet, packs: Sequence[PackFile]) -> bool:
-    """Whether `packs` are sound, and also the packs whose commits are read without a stored graph:
-    those may hold their parents."""
+    """Verifies the checksums of `packs`, and of all packs without a stored commit graph.
+
+    The latter may hold the parents of the commits in `packs`.
+    """
     sources = (one for one in objects.packs if one in packs or not has_derived(one, COMMITS_KIND))
     return all(pack.is_sound() for pack in sources)
 

@@ -31,7 +31,7 @@ def split_commit(content: bytes, hash_bytes: int) -> tuple[bytes, bytes]:
 
 
 def with_signature(payload: bytes, signature: bytes, hash_bytes: int) -> bytes:
-    """The commit that `split_commit` splits into these two."""
+    """Inserts a signature header into a commit's payload. It is the inverse of `split_commit`."""
     headers, rest = _headers_and_rest(payload)
     folded = signature.rstrip(b"\n").replace(b"\n", b"\n ")
     return headers + _HEADER_BY_HASH_BYTES[hash_bytes] + folded + b"\n" + rest

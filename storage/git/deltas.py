@@ -156,7 +156,7 @@ def _size(value: int) -> bytes:
 
 
 def _copy_instruction(offset: int, size: int) -> bytes:
-    """One copy: a byte that says which bytes of offset and size follow, low ones first."""
+    """Encodes a delta's copy instruction: flags, then the nonzero bytes of offset and size."""
     assert offset <= _OFFSET_MAX
     assert 0 < size <= _COPY_BYTES_MAX
     command = 0x80

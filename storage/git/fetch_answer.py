@@ -70,7 +70,7 @@ def sideband(data: bytes, band: int, packet_bytes_max: int) -> bytes:
 
 
 def pack_frames(request: FetchRequest, data: bytes) -> bytes:
-    """Pack bytes as this client reads them: in band 1, or bare."""
+    """Wraps pack bytes in side-band 1, or leaves them bare for a client without side-band."""
     return sideband(data, BAND_PACK, request.side_band) if request.side_band else data
 
 
@@ -91,8 +91,9 @@ def warning_frames(request: FetchRequest, text: str) -> bytes:
 
 
 def error_frames(request: FetchRequest, message: str) -> bytes:
-    """A failure after the preamble was sent: band 3. A client without side-band can only be cut
-    off.
+    """Encodes an error after the preamble, in side-band 3.
+
+    Returns b"" for a client without side-band, which can only be cut off.
     """
     if not request.side_band:
         return b""
@@ -101,8 +102,9 @@ def error_frames(request: FetchRequest, message: str) -> bytes:
 
 
 def request_error(request: FetchRequest, message: str) -> bytes:
-    """A refusal before anything was sent: an `ERR` packet, in band 3 where the client asked for
-    bands everywhere. git prints `remote error: <message>`.
+    """Encodes an error before the answer began, which git prints as `remote error: <message>`.
+
+    It is an `ERR` packet, or side-band 3 if the client asked for `sideband-all`.
     """
     if not request.sideband_all:
         return error_packet(message)

@@ -87,7 +87,7 @@ class FetchRequest:
 
     @property
     def deepens(self) -> bool:
-        """Whether the client asks for a history cut off somewhere, or for less of a cut."""
+        """Whether the request has `deepen`, `deepen-since` or `deepen-not`."""
         return bool(self.depth or self.deepen_since is not None or self.deepen_not)
 
 

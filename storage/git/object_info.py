@@ -20,8 +20,10 @@ def visible_sizes(
 
 
 def object_info_answer(request: ObjectInfoRequest, sizes: Sequence[int | None]) -> bytes:
-    """The whole answer: the attributes that were asked for, then a line for each object. An unknown
-    object has a space after its id, whatever was asked."""
+    """Encodes the answer to `object-info`: the attributes, then a line for each object.
+
+    An unknown object has a space after its id, whatever was asked.
+    """
     packets = [encode(b"size")] if request.size and request.oids else []
     for oid, size in zip(request.oids, sizes, strict=True):
         line = oid.hex().encode("ascii")

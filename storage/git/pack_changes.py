@@ -146,8 +146,10 @@ class PackChanges:
         return marks
 
     def unreached(self, marks: bytearray) -> set[int]:
-        """The numbers of the entries that no marked commit has, which includes all tags. `marks`
-        come from `ancestors`, and the table must be closed."""
+        """Returns the numbers of the entries that no marked commit reaches, all tags included.
+
+        `marks` come from `ancestors`, and the table must be closed.
+        """
         others = [rank for rank, mark in enumerate(marks) if not mark]
         found = set(self.changed(others))
         starts, low = self._starts, 0
@@ -168,7 +170,7 @@ class PackChanges:
         return ANY_PATH in paths or not hashes.isdisjoint(paths)
 
     def first(self, number: int) -> int:
-        """The rank of a commit that brought this entry, or NOTHING."""
+        """Returns the rank of a commit that introduced the entry with this number, or NOTHING."""
         return self._first[number]
 
     def brought_by(self, number: int, rank: int) -> list[int]:
@@ -193,7 +195,7 @@ class PackChanges:
         return [] if first == NOTHING else [first, *self._extras.get(rank, ())]
 
     def number(self, rank: int) -> int:
-        """The number of a complete commit's own entry."""
+        """Returns the entry number of the commit with this rank, which must be complete."""
         return int(self._entries[self._starts[rank]])
 
     def before(self, rank: int, number: int) -> int:

@@ -12,7 +12,7 @@ _SMALL_WINDOW_BYTES = 1 << _SMALL_WINDOW_BITS
 
 
 def split_ofs_delta(data: bytes) -> tuple[int, int, int]:
-    """(bytes of type and size, distance to the base, where the zlib stream begins)."""
+    """Parses an OFS_DELTA: (length of type and size, distance to the base, start of zlib data)."""
     position = 0
     while data[position] & 0x80:
         position += 1
@@ -41,8 +41,7 @@ def encode_header(type_num: int, size: int) -> bytes:
 
 
 def deflate(content: bytes) -> bytes:
-    """The zlib stream of an entry: `zlib.compress`, in half the time where the content is small,
-    since the window is no larger than needed."""
+    """Compresses an entry's content with zlib. A small window makes small content faster."""
     if len(content) > _SMALL_WINDOW_BYTES:
         return zlib.compress(content)
     deflater = zlib.compressobj(wbits=_SMALL_WINDOW_BITS, memLevel=5)
@@ -50,7 +49,7 @@ def deflate(content: bytes) -> bytes:
 
 
 def encode_distance(distance: int) -> bytes:
-    """The offset encoding of OFS_DELTA: most significant group first, all but the last one less."""
+    """Encodes the distance from an OFS_DELTA to its base, in git's offset encoding."""
     encoded = bytearray([distance & 0x7F])
     distance >>= 7
     while distance:

@@ -219,8 +219,10 @@ class _PackWriter:
                 self._reused += count
 
     def _sent_of(self, head: PackHead) -> int:
-        """How many entries, from the first on, can be sent as they lie there: they are still to be
-        written, and every base outside is written or at the client.
+        """Returns how many of a pack's first entries can be copied unchanged.
+
+        Each must be selected and unwritten, and a base in another pack must be written or at the
+        client.
         """
         chosen = self._chosen
         count = next((n for n, oid in enumerate(head.oids) if chosen.get(oid, 1)), len(head.oids))
@@ -240,9 +242,7 @@ class _PackWriter:
         return count
 
     def _position_of(self, oid: bytes) -> int:
-        """Where an object is in the answer, 0 when it is still to be written, -1 when it is not
-        sent.
-        """
+        """Returns an object's offset in the answer; 0 if it is not written yet, -1 if not sent."""
         position = self._chosen.get(oid, -1)
         if position < 0 and self._whole is not None and self._whole_copy is not None:
             offset = self._whole.offset_of(oid)
@@ -264,9 +264,9 @@ class _PackWriter:
         return part is not None and offset is not None and part.is_had(part.pack.number_at(offset))
 
     def _places(self) -> _Locations:
-        """Where the objects lie that are still to be written, per pack in ascending order: an OFS
-        base lies before its delta, so this order hardly ever has to look for a base first. Commits
-        come before all others.
+        """Locates the unwritten objects in their packs, in the order of writing.
+
+        Commits come first. Within a pack the offsets ascend, so an OFS base precedes its delta.
         """
         commits = set(islice(self._chosen, self._commit_count))
         left = {oid for oid, position in self._chosen.items() if not position}
@@ -387,8 +387,10 @@ class _PackWriter:
     def _write_new_delta(
         self, oid: bytes, pack: PackFile, offset: int, whole_bytes: int | None
     ) -> bool:
-        """Write an object as a delta of what stood at its path before; False when that is not to be
-        had or not smaller. `whole_bytes`: compressed size of the stored entry, if it would do.
+        """Tries to write an object as a delta against the earlier version at its path.
+
+        Returns False if there is no such version or the delta is no smaller. `whole_bytes` is the
+        compressed size of the stored entry, if that could be sent instead.
 
         The base is written already or at the client, so no cycle can come of it.
         """

@@ -40,7 +40,7 @@ class RefCommand:
 
     @property
     def deletes(self) -> bool:
-        """Whether the ref shall be gone afterwards."""
+        """Whether the command deletes its ref."""
         return self.new is None
 
 
@@ -260,7 +260,7 @@ def push_progress(text: str, capabilities: PushCapabilities) -> bytes:
 
 
 def push_error(message: str, capabilities: PushCapabilities) -> bytes:
-    """A failure of the whole push that no report can express; git prints it and fails."""
+    """Encodes an error that fails the whole push, in place of a report. git prints it."""
     if not capabilities.side_band_64k:
         return encode(b"ERR " + _one_line(message)) + FLUSH
     text = _one_line(message) + b"\n"

@@ -124,8 +124,10 @@ class Block:
         return low
 
     def span(self, name: bytes) -> tuple[int, int]:
-        """Where in `stored` the line of a ref begins and ends; an empty span at its place if there
-        is no such ref."""
+        """Returns start and end of a ref's line in `stored`.
+
+        For a missing ref, both are the offset at which its line would be inserted.
+        """
         lines, start = self.stored, self.place(name)
         end = lines.find(b"\n", start)
         line = lines[start + 5 + 2 * self.width : end]
@@ -148,7 +150,7 @@ class Block:
         return [block]
 
     def part(self, start: int, end: int) -> Block:
-        """The block of the lines between two places, at least one."""
+        """Returns a block of the lines between two byte offsets. The range must not be empty."""
         lines = self._forms[Form.PEELED]
         if end - start == len(lines):
             return self
@@ -334,7 +336,7 @@ class RefTable(Sequence[RefRow]):
         return ranges
 
     def _cut(self, low: _Location, high: _Location) -> Iterator[Block]:
-        """The blocks between two places; those at the ends may be new ones."""
+        """Yields the blocks from `low` to `high`, the first and the last trimmed to that range."""
         while low < high:
             number, start = low
             block = self.blocks[number]

@@ -51,7 +51,7 @@ class Selection:
     exceeds_wants: bool = False  # see `WholePack`
 
     def __contains__(self, oid: object) -> bool:
-        """Whether an object is sent, apart from `whole`."""
+        """Returns whether an object is selected. The objects of `whole` do not count."""
         return oid in self.chosen or (self.part is not None and oid in self.part)
 
     def __len__(self) -> int:
@@ -166,7 +166,7 @@ class TreeChanges:
         return self._trees.compared(tree, bases)
 
     def _may_have(self, mode: bytes) -> bool:
-        """Whether a client that has a tree has an entry of this mode, too."""
+        """Returns whether a client that has a tree also has its entries of this mode."""
         kind = KIND_OF[mode]
         return kind == TREE or (self._keeps_blobs and kind == BLOB)
 
@@ -186,7 +186,10 @@ class TreeChanges:
         return total
 
     def _drop_moved(self) -> None:
-        """Drop what the boundary holds at any path. What a client named stays: it may lack it."""
+        """Deselects the objects that the client's boundary commits have at any path.
+
+        An object that the client asked for by id stays, because the client may lack it.
+        """
         selection = self._selection
         seen: set[bytes] = set()
         pending = [self._reader.get(oid).tree for oid in self._commits.boundary]

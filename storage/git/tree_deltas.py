@@ -101,8 +101,11 @@ def replaced_entries(
 
 
 def replaced_ranges(delta: bytes, size: int) -> list[tuple[int, int]] | None:
-    """Where the result of a delta may differ from its base, if all else stays in its place and both
-    have `size` bytes. None otherwise. The delta is one that `apply_delta` has taken."""
+    """Returns the byte ranges that a delta overwrites in a base of `size` bytes.
+
+    Returns None if the delta moves bytes or changes the size. `apply_delta` must have accepted the
+    delta.
+    """
     ranges = []
     at = 0
     for offset, length in _instructions(delta):

@@ -27,8 +27,10 @@ def named_entry_pattern(hash_bytes: int) -> re.Pattern[bytes]:
 
 
 def sort_of(mode: bytes) -> int:
-    """TREE, BLOB, COMMIT for a gitlink, or 0 for a symbolic link: a file that takes the place of
-    one is no new version of it."""
+    """Returns the object type for a mode, but 0 for a symbolic link.
+
+    So a file that replaces a link does not count as a new version of it.
+    """
     return 0 if mode == b"120000" else KIND_OF[mode]
 
 

@@ -41,7 +41,7 @@ def ls_refs(request: LsRefsRequest, view: RefsView) -> bytes:
 
 
 def included_tags(request: FetchRequest, view: RefsView) -> list[tuple[bytes, bytes]]:
-    """(tag object, what it leads to) of the tags that may come with what they point to."""
+    """Returns (tag id, peeled id) of each annotated tag that `include-tag` may add to the pack."""
     return [
         (oid, peeled)
         for name, oid, peeled in (view.table.tags() if request.include_tag else ())

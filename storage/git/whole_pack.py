@@ -127,8 +127,10 @@ def reached_of(reader: CommitReader, pack: PackFile, wants: Roots) -> WholePack 
 
 
 def first_inside(reader: CommitReader, pack: PackFile, tips: Sequence[bytes]) -> list[bytes]:
-    """The commits at which the histories of the commits `tips` enter a closed pack. A root of the
-    pack is among them exactly if the tips reach it."""
+    """Walks back from `tips`, and returns the first commits that it meets in a closed pack.
+
+    A root of the pack is among them exactly if the tips reach it.
+    """
     inside, pending, seen = [], list(tips), set(tips)
     while pending:
         oid = pending.pop()
@@ -159,7 +161,7 @@ def _reads_trees(request: FetchRequest) -> bool:
 
 
 def _are_known(objects: PackSet) -> bool:
-    """Whether the roots of the largest pack are at hand."""
+    """Returns whether the largest pack's roots are cached or stored, and need no computing."""
     pack = max(objects.packs, key=lambda pack: pack.object_count, default=None)
     return pack is not None and (pack in _roots or has_derived(pack, ROOTS_KIND))
 

@@ -168,8 +168,9 @@ class History:
     def same_at(
         self, one: tuple[bytes, bytes], other: tuple[bytes, bytes], components: list[bytes]
     ) -> bool:
-        """Whether the same thing lies at a path below two entries, the first of which has it.
-        Reads no further than to the first folder that both share. Raises NotFound.
+        """Returns whether two trees have the same entry at a path. The first tree must have it.
+
+        It stops at the first folder that both share. Raises NotFound.
         """
         for component in components:
             if not (is_folder(one[0]) and is_folder(other[0])):
@@ -219,8 +220,9 @@ class History:
         caches.unchanged_commits += len(commits)
 
     def root_of(self, oid: bytes, kind: int | None = None) -> tuple[bytes | None, bytes]:
-        """(commit, its tree) or (None, the tree itself); tags are not followed. `kind`: the type of
-        the object, where it is known.
+        """Returns (commit id, root tree) for a commit, and (None, id) for a tree.
+
+        `kind` is the object's type, if the caller knows it.
 
         Raises:
             InvalidArgument: a blob or a tag.

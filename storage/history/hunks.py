@@ -83,8 +83,7 @@ def _trimmed(old: bytes, new: bytes) -> tuple[bytes, bytes]:
 
 
 def needless_head(old: bytes, new: bytes) -> int:
-    """The bytes of whole lines that both begin with and that change nothing about what `git diff`
-    finds in the rest. 0 when that is not known.
+    """Returns how many leading bytes a diff can skip with the same result; 0 if that is not known.
 
     It is known when all lines between a common start and a common end are new or gone: then they
     are one change, whatever else there is. git moves a change up as long as the line before it is

@@ -257,8 +257,10 @@ def _by_tip(
     commits: CommitRange,
     find: Callable[[Commit], Iterable[bytes]],
 ) -> list[Paths]:
-    """For each tip: what `find` gives for the new commits that the tip reaches. A commit's paths
-    are the bits of a number, so that many commits stay cheap."""
+    """Returns for each tip the paths that `find` gives for the new commits that the tip reaches.
+
+    A commit's paths are the bits of a number, so that many commits stay cheap.
+    """
     places: dict[bytes, int] = {}
     reached: dict[bytes, int] = {}
     for oid in reversed(commits.new):

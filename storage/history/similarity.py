@@ -48,7 +48,7 @@ class Similarity:
         return copied * SCORE_MAX // larger
 
     def may_be_alike(self, old: Side, new: Side) -> bool:
-        """Whether two files could be half alike, and are too large to be looked at."""
+        """Returns whether two files are too large to compare, but could be a rename by size."""
         if not (old.is_regular and new.is_regular):
             return False
         sizes = self._size(old), self._size(new)

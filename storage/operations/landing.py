@@ -417,7 +417,7 @@ def _check_replayable(objects: NewObjects, oid: bytes) -> None:
 
 
 def _mark(objects: NewObjects, oid: bytes) -> bytes:
-    """A hash of what every rebase keeps of a commit: its author, with the date, and its message."""
+    """Hashes a commit's author, author date and message, which survive every rebase."""
     header, _, message = objects.get(oid)[1].partition(b"\n\n")
     hasher = objects.packs.object_format.new_hash()
     hasher.update(b"\n".join([*_AUTHOR.findall(header), message]))

@@ -164,7 +164,7 @@ class _Merger:
         self, ancestor: bytes, ours: bytes, theirs: bytes, commit: bytes,
         resolved: Resolved | None = None,
     ) -> bytes:  # fmt: skip
-        """The tree `ours` with what changed from tree `ancestor` to tree `theirs`."""
+        """Merges the trees `ours` and `theirs` with the base `ancestor`. Raises _Conflicted."""
         made = self.trees.merge(ancestor, ours, theirs, resolved, self._texts)
         if isinstance(made, bytes):
             return made
@@ -186,13 +186,16 @@ class _Merger:
         return self.objects.add(TREE, b"")
 
     def commits_behind(self, tip: bytes, upstream: bytes) -> list[bytes]:
-        """What `tip` has and `upstream` has not, parents before their children."""
+        """Returns the commits of `upstream..tip`, parents before their children."""
         query = LogQuery((tip,), (upstream,), topological=True)
         return list(commits_of(self._history, query))[::-1]
 
     def underlying(self, copied: list[bytes], onto: bytes) -> list[bytes]:
-        """The further commits to verify before copies are signed. A user signs a whole tree, but
-        the server signs only a change, into which a rename can carry unsigned files from below."""
+        """Returns the ancestors whose signatures must be verified before the server signs `copied`.
+
+        A user signs a whole tree. The server signs only a change, into which a rename can carry
+        unsigned files from an ancestor.
+        """
         if self.objects.signer and any(is_by_server(self.objects.get(oid)[1]) for oid in copied):
             return self.commits_behind(copied[-1], onto)
         return []

@@ -147,7 +147,7 @@ class _Search:
         )
 
     def _wanted(self, sources: list[Side]) -> Iterable[Side]:
-        """The sources that the other side changed, and about which nothing is known."""
+        """Returns the rename sources that the other side changed, and that have no match yet."""
         return (s for s in sources if s.path in self._others and s.path not in self.moves)
 
     def _pair_equal(self, olds: list[Side], news: list[Side]) -> None:
@@ -292,7 +292,7 @@ class _Search:
         self.moves.update((path, Move(tuple(n), is_certain=False)) for path, n in doubtful.items())
 
     def _is_rival(self, pair: _Pair, best: _Pair) -> bool:
-        """Whether git may take `pair` before `best`."""
+        """Returns whether git's rename detection might prefer `pair` to `best`."""
         score, old, new = pair
         if (old.path, new.path) in self._claimed:
             return True

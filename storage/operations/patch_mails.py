@@ -115,7 +115,7 @@ def read_mail(text: bytes, now: bytes) -> Mail:
 
 
 def _own_files(text: bytes) -> Iterator[FilePatch]:
-    """The changes of a mail, which must be one unbroken diff: of two, either may be quoted."""
+    """Yields the file patches of a mail. Refuses a mail with two diffs: either may be a quote."""
     files = file_patches(text)
     if (last := next(files, None)) is None:
         return
@@ -139,7 +139,7 @@ def _own_files(text: bytes) -> Iterator[FilePatch]:
 
 
 def _is_footer(text: bytes) -> bool:
-    """Whether the text below a diff cannot be the rest of a message, or the message's end."""
+    """Returns whether the text below a diff is a mail's footer, and not more of its message."""
     if dashes := _MESSAGE_END.match(text):
         return text.startswith((b"base-commit: ", b"change-id: "), dashes.end())  # from b4
     rest = _TOOL_LINE.sub(b"", text).strip()

@@ -329,7 +329,7 @@ def _ends_line(hunk: Hunk) -> bool:
 
 
 def _places(hunk: Hunk, last: int) -> Iterator[int]:
-    """Where a hunk may begin, in git's order: the nearest first, and of two the later one."""
+    """Yields the lines at which to try a hunk, as git does: nearest first, of two the later."""
     # Git puts a hunk without context at the end of the file, wherever it belongs.
     at_start, at_end = hunk.old_start <= 1 or not hunk.has_context, not hunk.ends_with_context
     if last < 0 or (at_start and at_end and last):

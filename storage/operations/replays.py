@@ -183,7 +183,10 @@ class Replay:
 
     @functools.cached_property
     def _taken(self) -> dict[bytes, bytes]:
-        """The new paths of the files that the commits add, and the target took and then moved."""
+        """Finds the files that the replayed commits add, but the target already had and has moved.
+
+        Returns the new path for each old path.
+        """
         moves, tree_of = self._moves, self._objects.tree_of
         start, onto = self._before(self._commits[0]), tree_of(self._onto)
         removed = defaultdict(list)

@@ -44,7 +44,7 @@ class PackList:
             self.digests += tuple(pack.digest for pack in packs)
 
     def unindexed(self, count: int) -> list[PackFile]:
-        """Those of the first `count` packs whose objects `small` may lack, in order."""
+        """Returns the packs among the first `count` that `small` may not index, in order."""
         with self._lock:
             return [pack for pack, place in self._unindexed.items() if place < count]
 

@@ -290,9 +290,10 @@ class PackCache:
         digests: Sequence[bytes],
         object_format: ObjectFormat,
     ) -> PackSet:
-        """The set of exactly these packs. Files are opened when first read, and a missing one is
-        DamagedPack then. One that was removed meanwhile, by itself or with its repository, is
-        found where it was moved to.
+        """Returns a `PackSet` of these packs, whose files open at their first read.
+
+        A missing file then raises DamagedPack. A pack that was retired meanwhile, alone or with its
+        repository, is found at its new path.
         """
         repository, digests = f"{layout.repositories}/{repository_id}", tuple(digests)
         if not digests:

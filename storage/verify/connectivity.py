@@ -79,7 +79,10 @@ class Connectivity:
                 raise _mismatch(oid, actual, type_num)
 
     def roots(self) -> PackRoots:
-        """The pack's roots, once all objects have arrived, if none is a delta of a stored one."""
+        """Returns the objects of the pack that no other object in it refers to.
+
+        Call it after the last object, and only if no object is a delta of a stored object.
+        """
         if self._open:
             return PackRoots(False)  # it needs what is stored
         referred, types = self._referred, self._types

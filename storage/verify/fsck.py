@@ -314,7 +314,7 @@ class Fsck:
         return b"%o" % canonical
 
     def _check_headers(self, oid: bytes, content: bytes) -> None:
-        """git's verify_headers: no NUL before the body, and the last header line is ended."""
+        """Reports a NUL in the headers or a missing final newline, as git's verify_headers does."""
         end = content.find(b"\n\n")
         nul = content.find(b"\0", 0, end if end >= 0 else len(content))
         if nul >= 0:
@@ -375,7 +375,7 @@ def _order_problems(entries: Sequence[Entry]) -> list[tuple[str, str]]:
 
 
 def _may_have_twins(borders: Sequence[Entry], content: bytes) -> bool:
-    """Whether a new entry of a sorted tree may have the name of an entry inside a run.
+    """Returns whether a new entry of a sorted tree may duplicate the name of an unchanged entry.
 
     The file "a" and the folder "a" sort apart, but every name between them begins with "a". So the
     new one has such a neighbour, and the neighbours of new entries are borders.

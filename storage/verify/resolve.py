@@ -141,7 +141,7 @@ class PackResolver:
         return content
 
     def stored_depths_max(self) -> int:
-        """The longest chain as it will be read from the file, once missing bases were appended.
+        """Returns the depth of the pack's longest delta chain, once missing bases are appended.
 
         Differs from `depths` only when an object that served as a base from `existing` is in the
         pack as well. Raises CorruptPack when such chains run in a circle.

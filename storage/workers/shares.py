@@ -48,7 +48,7 @@ def user_of(caller: str) -> str:
 
 
 def has_room(count_max: int, holders: Collection[str], caller: str) -> bool:
-    """Whether `Shares` would give the caller a slot. `holders` has a caller for each slot."""
+    """Returns whether the caller's share allows another slot. `holders` has a name per slot."""
     shares = Shares(count_max)
     for holder, count in collections.Counter(holders).items():
         shares.add(holder, count)
@@ -171,8 +171,10 @@ class Line(Generic[_Slot]):
         has_room: Callable[[str], bool] | None = None,
         among: Callable[[Waiter[_Slot]], bool] | None = None,
     ) -> Waiter[_Slot] | None:
-        """The waiter whose turn it is; None if no waiter may have a slot. The arguments leave out
-        callers and waiters."""
+        """Returns the waiter that gets the next slot, or None. Users with fewer slots go first.
+
+        `has_room` filters the callers, and `among` the waiters.
+        """
         if not self.waiting:
             return None
         firsts: dict[str, Waiter[_Slot]] = {}  # of each caller
@@ -206,7 +208,7 @@ class Line(Generic[_Slot]):
 
 
 def nearness(other: str, caller: str) -> int:
-    """A sort key that puts the caller last, and its user's other names before it."""
+    """Ranks `other`: 2 if it is the caller, 1 if it is another name of the same user, else 0."""
     return 2 if other == caller else int(user_of(other) == user_of(caller))
 
 
