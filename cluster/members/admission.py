@@ -93,7 +93,7 @@ class Admission:
         self._reader.close()
 
     async def admitted(self, replica_id: str) -> bool:
-        """Did the replica come with a token, as far as this node has applied the directory?"""
+        """Returns whether this node's directory shows that the replica joined with a token."""
         return await asyncio.to_thread(self._reader.was_admitted, replica_id)
 
     # ---- tokens

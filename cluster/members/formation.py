@@ -179,8 +179,11 @@ class Formation:
         return self.identity
 
     def _is_later(self, answers: Mapping[PeerAddress, peer_pb2.IdentifyResponse]) -> bool:
-        """Whether this node is none of the expected founders. The list may name a founder by
-        another address than the founder advertises; that founder hears itself."""
+        """Returns whether this node is none of the expected founders, and so must join later.
+
+        The list may name a founder by another address than the founder advertises. That founder
+        recognizes its own answer.
+        """
         plan, own = self._plan, self.identity.replica_id
         hears_itself = any(answer.replica_id == own for answer in answers.values())
         return bool(plan.expect) and plan.peer_address not in plan.contacts and not hears_itself
@@ -315,7 +318,7 @@ class Formation:
                 )
 
     def places(self) -> list[PeerAddress]:
-        """Where other members listen, as this node's configuration says."""
+        """Returns the addresses of the other members from this node's configuration."""
         plan = self._plan
         if plan.peers:
             own = self.identity.node
@@ -432,8 +435,7 @@ class Formation:
         )
 
     def _asked_for_by(self, members: Iterable[peer_pb2.IdentifyResponse]) -> set[str]:
-        """The ids of the clusters that have this replica already: an operator asked for it
-        there."""
+        """Returns the ids of the clusters to which an operator has already added this replica."""
         own = self.identity.replica_id
         return {m.cluster_id for m in members if any(r.replica_id == own for r in m.members)}
 

@@ -49,7 +49,7 @@ def replica_of(configuration: log_pb2.Configuration, replica_id: str) -> log_pb2
 
 
 def without(configuration: log_pb2.Configuration, replica_id: str) -> log_pb2.Configuration:
-    """The configuration without a replica, whose id is on record from then on."""
+    """Returns the configuration without a replica, and with its id among the removed ids."""
     return log_pb2.Configuration(
         replicas=[r for r in configuration.replicas if r.replica_id != replica_id],
         removed_replica_ids=[*configuration.removed_replica_ids, replica_id],
@@ -57,10 +57,11 @@ def without(configuration: log_pb2.Configuration, replica_id: str) -> log_pb2.Co
 
 
 def expects(configuration: log_pb2.Configuration, node: str) -> bool:
-    """Whether a node has a replica in the group, or had one that went to make room for another.
+    """Returns whether a node has a replica in the group, or is in the middle of rejoining.
 
-    A leader that dies between those two steps leaves no other trace of the new replica. If it
-    happened in every group, the node would be a stranger.
+    A rejoin removes the old replica, and then adds the new replica. A leader that dies between
+    those two steps leaves no other trace of the new replica. If it happened in every group, the
+    node would be a stranger.
     """
     if any(replica.node == node for replica in configuration.replicas):
         return True

@@ -78,7 +78,7 @@ class Copies:
         return self.status().leader in replicas and self.is_majority(replicas)
 
     def may_succeed(self) -> bool:
-        """Whether the running copies bring the majority, or the leader, that is still missing."""
+        """Returns whether the running copies can reach a majority or, after that, the leader."""
         coming = self.with_copy(lambda progress: progress.is_alive)
         return (self.is_enough if self.is_majority(self.holders) else self.is_majority)(coming)
 

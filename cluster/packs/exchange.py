@@ -485,7 +485,10 @@ class PackExchange:
                 await self._files.write(derived.discard)
 
     async def _has(self, layout: GroupLayout, header: peer_pb2.PackHeader) -> bool:
-        """Whether offered bytes may be discarded. The sender will rely on the copy that is here."""
+        """Returns whether a pack is durable here already, so that it need not be received.
+
+        It also looks at the disk, because the sender will rely on this copy.
+        """
         held = self._held.has(header.group, header.digest)
         return held and await self._files.read(is_on_disk, layout, header)
 

@@ -230,8 +230,9 @@ class PackReader:
 
 
 def is_on_disk(layout: GroupLayout, header: peer_pb2.PackHeader) -> bool:
-    """Whether both files of a pack that this node holds are where they should be: `DurablePacks`
-    does not see what a disk loses. False also for a pack that apply is moving, which is then
+    """Returns whether a pack and its index, or an LFS file, really exist on this disk.
+
+    `DurablePacks` does not notice lost files. A pack that apply is moving counts as missing, and is
     received again.
     """
     digest = header.digest

@@ -153,7 +153,10 @@ class ReplacementChecks:
         return key in self._passed or (group, key[1], ()) in self._passed
 
     async def may_be_skipped(self, group: int) -> bool:
-        """Whether replicas may have evicted packs, so that their gates would check nothing."""
+        """Returns whether replicas might skip the check of a replacement.
+
+        That can happen with a tier, because a replica cannot compare packs that it has evicted.
+        """
         try:
             return await asyncio.to_thread(self._readers[group].read, tier_of) is not None
         except Unavailable:  # no state just now

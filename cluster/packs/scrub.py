@@ -103,8 +103,10 @@ class Scrubber:
         self.from_store: Callable[[bytes], Awaitable[bool]] | None = None
 
     async def verify(self, request: core_pb2.CoreVerifyRequest) -> core_pb2.CoreNodeVerification:
-        """The progress of the pass; `start` begins a pass unless one is running. Returns a copy, so
-        that the caller's additions do not appear in the next answer."""
+        """Reports the progress of the scrub; with `start`, begins a pass unless one is running.
+
+        Returns a copy, so that the caller's additions do not appear in the next answer.
+        """
         if request.start and not self._report.running:
             self._begin()
             self._asked.set()
@@ -348,8 +350,10 @@ class Scrubber:
     async def _locations(
         self, group: int, digest: bytes | None = None
     ) -> AsyncIterator[PackLocation]:
-        """The live packs that are not evicted, or those with one digest. Holds one page, and no
-        transaction."""
+        """Yields the live packs that are not evicted; with `digest`, only that pack's locations.
+
+        It reads page by page, and keeps no transaction open in between.
+        """
         after, read = None, self._readers[group].read
         while page := await self._in_thread(
             read, functools.partial(stored_page, after=after, digest=digest)
@@ -373,7 +377,10 @@ def _skipping(message: str, group: int) -> Iterator[None]:
 
 
 def _paths(layout: GroupLayout, repository_id: str, digest: bytes) -> Sequence[Path]:
-    """The .pack and .idx; a deleted repository that can be undeleted has them in retired/."""
+    """Returns the paths of a pack and its index, or the path of an LFS file.
+
+    A deleted repository that can be undeleted has its packs in retired/.
+    """
     if oid := lfs_oid(digest):
         return [layout.lfs_path(oid)]
     if layout.repository(repository_id).is_dir():

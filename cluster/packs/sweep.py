@@ -443,7 +443,10 @@ def _named_in(records: Sequence[LogEntry]) -> dict[bytes, int]:
 
 
 def _staged(folder: Path, horizon: float) -> dict[bytes, list[tuple[Path, int]]]:
-    """Staged packs, and halves of packs, none of whose files changed since `horizon`."""
+    """Returns path and inode of the files of each staged pack that is unchanged since `horizon`.
+
+    A pack without its index counts too, and so does an index without its pack.
+    """
     found: dict[bytes, list[tuple[Path, int]]] = {}
     young: set[bytes] = set()
     for path in sorted(folder.iterdir()):  # .idx before .pack

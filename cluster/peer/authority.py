@@ -67,7 +67,7 @@ def load_authority(ca_file: Path, ca_key_file: Path) -> Issued:
 
 
 def fingerprint(ca_pem: bytes) -> str:
-    """SHA-256 of the first certificate, hex: what two people compare."""
+    """Returns the SHA-256 of the first certificate in hex, for operators to compare."""
     return x509.load_pem_x509_certificate(ca_pem).fingerprint(hashes.SHA256()).hex()
 
 

@@ -47,7 +47,7 @@ def node_dns_name(node: str) -> str:
 
 
 def node_of_names(dns_names: Iterable[str]) -> str | None:
-    """The node that a certificate with these DNS names is of; None when it is of none or many."""
+    """Returns the node that a certificate's DNS names identify; None for no node or several."""
     nodes = [name.removesuffix(_DOMAIN) for name in dns_names if name.endswith(_DOMAIN)]
     return nodes[0] if len(nodes) == 1 and nodes[0] and "." not in nodes[0] else None
 
@@ -100,7 +100,7 @@ def issue_certificate(
     now: datetime.datetime,
     lifetime: datetime.timedelta = NODE_LIFETIME,
 ) -> Issued:
-    """A certificate for `node`, with a key of its own; for both ends of a connection.
+    """Makes a new key for `node`, and a certificate that serves as client and as server.
 
     Raises ValueError when `authority` is not what `make_authority` makes.
     """
@@ -137,7 +137,7 @@ def sign_certificate(
     now: datetime.datetime,
     lifetime: datetime.timedelta,
 ) -> bytes:
-    """A certificate (PEM) that signs nothing itself; ends with its CA at the latest.
+    """Signs a leaf certificate that expires no later than its CA, and returns it as PEM.
 
     Raises ValueError when `authority` is not what `make_authority` makes.
     """

@@ -49,7 +49,7 @@ class MintedToken:
 
 
 def is_joiner(dns_names: Iterable[str]) -> bool:
-    """Is a certificate with these names that of a join token?"""
+    """Returns whether a certificate with these DNS names belongs to a join token."""
     return list(dns_names) == [JOINER_DNS_NAME]
 
 

@@ -184,7 +184,7 @@ class KnownDisks:
         return Verdict()
 
     def is_last_start(self, replica_id: str, boot: peer_pb2.BootRecord) -> bool:
-        """Whether a call with this record comes from the disk that was let in last."""
+        """Returns whether a boot record is the replica's last accepted one; True if unknown."""
         known = self._disks.get(replica_id)
         if known is None or not boot.counter:  # a version before boot records says nothing
             return True

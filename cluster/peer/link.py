@@ -169,7 +169,7 @@ class PeerLink:
 
     @property
     def may_live(self) -> bool:
-        """False once an attempt to reach the peer has failed, until the peer answers again."""
+        """Whether the peer may be alive: it is connected, or no attempt to reach it has failed."""
         return self._outgoing or self._is_undecided
 
     def tell(self, address: str) -> None:

@@ -139,7 +139,7 @@ class PeerTransport:
             self._on_loop(self._wake_dirty)
 
     def set_replicas(self, replicas: Sequence[log_pb2.Replica]) -> None:
-        """The replicas to keep connections to; the own one may be among them."""
+        """Sets the replicas to stay connected to. The list may include this node's replica."""
         self._on_loop(self._set_members, list(replicas))
 
     def _on_loop(self, callback: Any, *arguments: Any) -> None:
@@ -247,7 +247,7 @@ class PeerTransport:
         return {r for r, link in self._links.items() if r in self._members and not link.is_up}
 
     def unheard(self) -> set[str]:
-        """The replica ids of members that may live, but do not call this node."""
+        """Returns the members that may be alive but have no stream to this node, by replica id."""
         living = {r for r, link in self._links.items() if r in self._members and link.may_live}
         return living - self._incoming.keys()
 

@@ -79,7 +79,7 @@ class EngineTransport(Transport):  # type: ignore[misc]
         return self._carry(node, message)
 
     def destroy(self) -> None:
-        """There is nothing to close: the host's transport outlives the groups."""
+        """Does nothing, because the host's transport outlives the groups."""
 
 
 class NothingToPoll:
@@ -281,7 +281,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         }
 
     def is_heard(self, node: Node) -> bool:
-        """Leader: whether `node` has confirmed it lately."""
+        """Returns whether `node` has acknowledged this leader within the fallback timeout."""
         heard_since = self.now - self.config.leader_fallback_timeout_s
         return self.heard_at.get(node, _PASSED) > heard_since
 

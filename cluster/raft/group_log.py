@@ -144,7 +144,7 @@ class GroupLog:
         return self._journal.exceeds(self._group, start, bytes_max)
 
     def holds_back(self, bytes_max: int) -> bool:
-        """Whether this log keeps too many old segments alive. A cut leaves `bytes_max` of it."""
+        """Returns whether this log should be cut to `bytes_max`, so that old segments can go."""
         return self._first_let_go(bytes_max) > self.first_index
 
     def _first_let_go(self, bytes_max: int) -> int:

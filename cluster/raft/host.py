@@ -190,7 +190,7 @@ class RaftHost:
         return max(0.0, self._next_wake(now) - now)
 
     def _due(self, now: float) -> list[int]:
-        """The groups that need a turn. Most leaders only owe a heartbeat, which is sent here."""
+        """Returns the groups that have work. It sends the heartbeats of idle leaders itself."""
         touched, self._touched = self._touched, set()
         return [
             number

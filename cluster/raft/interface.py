@@ -223,7 +223,7 @@ class RaftTransport(Protocol):
         """Queues messages, or drops them when not connected. Thread-safe, never blocks."""
 
     def set_replicas(self, replicas: Sequence[log_pb2.Replica]) -> None:
-        """The replicas to keep connections to (all groups' configurations together)."""
+        """Sets the replicas to stay connected to: those of all groups' configurations."""
 
 
 class RaftConfig(BaseModel):

@@ -73,7 +73,10 @@ class Promises:
             self._promised[node] = self.promised_by(node, leading=True)
 
     def promised_by(self, node: Node, *, leading: bool) -> Promised:
-        """All promises of `node`; with `leading`, its current match index counts too."""
+        """Returns the term and entries that `node` has acknowledged, and so must not forget.
+
+        With `leading`, its current match index counts too.
+        """
         promised = self._promised.get(node, Promised())
         index = self._engine.match_index.get(node, 0) if leading else 0
         if not index:

@@ -151,7 +151,7 @@ class ReadIndex:
         return bool(self._new_reads or self._asked or self._unapplied)
 
     def reads_wake_at(self) -> float:
-        """When `advance_reads` has something to do next, beside messages."""
+        """Returns when the next timer of `advance_reads` is due; infinite if there is none."""
         wake_at = math.inf
         if self._new_reads and not self._engine.is_leader and self._can_ask_leader():
             wake_at = self._new_reads_at

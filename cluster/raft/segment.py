@@ -241,7 +241,7 @@ def decode_record(data: bytes, offset: int, seed: int) -> Record | None:
 
 
 def scan(data: bytes, header: SegmentHeader, header_bytes: int) -> Iterator[Record | Broken]:
-    """The records of a segment in order, BATCH records too; a `Broken`, if any, comes last."""
+    """Yields a segment's records in order, with the BATCH records. Damage ends it with `Broken`."""
     seed = header.seed
     offset = header_bytes
     number = 0

@@ -93,7 +93,7 @@ def ended_grants(
 def granted_since(
     connection: Connection, subjects: tuple[str, ...], repository_id: str, log_index: int
 ) -> list[str]:
-    """Those of the subjects that were given a grant on the repository after a log entry."""
+    """Returns the subjects that got a grant on the repository after a log entry."""
     rows = connection.execute(
         "SELECT DISTINCT subject FROM access_history WHERE scope = ? AND log_index > ?"
         " AND action = 'grant' AND subject IN (SELECT value FROM json_each(?))",

@@ -60,7 +60,10 @@ def left_by(connection: sqlite3.Connection, repository_id: str, branch: bytes) -
 def former_tips(
     connection: sqlite3.Connection, repository_id: str, counter: int
 ) -> list[tuple[bytes, bytes]]:
-    """(branch, id) for the values that branches had 1 to 8, 16, 32 … revisions before `counter`."""
+    """Returns a sample of the branches' former values as (branch, id), the newest first.
+
+    It looks 1 to 8, 16, 32 … revisions before `counter`.
+    """
     steps = (*range(1, 8), *(2**power for power in range(3, counter.bit_length() + 1)))
     counters = [max(1, counter + 1 - back) for back in steps]
     rows = connection.execute(

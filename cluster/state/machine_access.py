@@ -378,7 +378,7 @@ def _has_issuer(context: Context, name: str) -> bool:
 
 
 def _path(context: Context, scope: str) -> str:
-    """The scope as people name it; empty for a repository that has no path."""
+    """Returns the path of a scope's folder or repository; empty if the repository has none."""
     if scope.endswith("/"):
         return scope
     query = "SELECT min(path) FROM paths WHERE repository_id = ?"

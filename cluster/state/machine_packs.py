@@ -40,8 +40,10 @@ _Replacement = log_pb2.ReplacePacks | log_pb2.Prune
 
 
 def pack_problem(packs: Sequence[log_pb2.PackAddition], *, inline: bool = False) -> str | None:
-    """Why these packs could not be added in any state; None when they could. `inline`: their bytes
-    may be in the command."""
+    """Returns why these additions of packs are malformed, or None. Reads no state.
+
+    With `inline`, the command may carry the packs' bytes.
+    """
     seen: dict[bytes, None] = {}
     for pack in packs:
         if len(pack.digest) != _DIGEST_BYTES or len(pack.index_digest) != _DIGEST_BYTES:
@@ -225,7 +227,7 @@ def _changed(message: str) -> log_pb2.Result:
 
 
 def _arrived_ms(context: Context, repository_id: str, digest: bytes) -> int | None:
-    """When the objects of a pack came; None when the repository has no such pack."""
+    """Returns the log time at which a pack's objects arrived; None if there is no such pack."""
     row = context.connection.execute(
         "SELECT arrived_ms FROM packs WHERE repository_id = ? AND digest = ?",
         (repository_id, digest),

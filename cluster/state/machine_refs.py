@@ -49,7 +49,7 @@ def evaluate(
     *,
     atomic: bool,
 ) -> tuple[list[log_pb2.RefResult], list[RefChange]]:
-    """One result per update, and the changes to make, in the order of `updates`.
+    """Checks ref updates against the state, and returns their results and the changes to make.
 
     No name may come twice.
     """
@@ -153,7 +153,10 @@ class _Names:
         ] = {}  # a parent of created refs -> the first of them
 
     def conflict_of(self, name: bytes) -> bytes | None:
-        """A taken name that can't exist beside `name`; parents first, the shortest one first."""
+        """Returns a ref that conflicts with `name`, as `a` does with `a/b`; None if there is none.
+
+        It looks at the parents first, beginning with the shortest.
+        """
         for parent in _parents(name):
             if parent in self._created:
                 return parent

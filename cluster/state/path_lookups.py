@@ -46,7 +46,10 @@ def first_change(connection: Connection, repository_id: str) -> PathChange | Non
 
 
 def path_at(connection: Connection, repository_id: str, index: int) -> str:
-    """A repository's path at an entry of the storage group; empty if no rename followed."""
+    """Returns the path that a repository had at an entry of the storage group.
+
+    The result is empty if the repository was not renamed since.
+    """
     wanted = "repository_id = ? AND new_path != '' AND after_index >= ?"
     return "".join(
         each.old_path for each in _changes(connection, wanted, (repository_id, index), 1)

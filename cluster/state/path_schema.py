@@ -37,5 +37,8 @@ STATEMENTS = (
 
 
 def is_temporary(path: str) -> bool:
-    """Whether an unfinished import or restore uses the path. Apply asks, so this never changes."""
+    """Returns whether a path has the form that an unfinished import or restore uses.
+
+    Apply depends on the result, so the pattern must never change.
+    """
     return bool(re.search(r"^\.importing/|(^|/)\.restoring-[0-9a-f]{12}-[0-9a-f]{12}$", path))

@@ -261,7 +261,7 @@ class StateReader:
         return [NodeRow._make(row) for row in rows]
 
     def was_admitted(self, replica_id: str) -> bool:
-        """Did the replica come with a join token?"""
+        """Returns whether the replica joined with a token."""
         with self._reading() as (_, connection):
             found = connection.execute(
                 "SELECT 1 FROM join_tokens WHERE used_by = ? LIMIT 1", (replica_id,)
@@ -341,7 +341,11 @@ class StateReader:
             ).fetchall()
 
     def prune_roots(self, repository_id: str, since_ms: int) -> PruneRoots | None:
-        """What refs point to, and pointed to at log time `since_ms` or later. None: unknown id."""
+        """Returns the objects that a prune must keep; None for an unknown repository.
+
+        These are the refs' present values, and the values that they had at log time `since_ms` or
+        later.
+        """
         with self._reading() as (_, connection):
             row = repository_in(connection, repository_id)
             if row is None:

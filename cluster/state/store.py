@@ -274,11 +274,11 @@ class StateStore:
             yield from (where for where, removed in effect.retire_packs if removed == digest)
 
     def _removed(self, packs: Iterable[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
-        """Those of `packs` that no later entry of the same batch has added again."""
+        """Returns the removed packs that no later entry of the same batch has added again."""
         return [pack for pack in packs if not has_pack(self._connection, *pack)]
 
     def _still_deleted(self, repository_ids: Iterable[str]) -> list[str]:
-        """Those of `repository_ids` that no later entry of the same batch has taken back."""
+        """Returns the deleted repositories that no later entry of the same batch has undeleted."""
         return [
             repository_id
             for repository_id in repository_ids
@@ -376,7 +376,7 @@ class StateStore:
         return state_path(self._layout, self._generation)
 
     def deleted_among(self, repository_ids: Iterable[str]) -> list[str]:
-        """Those of the repositories that are deleted: run `retire` for each after opening."""
+        """Returns which of these repositories are deleted, so that a start can `retire` them."""
         with self._reading("looking for deleted repositories in") as connection:
             return [
                 repository_id
@@ -388,8 +388,7 @@ class StateStore:
             ]
 
     def removed_among(self, packs: Iterable[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
-        """Those of the packs (repository id, digest) that the repository had once and has no more:
-        run `retire_packs` for them after opening.
+        """Returns which (repository id, digest) were removed, for `retire_packs` at a start.
 
         Where the history was cut, that is every pack outside the set. If a later entry adds such
         a pack, apply finds it in retired/.

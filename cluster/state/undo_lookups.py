@@ -57,7 +57,10 @@ def former_values(
 def tips_since_prune(
     connection: Connection, repository_id: str, oids: Sequence[bytes]
 ) -> set[bytes]:
-    """Those of `oids` that a ref has left since the last prune, so that all they need is stored."""
+    """Returns the `oids` that were a ref's old value in a change after the last prune.
+
+    No prune can have dropped an object that they reach.
+    """
     (pruned,) = connection.execute(
         "SELECT counter FROM transactions WHERE repository_id = ? AND kind = 'prune'"
         " ORDER BY counter DESC LIMIT 1",

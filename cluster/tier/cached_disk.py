@@ -125,7 +125,10 @@ class Leases:
         return new
 
     def is_valid(self, unit: Unit, generation: int) -> bool:
-        """Whether a lease is unexpired and of this generation: a snapshot adds evicted packs."""
+        """Returns whether the unit has an unexpired lease from this generation of the state.
+
+        An older lease does not count, because a snapshot can add packs that are evicted.
+        """
         end, granted_in = self._ends.get(unit, (0.0, 0))
         return end > time.monotonic() and granted_in == generation
 

@@ -178,7 +178,7 @@ class ArchivedLog:
     def _in_order(
         self, listed: Iterable[int]
     ) -> Iterator[tuple[int, archive_pb2.Segment | ArchiveDamaged]]:
-        """The listed segments, each followed by its successors that the listing lacks."""
+        """Yields the listed segments in order, and probes for those that the listing missed."""
         asked, firsts, later = itertools.tee(listed, 3)
         answers = parallel_map(self._segment_or_fault, asked)
         followers = itertools.chain(itertools.islice(later, 1, None), [None])

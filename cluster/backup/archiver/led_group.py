@@ -247,6 +247,6 @@ class LedGroup:
         logger.info("base archived", extra=fields(group=group, index=index, why=why, took_s=took_s))
 
     def _files(self, repository_id: str, digest: bytes) -> set[int]:
-        """When the files of a pack on this disk were written."""
+        """Returns the modification times of a pack's files on this disk, in nanoseconds."""
         paths = {path for place in self._upload.places(repository_id, digest) for path in place}
         return {path.stat().st_mtime_ns for path in paths if path.exists()}

@@ -86,8 +86,11 @@ class _Comparison:
         yield from self._webhooks_and_mirrors()
 
     def _happened(self, *event: str) -> bool:
-        """Whether `event` explains a difference in the later state. A timeline that branched off
-        before the moment lacks rows that nobody removed, so its history must name the event."""
+        """Returns whether a row that the later state lacks or has changed is due to `event`.
+
+        A timeline that branched off before the moment lacks rows that nobody removed, so its
+        history must name the event.
+        """
         return self._descends or event in self._events
 
     def _lacking(self, query: str) -> list[Any]:

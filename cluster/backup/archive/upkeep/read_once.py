@@ -53,7 +53,7 @@ class ReadOnce(Archive):
         return found
 
     def holdings(self) -> tuple[set[tuple[str, bytes]], list[str]]:
-        """Each repository id with each pack that it had at any moment, and the faults of bases.
+        """Returns every (repository id, pack) that ever existed, and the faults of bad bases.
 
         The first call replays every log, because a fork may have lived between two bases. A later
         call goes on at the newest base.
