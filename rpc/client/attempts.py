@@ -157,7 +157,7 @@ class Attempts:
         return unknown
 
     def of_one(self, request_id: str, refusal: ApiError | None = None) -> ApiError:
-        """The error for one of several requests that the call carried.
+        """Returns the error for one request of a batch: a certain refusal, or OutcomeUnknown.
 
         Args:
             refusal: this request's last refusal; None if the call ended as OutcomeUnknown.

@@ -70,7 +70,7 @@ def ref_update_result(message: ref_pb2.RefUpdateResult) -> types.RefUpdateResult
 
 
 def status(error: ref_pb2.BatchError) -> status_pb2.Status:
-    """The error of one item of a batch as the status that a call of its own would have had."""
+    """Converts the error of one item of a batch into a gRPC status."""
     return status_pb2.Status(code=error.code, message=error.message, details=error.details)
 
 
@@ -226,7 +226,7 @@ def _since_1970(value: datetime) -> timedelta:
 
 
 def _word(enum: Any, number: int, prefix: str) -> Any:
-    """The name of a value without its prefix; a number that a newer node made, as it is."""
+    """Returns an enum value's name in lower case without its prefix; its number if unknown."""
     try:
         name: str = enum.Name(number)
     except ValueError:

@@ -53,7 +53,7 @@ def checked(request: Message | Iterable[Message]) -> tuple[Method, Sequence[Mess
 
 
 def header_of(request: Any) -> Any:
-    """The message that says what is asked: the header of a stream, else the request itself."""
+    """Returns the header of a streaming request, or the request itself if it has no header."""
     return request.header if hasattr(request, "header") and request.HasField("header") else request
 
 
@@ -68,12 +68,12 @@ def repository_of(method: Method, header: Any) -> str:
 
 
 def only_looks(header: Any) -> bool:
-    """Whether this request of a changing method asks for a plan, or for the refs before a push."""
+    """Returns whether a write method's request changes nothing: a dry run or an advertisement."""
     return getattr(header, "dry_run", False) or getattr(header, "advertise", False)
 
 
 def first_request(header: Any) -> Any:
-    """The request that has the call's id: of a batch the first one, else the header itself."""
+    """Returns the request that carries the call's id: a batch's first, or else `header` itself."""
     return next(iter(getattr(header, "requests", ())), header)
 
 

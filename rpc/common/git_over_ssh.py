@@ -49,7 +49,7 @@ class Sections:
 
     @property
     def is_begun(self) -> bool:
-        """Whether a part of a section is here: the client may not leave now."""
+        """Whether a section has arrived only in part, so that an end of the input is an error."""
         return bool(self._taken or self._reader.pending_bytes)
 
     def feed(self, data: bytes) -> None:

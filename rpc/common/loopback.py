@@ -19,7 +19,7 @@ def is_loopback(host: str) -> bool:
 
 
 def stays_here(endpoint: str) -> bool:
-    """Is `HOST:PORT`, `[V6]:PORT`, a bare host or `unix:PATH` on this machine?"""
+    """Returns whether `HOST:PORT`, `[V6]:PORT`, a bare host or `unix:PATH` is on this machine."""
     if endpoint.startswith("unix:"):
         return True
     return is_loopback(endpoint.rpartition(":")[0].strip("[]") or endpoint)

@@ -274,7 +274,7 @@ def _known_keys(location: list[str]) -> list[str]:
 
 
 def section_model(annotation: Any) -> type[BaseModel] | None:
-    """The section that a field of this type is, `Section | None` too; None for a plain value."""
+    """Returns the model class of a field that is a section, even an optional one; else None."""
     for candidate in (annotation, *get_args(annotation)):
         if isinstance(candidate, type) and issubclass(candidate, BaseModel):
             return candidate

@@ -40,9 +40,7 @@ class ProxyFailed(HTTPError):
 
 
 def is_public(text: str) -> bool:
-    """Whether anyone may be sent to this address: a global unicast one, also behind a translation
-    of IPv4 addresses into IPv6 ones.
-    """
+    """Returns whether an IP address is global unicast. An embedded IPv4 address must be so too."""
     address = ipaddress.ip_address(text.partition("%")[0])
     if isinstance(address, ipaddress.IPv6Address):
         embedded = address.ipv4_mapped or address.sixtofour

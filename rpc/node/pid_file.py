@@ -41,7 +41,7 @@ class RunningNode:
     started: int
 
     def is_alive(self) -> bool:
-        """Is it still this very process, not another one under a reused id?"""
+        """Returns whether the supervisor still runs. Another process with its id does not count."""
         named = any(
             argument in (self.config, f"--config={self.config}")
             for argument in _arguments(self.pid)

@@ -110,7 +110,7 @@ class DemoNode:
 
     @property
     def addresses(self) -> tuple[tuple[str, str], ...]:
-        """(what, HOST:PORT) of everything that the node listens on."""
+        """The name and the HOST:PORT of each of the node's listeners."""
         return (
             ("http", self.http),
             ("grpc", self.grpc),

@@ -164,7 +164,7 @@ def quorepo_command() -> str:
 
 
 def _shown(path: Path) -> str:
-    """Relative to the working directory when that is shorter; quoted for the shell."""
+    """Quotes a path for the shell, and makes it relative if it is below the working directory."""
     try:
         relative = path.relative_to(Path.cwd())
     except ValueError:

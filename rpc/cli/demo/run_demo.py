@@ -169,7 +169,7 @@ class _Demo:
             await self._stop_nodes()
 
     def _on_stop_signal(self) -> None:
-        """The first signal stops the nodes in order, the next one kills them."""
+        """Begins an orderly stop at the first signal, and kills the nodes at the next."""
         if self._stop.is_set():
             for process in self._processes.values():
                 if process.returncode is None:

@@ -165,7 +165,7 @@ def _safe_step(plan: Any, status: Any) -> str:
 
 
 def is_learner(client: Client, node: str) -> bool | None:
-    """Whether a node has no vote in some group, as a majority knows it; None: no node answers."""
+    """Returns whether a node is a learner in any group; None if the cluster does not answer."""
     from quorepo import errors
 
     newest: dict[int, Any] = {}

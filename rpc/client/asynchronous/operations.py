@@ -513,7 +513,7 @@ def _picked(answer: pb.CherryPickResponse | pb.RevertResponse) -> CommitResult:
 def _whole(
     header: pb.CommitFilesRequest.Header, actions: Sequence[FileAction], content_bytes: int
 ) -> pb.CommitFilesRequest | None:
-    """The one message of a small commit; None: it is not small, or has no actions."""
+    """Builds a single request for a small commit; returns None if it is large or has no actions."""
     if not actions or content_bytes > _WHOLE_BYTES_MAX:
         return None
     request = pb.CommitFilesRequest(header=header)

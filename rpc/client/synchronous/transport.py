@@ -344,7 +344,7 @@ class Transport:
         return grpc.secure_channel(address, credentials, options=[*options, *named])
 
     def _works(self, method: Method, endpoint: _Endpoint, attempts: Attempts) -> bool:
-        """Whether a node that says nothing yet may still be at work on a call."""
+        """Probes a silent node, and returns whether to keep waiting for a slow call's answer."""
         if method.quick or not attempts.time_left_s():
             return False
         self._check(endpoint, attempts.time_left_s())

@@ -111,8 +111,11 @@ class Cookies:
         return secret
 
     async def _secret(self) -> bytes | None:
-        """The cluster's key. While the cluster has none and cannot make one, a key from the file
-        of users stands in: its users need the cluster page most when the majority is gone."""
+        """Returns the key that seals cookies: the cluster's key, or None if it has none yet.
+
+        While the cluster cannot make a key, a key from the users file stands in, because its users
+        need the cluster page most when the majority is gone.
+        """
         directory = self._directory
         if directory.is_due:
             await directory.confirm()

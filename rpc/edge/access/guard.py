@@ -186,7 +186,10 @@ class Guard:
         return is_past_open(self._directory, resource)
 
     def readable_since_ms(self, identity: Identity, view: RepositoryView) -> int:
-        """After which time a ref must have reached a commit for this reader; 0: at any time."""
+        """Returns the time since which this reader may see a repository's past; 0 for all of it.
+
+        The reader gets a commit by its id only if a ref reached it after that time.
+        """
         return readable_since_ms(self._directory, identity, Resource(view.path, view.repository_id))
 
     def past_change(self, identity: Identity, resource: Resource, *, is_open: bool) -> ChangeAccess:
@@ -230,7 +233,9 @@ class Guard:
         return Resource(path, "" if view is None else view.repository_id)
 
     async def administered(self, identity: Identity, path: str) -> Resource:
-        """The resource on which a caller wants to manage grants or rules; `scopes[0]` is its scope.
+        """Resolves a path to its resource, and checks that the caller is an admin there.
+
+        The resource's grants and rules are stored under `scopes[0]`.
 
         Raises: NotFound for a repository that does not exist, and what `require` raises.
         """

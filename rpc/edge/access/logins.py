@@ -195,7 +195,7 @@ class Logins:
         return await self._guests.identify(Credential.of_key(key), "")
 
     async def by_sealed(self, presented: Proof | Credential, path: str) -> Identity:
-        """The caller whose credential a transfer token holds. `path` is normalized."""
+        """Logs in with the credential from a cookie or a transfer token. `path` is normalized."""
         if isinstance(presented, Proof):
             return await self._log_in((presented,), True)
         if self._directory.is_due:

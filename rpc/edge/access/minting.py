@@ -172,7 +172,7 @@ class Minter:
 
 
 def checked_ttl_s(asked_s: float, default_s: float) -> float:
-    """The life of a token. Raises InvalidArgument."""
+    """Returns a token's lifetime: as asked, or the default for 0. Raises InvalidArgument."""
     if not 0 <= asked_s <= _TTL_S_MAX:
         raise InvalidArgument(f"a token lives between 0 s and 100 years, not {asked_s:g} s")
     return asked_s or default_s

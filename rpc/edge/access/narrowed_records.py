@@ -10,7 +10,7 @@ from quorepo.v1 import access_pb2
 
 
 def narrowed_issuer(then: bytes, later: bytes) -> bytes:
-    """The issuer with what both records allow; empty if that is nothing."""
+    """Intersects two records of an issuer. Returns b"" if the result would allow nothing."""
     old, new = access_pb2.Issuer.FromString(then), access_pb2.Issuer.FromString(later)
     old.public_keys[:] = [key for key in old.public_keys if key in new.public_keys]
     old.discovers &= new.discovers

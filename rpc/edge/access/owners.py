@@ -109,7 +109,7 @@ class Owners:
                 )
 
     def why_stopped(self, callback: Callback, repository: str = "") -> str:
-        """Why a callback must not be asked, about a repository or at all; else empty.
+        """Returns why a callback is suspended, in general or for `repository`; empty if it is not.
 
         Raises: Unavailable.
         """

@@ -50,7 +50,7 @@ def checked_patterns(patterns: Sequence[str]) -> tuple[str, ...]:
 
 
 def may_overlap(one: str, other: str) -> bool:
-    """False if no ref can match both patterns of a token."""
+    """Returns whether a ref might match both patterns of a token. Only False is certain."""
     for literal, pattern in ((one, other), (other, one)):
         if is_literal(literal):
             name = starts_of(literal, with_tags=False)[0]
@@ -60,7 +60,7 @@ def may_overlap(one: str, other: str) -> bool:
 
 
 def meant_by(pattern: str) -> list[str]:
-    """The patterns that together mean one in another tool's syntax; else empty."""
+    """Translates a pattern from another tool's syntax into ours; returns [] if it cannot."""
     meant = translated(pattern) if len(pattern) <= _PATTERN_BYTES_MAX else []
     return meant if all(map(_is_valid, meant)) else []
 

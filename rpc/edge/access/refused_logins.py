@@ -69,7 +69,7 @@ class RefusedLogins:
 
 
 def why_refused(error: Exception, has_credential: bool = True) -> str:
-    """The `why` of a login that ended with this error."""
+    """Returns the short reason under which a refused login is logged."""
     if isinstance(error, RefusedToken):
         return error.why
     return "wrong credential" if has_credential else "no credential"

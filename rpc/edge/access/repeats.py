@@ -97,9 +97,10 @@ class Repeats:
     async def final_error(
         self, error: QuorepoError, identity: Identity | None, request: object
     ) -> QuorepoError:
-        """The error that ends a call. A repeat may find its repository renamed or deleted, or its
-        grant lost. If the log keeps that the request was applied, "nothing happened" would be
-        wrong, and the error becomes AppliedBefore. The errors of changing calls name their request.
+        """Returns the error to report for a failed call: AppliedBefore if the request was applied.
+
+        A repeated request may find its repository renamed or deleted, or its grant lost. "Nothing
+        happened" would then be wrong. The errors of changing calls name their request.
         """
         if identity is not None and not identity.reads_all:
             return await self._final_error_by_actor(error, identity.user, request)

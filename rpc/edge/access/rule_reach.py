@@ -45,7 +45,10 @@ def _repositories(directory: StateReader, resource: Resource) -> Iterator[str]:
 
 
 def _pages(storage: StateReader, repository_id: str, pattern: str) -> Iterator[list[bytes]]:
-    """The names that may match; at least one page, so that the caller sees the time pass."""
+    """Yields pages of the ref names that may match a pattern.
+
+    It also yields empty pages, so that the caller can check its deadline.
+    """
     if pattern == "HEAD":  # it is no row of the refs
         yield [b"HEAD"]
         return

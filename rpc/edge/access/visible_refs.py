@@ -29,7 +29,7 @@ class VisibleRefs:
         self._git = git
 
     def hidden_from(self, identity: Identity) -> tuple[bytes, ...]:
-        """The starts of the ref names that a caller does not see; empty: it sees all."""
+        """Returns the ref prefixes that are hidden from a caller; empty if it sees all refs."""
         hidden = self._git.hidden_prefixes
         # Admins of `/` only: every reader is the admin of a fork, which has the same refs.
         return () if not hidden or self._guard.may(identity, "admin") else hidden
@@ -108,9 +108,7 @@ class _Refs(Mapping[bytes, bytes]):
         return (name for name in self._whole if not is_hidden(name, self._hidden))
 
     def __len__(self) -> int:
-        """Hidden refs are adjacent, so counting needs no scan. A listing counts the refs of every
-        repository.
-        """
+        """Counts the visible refs by bisection, because a listing does so for every repository."""
         whole = self._whole
         position = (
             whole.position if isinstance(whole, RefMap) else partial(bisect_left, list(whole))

@@ -22,7 +22,7 @@ _Waiting = tuple[core_pb2.ProposeRequest, float, _Answer]
 
 
 def beside_the_log(packs: Sequence[log_pb2.PackAddition]) -> list[log_pb2.PackAddition]:
-    """The packs that have to be on a majority before the command that adds them is proposed."""
+    """Returns the packs that are not inline. A majority needs them before the proposal."""
     return [pack for pack in packs if pack.encoding != log_pb2.PACK_ENCODING_INLINE]
 
 

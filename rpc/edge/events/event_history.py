@@ -47,7 +47,10 @@ def in_order(
 
 
 def creates(row: TransactionRow, storage: Connection) -> bool:
-    """Whether a change of refs made its repository: every other creation has the counter 0."""
+    """Returns whether this change of refs created its repository, as a first push does.
+
+    Every other creation has a transaction of its own, with the counter 0.
+    """
     if row.kind != "update" or row.counter != 1 or repository_cut(storage, row.repository_id):
         return False
     query = "SELECT 1 FROM transactions WHERE repository_id = ? AND counter = 0"
@@ -55,8 +58,10 @@ def creates(row: TransactionRow, storage: Connection) -> bool:
 
 
 def filled_with(rename: PathChange, storage: Connection) -> tuple[list[tuple[bytes, bytes]], bytes]:
-    """The refs with which a repository left its temporary path, by name, and the id of the last
-    request that wrote there."""
+    """Returns the refs that an import or a restore had written when it got its final path.
+
+    The result also has the id of the last request that wrote at the temporary path.
+    """
     key, counter = rename.repository_id, rename.tombstone - 1
     refs = dict(storage.execute("SELECT name, oid FROM refs WHERE repository_id = ?", (key,)))
     refs.update(former_values(storage, key, counter, _COUNTER_MAX))

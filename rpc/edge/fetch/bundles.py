@@ -117,9 +117,10 @@ class Bundles:
         self._limits = limits
 
     async def uri(self, view: RepositoryView) -> str | None:
-        """Where a bundle of this repository is, relative to the URL of a clone over HTTP, so that
-        it holds behind a proxy too; None when there is nothing to offer. git takes a path that
-        begins with a slash for a file on its own machine.
+        """Returns the URL of this repository's bundle; None if there is none to offer.
+
+        The URL is relative to the clone's URL, so that it works behind a proxy. It has no leading
+        slash, because git would take that for a local file.
 
         Raises Unavailable when no worker is free.
         """

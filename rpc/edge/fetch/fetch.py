@@ -150,7 +150,7 @@ class Fetches:
         may_be_old: bool = False,
         tell: Tell | None = None,
     ) -> Advertisement:
-        """The refs (protocol 0 and 1), or the capabilities (2: no preamble), for a fetch.
+        """Begins a fetch: returns the refs, or in protocol 2 the capabilities without `preamble`.
 
         `may_be_old`: the client is served without a majority, too (`StaleReads`).
         `tell` writes to the client's terminal, if the protocol has a channel for that.
@@ -747,7 +747,7 @@ class _Fetch:
         return seen, await self._fetches.fetch_cache.negotiation(key, ask)
 
     async def _off_loop(self, function: Callable[[], _T]) -> _T:
-        """The result of work on the view and the request; in a thread unless it is quick."""
+        """Calls `function` on the event loop if its work is small, and otherwise in a thread."""
         if is_at_hand(self._view, self._request):
             with contextlib.suppress(TooMuchWork):
                 return at_once(function, ReadBudget())

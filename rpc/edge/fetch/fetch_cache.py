@@ -143,7 +143,7 @@ class FetchCache:
         return {answer.file for answer in self._answers.values() if answer.file_bytes}
 
     def get(self, key: bytes) -> Answer | None:
-        """A finished answer."""
+        """Returns the cached answer and marks it as recently used; None if there is none."""
         answer = self._answers.get(key)
         if answer is not None:
             self._answers.move_to_end(key)
@@ -154,7 +154,7 @@ class FetchCache:
         return key in self._builds
 
     def drop(self, key: bytes) -> None:
-        """Forget an answer that turned out to be no good any more."""
+        """Evicts an answer that is no longer valid."""
         answer = self._answers.pop(key, None)
         self._oversized.pop(key, None)
         if answer is not None:
@@ -180,7 +180,7 @@ class FetchCache:
         make_room: MakeRoom | None = None,
         view: bytes = b"",
     ) -> Answer:
-        """The finished answer, or the answer that `build` makes now for all concurrent requests.
+        """Returns the cached answer, or calls `build` once for all concurrent requests.
 
         `listener` hears of its progress. A full disk gets `make_room` and a second attempt. `view`
         is the digest of the view that `build` reads. Raises what `build` raises.
@@ -214,7 +214,7 @@ class FetchCache:
     async def negotiation(
         self, key: bytes, negotiate: Callable[[], Awaitable[Negotiation]]
     ) -> Negotiation:
-        """The outcome for this key: cached, or computed now for all concurrent requests."""
+        """Returns the cached negotiation, or calls `negotiate` once for all concurrent requests."""
         known = self._negotiations.get(key)
         if known is not None:
             return known

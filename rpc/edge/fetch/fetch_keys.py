@@ -29,9 +29,7 @@ _UNREAD_BY_WORKERS = ("session_id", "sideband_all", "want_refs", "wanted_refs")
 
 
 def view_digest(view: RepositoryView) -> bytes:
-    """The digest of all that a client may see, and of the packs it lies in. Reads packs: call it
-    off the event loop.
-    """
+    """Hashes a view's visible refs, HEAD and pack list. Reads packs: call it off the event loop."""
 
     def digest() -> bytes:
         refs = view.git_view()
@@ -63,9 +61,11 @@ def negotiation_key(view: bytes, request: FetchRequest, former: Iterable[bytes])
 
 
 def source_digest(view: RepositoryView, request: FetchRequest) -> bytes:
-    """The digest of what a pack takes from the repository besides the objects that are asked for:
-    the visible tags, if they may come along. It also changes when a scrub has replaced a damaged
-    pack, whose bytes an answer may have copied."""
+    """Hashes the repository's part of a pack's cache key: its id and, with include-tag, its tags.
+
+    The digest also changes when a scrub has replaced a damaged pack, whose bytes an answer may have
+    copied.
+    """
 
     def tags(refs: RefsView) -> bytes:
         return _digest([b"".join(tag for tag, _ in included_tags(request, refs))])
@@ -75,7 +75,7 @@ def source_digest(view: RepositoryView, request: FetchRequest) -> bytes:
 
 
 def answer_key(source: bytes, request: FetchRequest, negotiation: Negotiation) -> bytes:
-    """The pack's cache key, from a `source_digest`. The haves count as far as they are common."""
+    """Returns a pack's cache key, from a `source_digest`. Only the common haves count."""
     form = [request.ofs_delta, request.thin_pack, request.include_tag, request.filter]
     return _digest(
         [

@@ -24,7 +24,7 @@ _threads = ThreadPoolExecutor(32, "read-ahead")
 async def read_ahead(
     answer: Answer, parts: Iterable[FilePart], piece_bytes: int
 ) -> AsyncIterator[FilePart]:
-    """These parts of the answer, in pieces that can be read without waiting for the disk."""
+    """Yields the parts in pieces, after a thread has loaded each into the page cache."""
     loop, windows = asyncio.get_running_loop(), _windows(parts, piece_bytes)
     window = next(windows, [])
     if time.monotonic() > answer.warm_until_s:

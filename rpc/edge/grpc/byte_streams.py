@@ -31,7 +31,7 @@ class ByteRequest:
         self._method = method
 
     async def header(self) -> Any:
-        """The first message's header. Raises InvalidArgument: it is something else."""
+        """Reads the first message, and returns its header. Raises InvalidArgument without one."""
         first = await anext(self._messages, None)
         if first is None or first.WhichOneof("part") != "header":
             raise InvalidArgument(f"the first message of {self._method} must be a header")
@@ -90,7 +90,7 @@ class StreamReply:
         return True
 
     async def write_last(self, data: Bytes) -> None:
-        """Like `write`, because a separate message ends the call."""
+        """Writes the last bytes as `write` does, because a separate message ends the call."""
         await self.write(data)
 
     def close_after(self) -> None:

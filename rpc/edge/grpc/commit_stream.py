@@ -54,7 +54,7 @@ class CommitStream:
         self._is_patch = False  # then all content is the patch, and there are no actions
 
     async def header(self) -> operation_pb2.CommitFilesRequest.Header:
-        """The first message. Raises InvalidArgument: it is something else."""
+        """Reads the first message, and returns its header. Raises InvalidArgument without one."""
         first = await anext(self._messages, None)
         if first is None or first.WhichOneof("part") != "header":
             raise InvalidArgument("the first message of CommitFiles must be a header")

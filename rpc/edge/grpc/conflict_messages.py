@@ -38,7 +38,7 @@ def conflict_message(found: Conflicts, ours: bytes) -> errors_pb2.MergeConflict:
 def resolved_of(
     destination: operation_pb2.Destination, ours: bytes, theirs: bytes
 ) -> Resolved | None:
-    """The resolutions of a request that is about to combine the commits `ours` and `theirs`.
+    """Returns a request's conflict resolutions, or None. They must be for `ours` and `theirs`.
 
     Raises:
         InvalidArgument

@@ -215,7 +215,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
     async def _plain(
         self, context: Context, view: RepositoryView, diff_range: diff_pb2.DiffRange
     ) -> diff_pb2.DiffRange:
-        """The range with the merge base as its base, where that was asked for."""
+        """Replaces the range's base with the merge base if `from_merge_base` is set."""
         if not diff_range.from_merge_base:
             return diff_range
         if not diff_range.base:

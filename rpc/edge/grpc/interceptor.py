@@ -89,7 +89,7 @@ class HttpBody(abc.ABC):
 
     @abc.abstractmethod
     async def first(self) -> Any:
-        """The first message, before the login: it must be small. It is still the next message."""
+        """Peeks at the first message. It must be small, because nobody has logged in yet."""
 
     def __aiter__(self) -> Self:
         return self

@@ -251,7 +251,7 @@ class MergeCalls:
     async def _checked(
         self, view: RepositoryView, request: PB.MergeCheckRequest
     ) -> merging.Merge | merging.Pick:
-        """The operation that a check tries."""
+        """Builds the merge, cherry-pick or revert that a MergeCheck request tries out."""
         pick, is_pick, nobody = request.pick, request.HasField("pick"), merging.NOBODY
         if is_pick and (request.target or not pick.target):
             raise InvalidArgument("pick.target takes the place of target: set only pick.target")

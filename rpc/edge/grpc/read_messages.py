@@ -84,7 +84,7 @@ def normal_paths(api: ApiSection, paths: Sequence[bytes]) -> list[bytes]:
 
 
 def encoded_page(key: PageKey, value: dict[str, Any], view: RepositoryView) -> str:
-    """A page token that holds a small value, and the revision that the page before showed."""
+    """Encodes a small value and the view's revision as the token of the next page."""
     value = {**value, "seen": [view.row.incarnation, view.row.counter]}
     return key.token(json.dumps(value, separators=(",", ":")).encode())
 

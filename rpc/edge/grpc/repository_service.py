@@ -894,7 +894,7 @@ def repository_message(view: RepositoryView) -> repository_pb2.Repository:
 def _is_chosen(
     repository: repository_pb2.Repository, chosen: repository_pb2.RepositoryFilter
 ) -> bool:
-    """Whether all fields of a filter that are set hold for a repository."""
+    """Returns whether a repository matches every field that the filter sets."""
     return (
         chosen.path_contains in repository.path
         and chosen.object_format in (0, repository.object_format)

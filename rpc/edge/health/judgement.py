@@ -167,7 +167,7 @@ class Judgement:
 
 
 def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
-    """Everything that is not as it should be, and what it means."""
+    """Judges the cluster's health: lists its problems by severity, and what each node serves."""
     offsets_s = clock_offsets_s(status.nodes)
     found = [
         *_of_the_cluster(status),
@@ -278,7 +278,7 @@ def service_of(
 
 
 def _is_unfit(node: cluster_pb2.NodeStatus) -> str:
-    """Why a node serves nothing, whatever the others do."""
+    """Returns the node's own fault that keeps it from serving; empty if it has none."""
     if not node.reachable:
         return "it does not answer"
     if node.problem:
@@ -465,8 +465,11 @@ def _of_users(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
 
 
 def clock_offsets_s(nodes: Iterable[cluster_pb2.NodeStatus]) -> dict[str, float]:
-    """Each member's clock against the time that the log gets: the latest one that the clocks of a
-    majority have reached (cluster/raft/log_time.py)."""
+    """Returns each member's clock offset from the log time, in seconds.
+
+    The log time is the latest time that a majority's clocks have reached
+    (cluster/raft/log_time.py).
+    """
     known = {
         node.name: node.condition.clock_offset_ms / 1000
         for node in nodes
@@ -479,7 +482,7 @@ def clock_offsets_s(nodes: Iterable[cluster_pb2.NodeStatus]) -> dict[str, float]
 
 
 def is_refused(offset_s: float) -> bool:
-    """Whether the log refuses what is made by a clock that is so far off."""
+    """Returns whether a node with this clock offset gets its commands refused."""
     return not -_CLOCK_BEHIND_S_MAX < offset_s < _CLOCK_AHEAD_S_MAX
 
 

@@ -65,7 +65,7 @@ class LfsOutcome:
 
     @classmethod
     def forgotten(cls) -> LfsOutcome:
-        """The outcome of an import that only the log remembers."""
+        """Returns the outcome "unknown", for an import whose result this node no longer has."""
         unknown = "whether all LFS files were fetched is not known any more"
         return cls(warning=f"{unknown}; `git lfs fetch --all` in a new clone shows it")
 

@@ -254,7 +254,10 @@ class LfsFiles:
     async def verdicts(
         self, path: str, view: RepositoryView | None, files: Sequence[LfsFile]
     ) -> list[Verdict]:
-        """Whether each file must be uploaded, by the limits, rules and quotas of `path`."""
+        """Decides each file of a batch: True to upload it, False if it is stored, or a refusal.
+
+        The limits, rules and quotas of `path` apply.
+        """
         sizes = {} if view is None else await self.sizes(view, [file.oid for file in files])
         rule = self._size_rule(path, view)
         total = 0 if rule is None else await self.rule_checker.own_bytes(view, [rule])

@@ -167,5 +167,5 @@ def _check_path(path: str) -> None:
 
 
 def _text(asked: str) -> str:
-    """A client's text as SQLite and the log take it. A cut text is still longer than any path."""
+    """Makes a client's text valid UTF-8, and cuts it just above the longest path allowed."""
     return asked[: _PATH_BYTES_MAX + 1].encode(errors="replace").decode()

@@ -210,7 +210,7 @@ class Members:
         return await self._begin(status, plan, begin, asked)
 
     async def _removed_before(self, status: core_pb2.CoreStatus, node: str) -> NodeRow | None:
-        """What the directory still has of a node whose replica is on record as removed."""
+        """Returns the directory's leftover row of a node whose replica was removed, or None."""
         rows = await self._reads.states.in_thread(self._reads.states.reader(GROUP_DIRECTORY).nodes)
         removed = {r for group in status.groups for r in group.removed_replica_ids}
         return next((r for r in rows if r.name == node and r.replica_id in removed), None)
@@ -356,14 +356,14 @@ class Members:
         return wanted.level, level
 
     async def _repeated(self, asked: MemberRequest) -> ChangeRow | None:
-        """The change that this very request began before."""
+        """Returns the membership change that an earlier attempt of this request began, or None."""
         if not asked.request_id or asked.dry_run:
             return None
         await self._kept(asked)  # waits for the read index, and refuses another caller's id
         return await self._read(GROUP_DIRECTORY, lambda c: change_by_id(c, asked.request_id))
 
     async def _kept(self, asked: MemberRequest) -> log_pb2.Result | None:
-        """What became of this very request, if it was applied before."""
+        """Returns the stored result if this request was applied before; None if it was rejected."""
         if not asked.request_id or asked.dry_run:
             return None
         await self._confirm()

@@ -163,7 +163,7 @@ def authorization_of(context: grpc.aio.ServicerContext[Any, Any]) -> str:
 
 
 def was_passed_on(context: grpc.aio.ServicerContext[Any, Any]) -> bool:
-    """Did another node ask, for its caller?"""
+    """Returns whether another node has forwarded this call."""
     return any(key == PASSED_ON for key, _ in context.invocation_metadata() or ())
 
 

@@ -336,7 +336,7 @@ class CacheRead:
         return named
 
     def _is_latest(self, listing: Listing, name: bytes) -> bool:
-        """Whether no newer listing tells of the ref."""
+        """Returns whether `listing` is the newest of the listings that cover the ref."""
         telling = (
             o for o in self._listings if o is listing or o.view.head == name or o.covers(name)
         )

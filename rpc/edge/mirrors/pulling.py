@@ -302,7 +302,7 @@ class _Pull:
             self._left.pop(change.name, None)
 
     def _outstanding(self, changes: list[RefChange]) -> list[RefChange]:
-        """The changes with the source's latest values, except those that are needless by now."""
+        """Updates the changes to the source's latest values, and drops those without effect."""
         latest = (RefChange(c.name, self._theirs.get(c.name), c.expected) for c in changes)
         return [change for change in latest if change.new != self._visible.get(change.name)]
 
@@ -340,7 +340,7 @@ class _Pull:
         return bool(source.objects)
 
     def _is_doubtful(self, theirs: Mapping[bytes, bytes]) -> bool:
-        """Whether refs would be deleted although no value of the source's is one of ours."""
+        """Returns whether the run would delete refs although both sides have no tip in common."""
         if self._mirror.overwrite or not set(theirs.values()).isdisjoint(self._visible.values()):
             return False
         gone = self._gone(theirs)
@@ -576,7 +576,7 @@ def _collide(one: bytes, other: bytes) -> bool:
 
 
 def is_lasting(fault: QuorepoError | None) -> bool:
-    """Whether only another configuration would admit the same objects."""
+    """Returns whether a refusal is due to fsck or a size limit, so that a retry cannot help."""
     facts = fault.metadata if fault else {}
     return "message_id" in facts or facts.get("limit", "").endswith("bytes_max")
 

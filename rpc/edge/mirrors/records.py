@@ -113,7 +113,7 @@ class Mirror:
         )  # fmt: skip
 
     def inheriting(self, folder_of: Callable[[str], MirrorRecord | None]) -> Mirror:
-        """The mirror with its folder's settings, if one created it and still follows its URL."""
+        """Returns the mirror with its folder's settings, if the folder still follows its URL."""
         folder = folder_of(self.path) if self.record.inherits else None
         if folder is None or folder.url_for(self.path) != self.record.url:
             return self
@@ -138,7 +138,7 @@ class Mirror:
         return self.record.folder is not None and self.record.folder.on_demand
 
     def is_unread(self, now_ms: int, share: float) -> bool:
-        """Whether no read was recorded for this share of the time after which it expires."""
+        """Returns whether the last read is older than `share` times the folder's time of expiry."""
         expire_s = self.record.folder.expire_s if self.record.folder else 0
         return bool(expire_s) and 0 < self.state.read_ms < now_ms - share * expire_s * 1000
 

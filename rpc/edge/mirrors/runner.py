@@ -359,7 +359,11 @@ class MirrorRunner:
         return turn.is_within_rate
 
     def _sits_out_pause(self, turn: _Turn) -> bool:
-        """Whether the run waits for a pause to end. Readers who cannot wait get a failed run."""
+        """Returns whether a run should wait until the server's `Retry-After` has passed.
+
+        A run that readers asked for waits only if the pause ends within their time. Otherwise it
+        fails.
+        """
         left_s, folder = self.permits.pauses.left_s(turn.mirror), turn.mirror.record.folder
         if turn.is_asked:
             return folder is not None and 0 < left_s < folder.wait_s

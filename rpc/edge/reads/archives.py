@@ -91,7 +91,11 @@ async def bring_lfs_files(reads: Reads, view: RepositoryView, sizes: dict[bytes,
 
 
 def _refs(view: RepositoryView, tree: bytes) -> Refs:
-    """The refs that `export-subst` may name. A worker gets many refs only if it may use them."""
+    """Returns the refs for an archive's `export-subst`.
+
+    If there are many and the tree does not use that attribute, it returns none, to keep the job
+    small.
+    """
     if len(view.refs) > _FEW_REFS:
         with contextlib.suppress(TooMuchWork):
             if not may_substitute(History(view.packs, budget=_LOOKED_AT_TREES_MAX), tree):

@@ -76,9 +76,11 @@ class ForkWalks:
         return await self.with_long_walks(view, find)
 
     async def unusable(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
-        """The `unreached` objects that may not become the value of a ref, because no writer of the
-        fork sent them. A restore and a push in parts send their objects first and set refs
-        later."""
+        """Returns the `oids` that a fork's refs must not point to: unreached, and not pushed to it.
+
+        Pushed objects are allowed because a restore and a push in parts send their objects first
+        and set refs later.
+        """
         found = await self.unreached(view, oids)
         if not found:
             return found

@@ -76,7 +76,7 @@ class Forks:
             return RefValues(_epoch(view), list(fork.values))
 
     def reached(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
-        """Those of these stored objects that a ref reaches or reached. Raises NeedsLongWalk."""
+        """Returns the stored `oids` that a fork's refs reach or reached. Raises NeedsLongWalk."""
         known = self._fork(view).reach.found
         if all(oid in known for oid in oids):
             return set(oids)
@@ -115,7 +115,7 @@ class Forks:
 
     @contextlib.contextmanager
     def _current(self, view: RepositoryView) -> Iterator[_Fork]:
-        """The fork, locked, with the values of its refs up to the view's revision."""
+        """Locks the fork's record, and brings its ref values up to the view's revision."""
         fork = self._fork(view)
         if not fork.lock.acquire(blocking=not is_limited()):
             raise TooMuchWork

@@ -238,8 +238,10 @@ class HistoryReads:
         prepare: Callable[[History], Stream],
         timeout_s: float,
     ) -> AsyncGenerator[Part, None]:
-        """The parts of an answer of `storage/history/streams.py`; raises what `ask` raises. Close
-        it: that ends the work. `prepare` has run when the first part comes.
+        """Runs a job of `storage/history/streams.py`, and yields the parts of its answer.
+
+        `prepare` has run when the first part comes. Closing the generator ends the work. Raises
+        what `ask` raises.
         """
         begun: BlameState | None = None
 

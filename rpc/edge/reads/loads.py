@@ -158,7 +158,7 @@ class Loads:
 
     @contextlib.contextmanager
     def _in_use(self, keys: Iterable[tuple[int, str]]) -> Iterator[None]:
-        """Until the block ends these leases are renewed, and no operator's eviction ends them."""
+        """Keeps these leases renewed during the block, and safe from an operator's eviction."""
         leases = [self._leases.setdefault(key, _Lease()) for key in keys]
         for lease in leases:
             lease.jobs += 1

@@ -68,7 +68,7 @@ class NonblockingReads:
             reader.close()
 
     def result(self, group: int, request_id: bytes, scope: str | None) -> log_pb2.Result | None:
-        """The kept answer to a request. Raises TooMuchWork: ask a reader."""
+        """Returns a request's stored result, or None. Raises TooMuchWork if that needs a thread."""
         return self._readers[group].result(request_id, scope)
 
     def ask(self, group: int, question: Callable[[Connection], _T]) -> _T | None:

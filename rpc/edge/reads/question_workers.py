@@ -27,7 +27,7 @@ _PATIENCE_S: Final = 1.0
 
 
 def slots_of_strangers(workers: int) -> int:
-    """How much a node does at a time for all who have no credential, such as crawlers."""
+    """Returns how many jobs may run at once for all anonymous callers together."""
     return max(1, workers // 4)
 
 
@@ -79,9 +79,9 @@ class QuestionWorkers:
 
 
 def took_too_long(api: ApiSection, what: str, timeout_s: float, limit: str) -> QuorepoError:
-    """The error for `what`, which had `timeout_s`: what the caller's deadline left of the limit.
+    """Returns the error for a timeout: DeadlineExceeded or LimitExceeded, whichever set it.
 
-    `limit` is the name of a key of `[api]`.
+    `limit` is the name of a key of `[api]`, and `timeout_s` what the caller's deadline left of it.
     """
     if timeout_s < getattr(api, limit):
         return DeadlineExceeded(

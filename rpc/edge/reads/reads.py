@@ -203,8 +203,10 @@ class Reads:
     async def find(
         self, path: str, *, consistency: Consistency = "linearizable"
     ) -> RepositoryView | None:
-        """The repository at a path; None if its path row or its row is missing, or it is
-        deleted. The path may name a moment (`storage/moments.py`): then it raises as `Past`."""
+        """Returns a view of the repository at a path; None if it does not exist or is deleted.
+
+        If the path names a moment (`storage/moments.py`), it raises what `Past` raises.
+        """
         if AT in path:
             path, moment = split_address(path)
             assert moment is not None
@@ -318,7 +320,10 @@ class Reads:
     def changed(
         self, group: int, repository_id: str, counter: int, request_id: bytes, limit: int
     ) -> dict[bytes, bytes | None] | None:
-        """The old values of the first refs that a request changed; None if that needs waiting."""
+        """Returns the old values of up to `limit` refs that a request changed.
+
+        It returns None if it would have to wait for them.
+        """
         return self._nonblocking.changed(group, repository_id, counter, request_id, limit)
 
     def lost_races(self, view: RepositoryView, ref: bytes, age_ms: int, limit: int) -> list[bytes]:
@@ -329,8 +334,11 @@ class Reads:
     async def named_before(
         self, view: RepositoryView, oids: Collection[bytes] | None, age_s: float, since_ms: int
     ) -> list[bytes]:
-        """The `oids` that a visible ref pointed to in the last `age_s` seconds, and after
-        `since_ms`, before it moved. Deleted refs do not count. None asks for the newest tips."""
+        """Returns the `oids` that are recent former values of visible refs; with None, the newest.
+
+        Recent means within the last `age_s` seconds, and after `since_ms`. Deleted refs do not
+        count.
+        """
         reader = self._readers[view.group]
         found = await self.states.in_thread(
             lambda: reader.named_since(view.repository_id, oids, int(age_s * 1000), since_ms)

@@ -128,7 +128,7 @@ class RepositoryView:
 
     @property
     def hides_unreached(self) -> bool:
-        """Whether an id names a commit or a tag only if the refs that count reach it."""
+        """Whether commits and tags that no ref reached are hidden: in a fork or a closed past."""
         return bool(self.row.forked_from or self.since_ms)
 
     @property
@@ -138,7 +138,7 @@ class RepositoryView:
 
     @property
     def revision(self) -> log_pb2.Revision:
-        """Which revision this is."""
+        """The view's revision: the repository's incarnation and counter."""
         return log_pb2.Revision(incarnation=self.row.incarnation, counter=self.row.counter)
 
     @property

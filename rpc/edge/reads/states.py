@@ -127,7 +127,7 @@ class States:
         )
 
     async def has_applied(self, wanted: Mapping[int, int]) -> bool:
-        """Is this node's state at least as new, in each of these groups?"""
+        """Returns whether this node has applied the wanted log index of each group."""
         applied = await self.applied()
         return all(applied.get(group, -1) >= index for group, index in wanted.items())
 

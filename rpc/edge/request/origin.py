@@ -56,13 +56,15 @@ class Origin:
         return cls(actor, request_id, now_ms if made_ms is None else made_ms, visit=visit)
 
     def step(self, name: str) -> Origin:
-        """The origin of one command among several of this request; the same every time."""
+        """Derives the origin for one named command of this request. A retry derives the same id."""
         digest = hashlib.sha256(self.request_id + b"\0" + name.encode()).digest()
         return self._as(digest[:_REQUEST_ID_BYTES])
 
     def attempt(self, number: int) -> Origin:
-        """The origin of one attempt among several at the same change, from 0. The next one may only
-        be made when this one is known to have changed nothing."""
+        """Derives the origin for one attempt at a change; attempt 0 uses this origin.
+
+        Make the next attempt only if this attempt is known to have changed nothing.
+        """
         return self if number == 0 else self.step(f"attempt {number}")
 
     def another(self) -> Origin:
@@ -74,7 +76,7 @@ class Origin:
         return dataclasses.replace(self, request_id=request_id, asked_as=asked_as)
 
     def command(self) -> log_pb2.Command:
-        """A command of this request, its kind still to be filled in.
+        """Returns a new command with this request's id and actor. The caller fills in its body.
 
         Raises why the visit was ended, if it was.
         """

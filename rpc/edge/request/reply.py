@@ -45,10 +45,10 @@ class Reply(Protocol):
         """Writes the last bytes of a complete answer, and sends its end with them."""
 
     def close_after(self) -> None:
-        """The request was not read to its end: do not reuse the connection."""
+        """Closes the connection after the answer, because the request was not read to its end."""
 
     def abort(self) -> None:
-        """The answer can't be completed, and nothing in its format says so: cut it off."""
+        """Breaks the connection, for an incomplete answer whose format cannot carry an error."""
 
 
 class FilePart(NamedTuple):

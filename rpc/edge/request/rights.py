@@ -76,8 +76,10 @@ class Limit(NamedTuple):
         )
 
     def refs_at(self, resource: Resource) -> tuple[RefLimit, ...] | None:
-        """The refs that may change there; None: all. A binding that only creates repositories
-        does not widen the refs of one that writes."""
+        """Returns the refs that the token may change in a resource; None means all.
+
+        A binding that only creates repositories does not widen the refs of a binding that writes.
+        """
         if not self.parts:
             return self.refs
         parts = [part for part in self.parts if part.allows("write", resource)]
@@ -127,11 +129,11 @@ class Identity:
 
     @property
     def reads_all(self) -> bool:
-        """Whether no grant can hide a repository from the caller: a user of the file."""
+        """Whether the caller reads all repositories without grants, as the file's users do."""
         return not (self.limits or self.meets_seals) and self.role != "none"
 
     def is_within_limits(self, action: Action, resource: Resource) -> bool:
-        """Whether the caller's token leaves room for the action."""
+        """Returns whether all limits of the caller's token allow the action on the resource."""
         return all(limit.allows(action, resource) for limit in self.limits)
 
 

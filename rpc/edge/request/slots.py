@@ -61,7 +61,7 @@ class FairThreads:
         self._threads.shutdown(wait=wait, cancel_futures=True)
 
     async def run(self, function: Callable[[], _T]) -> _T:
-        """The result of `function`, which runs when it is the current user's turn."""
+        """Waits for the current user's turn, and calls `function` in a thread."""
         loop, waiter, call = asyncio.get_running_loop(), self._slots.ask(user_served()), None
 
         def end_later(_call: object) -> None:

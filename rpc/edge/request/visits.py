@@ -68,7 +68,7 @@ def user_served() -> str:
 
 
 def share_of_owner(owner: str, path: str) -> str:
-    """The caller for the work of a webhook or a mirror on a repository.
+    """Returns the name whose fair share a webhook or a mirror uses: its owner and folder.
 
     No minted token can own these, so a platform's tenants differ only by their folders.
     """
@@ -104,7 +104,7 @@ def cpu_account() -> Callable[[float], None] | None:
 
 
 def error_to_tell(caught: QuorepoError | asyncio.CancelledError) -> QuorepoError:
-    """The error for an answer in git's protocol; over HTTP git shows no other message.
+    """Returns the error to send in git's protocol, since git shows no other message over HTTP.
 
     An admin's cancel becomes its error, and the request gets a little time to send that. Raises any
     other CancelledError again.

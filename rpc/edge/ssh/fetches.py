@@ -92,7 +92,7 @@ class _NewAcksReply:
 
 
 def _is(word: bytes, data: bytes, position: int) -> bool:
-    """Whether a packet that begins with `word` stands there."""
+    """Returns whether the payload of the pkt-line at `position` begins with `word`."""
     return data[position + 4 : position + 4 + len(word)] == word
 
 

@@ -60,7 +60,7 @@ class SshReply:
         return True
 
     async def write_last(self, data: Bytes) -> None:
-        """Like `write`, because more answers may follow."""
+        """Writes an answer's last bytes, and leaves the channel open for further answers."""
         await self.write(data)
 
     def close_after(self) -> None:

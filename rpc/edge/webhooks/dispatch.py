@@ -250,7 +250,7 @@ def _later(one: Cursor, other: Cursor) -> Cursor:
 
 
 def _reaches(start: Cursor, page: Page, cursor: Cursor) -> bool:
-    """Whether the page leaves no gap after the cursor, and does not end before it."""
+    """Returns whether a webhook's cursor lies within the page that was read from `start`."""
     if cursor == start:
         return True
     return _later(start, cursor) == cursor and cursor.transactions <= page.end.transactions

@@ -38,7 +38,7 @@ class BranchQueues:
         self._lines: dict[Hashable, _Line] = {}
 
     def is_free(self, thing: Hashable) -> bool:
-        """Would a turn begin at once?"""
+        """Returns whether no writer holds or waits for the turn at `thing`."""
         return thing not in self._lines
 
     @contextlib.asynccontextmanager

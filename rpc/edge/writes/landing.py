@@ -228,7 +228,11 @@ class Landings:
     async def _first_open(
         self, view: RepositoryView, origin: Origin, attempt: int
     ) -> tuple[int, Receipt | None]:
-        """The first attempt without a verdict, or the attempt that landed, with its receipt."""
+        """Finds where a repeated landing resumes, by the stored results of its attempts.
+
+        Returns the number and receipt of the attempt that landed, or else the first unused number
+        and None.
+        """
         while True:
             request_id = origin.attempt(attempt).request_id
             kept = await self.reads.kept(view.group, request_id, view.repository_id)
@@ -475,7 +479,7 @@ def _shared_by(pushes: Sequence[_Waiting], phase: str) -> Iterator[None]:
 
 
 def _with_pushed_ids(reason: str, made: Landed) -> str:
-    """The refusal with the id that the pusher knows, in the place of a rebased commit's id."""
+    """Replaces the ids of rebased commits in a refusal with the ids that the client pushed."""
     for rebased, pushed in made.originals.items():
         reason = reason.replace(f"commit {rebased.hex()[:12]} (", f"commit {pushed.hex()[:12]} (")
     return reason

@@ -69,7 +69,7 @@ class LfsChecker:
     limits: StorageLimits
 
     async def concerns(self, reservation: Reservation) -> bool:
-        """Whether the repository has locks or ever had files. Reads one row, mostly at once."""
+        """Returns whether a push needs LFS checks: the repository has locks, or ever had files."""
         return await self.states.quickly(
             reservation.group, lambda db: uses_lfs(db, reservation.repository_id)
         )

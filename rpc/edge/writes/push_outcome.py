@@ -24,7 +24,7 @@ from quorepo.storage.git.receive_pack import (
 
 
 def is_fault(error: QuorepoError) -> bool:
-    """Whether a node or the cluster is to blame, and not the push: it breaks no rule."""
+    """Returns whether a push failed by a fault of the node or the cluster, and was not refused."""
     is_expected = isinstance(
         error, NotAcceptingWork | CallbackFailed
     )  # the latter has its own alert

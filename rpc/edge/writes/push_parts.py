@@ -113,7 +113,10 @@ class PushParts:
         return await self.replay_answers(Target(self._path, view, view.object_format), origin)
 
     def _goes_on(self, kept: log_pb2.TransactionResult) -> bool:
-        """Whether more parts followed. A part that changed nothing does not record that."""
+        """Returns whether more parts of the push follow the part with this stored result.
+
+        A part that changed nothing does not record that, so the size of the push decides.
+        """
         if kept.answer:
             return bool(json.loads(kept.answer).get("more"))
         return not self._entry_limit.fits(self._changes)
@@ -212,10 +215,10 @@ class PushParts:
 
 
 def _head_follows(target: Target) -> bool:
-    """Whether the first branches that are set decide HEAD."""
+    """Returns whether HEAD is unborn, so that this push's branches choose where it points."""
     return target.view is None or target.view.head not in target.view.refs
 
 
 def _step(origin: Origin, decided: int) -> Origin:
-    """The origin of the part that follows the given number of parts."""
+    """Returns the origin for the next part of a push, after `decided` parts."""
     return origin.step(f"part {decided + 1}") if decided else origin

@@ -78,7 +78,7 @@ class EntryLimit:
         return self._count(changes, min(PART_REFS_MAX, self.refs_max))
 
     def _count(self, changes: Sequence[RefChange], refs_max: int) -> int:
-        """How many of the first changes one entry takes; at least one, which is judged later."""
+        """Returns how many of the first changes fit into one log entry; at least one."""
         left = self.bytes_max
         for count, change in enumerate(changes[:refs_max]):
             left -= _UPDATE_BYTES + len(change.name)

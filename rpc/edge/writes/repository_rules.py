@@ -272,7 +272,7 @@ class RepositoryRules:
             raise RefsRefused(checks.refused)
 
     def _check_move(self, source: Resource, new_path: str) -> None:
-        """The checks of a rename that wait for nothing."""
+        """Checks a rename against rights and rules, without I/O. Raises if they forbid it."""
         _visit().require("admin", source)
         _visit().require("create", Resource(new_path))
         if not is_temporary(source.path):  # nobody relies on the refs at such a path

@@ -50,7 +50,10 @@ class RefsRefused(PermissionDenied):
 
 
 def is_judged_by_name(change: RefChange) -> bool:
-    """Whether a rule that does not match the ref may refuse this change, in `by_names`."""
+    """Returns whether a change needs `by_names`: it may create a ref, or is in refs/replace/.
+
+    There a rule can refuse a ref that it does not match.
+    """
     return _may_create(change) or change.name.startswith(_REPLACEMENTS)
 
 
@@ -66,7 +69,7 @@ class RuleChecker:
     limits: StorageLimits
 
     def begin(self, rules: Sequence[RefRule], changes: Sequence[RefChange]) -> RuleChecks:
-        """The checks of these changes, none of them made yet."""
+        """Creates the object that checks these changes against the rules. It checks nothing yet."""
         return RuleChecks(self, rules, changes)
 
     async def forced(

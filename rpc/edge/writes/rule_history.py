@@ -26,7 +26,10 @@ async def held_under(
     rule: RefRule,
     changes: Sequence[RefChange],
 ) -> set[bytes]:
-    """The names of the refs that had their new value while `trusted` satisfied `rule`."""
+    """Returns the changed refs that go back to a value that they had under the rule `trusted`.
+
+    Only the time during which `trusted` was as strict as `rule` counts.
+    """
     since_ms = await states.in_group(GROUP_DIRECTORY, lambda c: _since_ms(c, view, trusted, rule))
 
     def read(connection: Connection) -> set[bytes]:
@@ -45,7 +48,7 @@ async def held_under(
 
 
 def _since_ms(directory: Connection, view: RepositoryView, trusted: RefRule, rule: RefRule) -> int:
-    """The log time since which the history proves that `trusted` has held for the repository."""
+    """Returns since which log time `trusted` has covered the repository and satisfied `rule`."""
     since_ms = group_cut(directory)[1]
     # The history does not say from where an earlier version was set, so the lowest place counts.
     path = trusted.scope if trusted.scope.endswith("/") else view.path

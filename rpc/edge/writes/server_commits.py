@@ -110,7 +110,7 @@ class _Early:
         )
 
     def outcome(self) -> Built:
-        """What `build` gave, or raised."""
+        """Returns the result of `build`, or raises its error."""
         if isinstance(self.built, Exception):
             raise self.built
         return self.built
@@ -122,7 +122,7 @@ def _is_stale(result: log_pb2.TransactionResult) -> bool:
 
 
 def _copied(operation: Operation) -> list[ListSigners]:
-    """The jobs that list the signers of the commits whose changes an operation repeats."""
+    """Returns the jobs that list who signed the commits that a squash, pick or rebase copies."""
     match operation:
         case Merge(mode="squash"):
             return [ListSigners((), [operation.theirs], [operation.ours])]

@@ -75,7 +75,7 @@ class Terms:
     quotas: Sequence[Quota]
 
     def concern(self, name: bytes) -> bool:
-        """Whether a verdict on this ref depends on its values."""
+        """Returns whether a callback or a rule applies to this ref, and so needs its values."""
         return bool(self.callbacks) or any(rule.matches(name) for rule in self.rules)
 
     def may_refuse(self, changes: Sequence[RefChange]) -> bool:

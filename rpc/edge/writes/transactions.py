@@ -97,7 +97,7 @@ class Transactions:
 
     @staticmethod
     def steps(origin: Origin) -> list[Origin]:
-        """The origins under which a request's verdict may be stored, first attempt first."""
+        """Returns the origin of each attempt that a request may make, to look up stored results."""
         return [Transactions.step(origin, deletions) for deletions in range(_ATTEMPTS_MAX)]
 
     @staticmethod
@@ -125,8 +125,11 @@ class Transactions:
 
     @staticmethod
     def first_answer(path: str, *, more: bool = False) -> bytes:
-        """The answer that is stored with a verdict. It keeps the request's path after the
-        repository is gone, and whether the request had `more` changes than this transaction."""
+        """Encodes the JSON that is stored with a transaction's result, for a repeated request.
+
+        It keeps the request's path after the repository is gone, and whether the request had `more`
+        changes than this transaction.
+        """
         answer: dict[str, object] = {"path": path}
         return json.dumps(answer | {"more": True} if more else answer).encode("ascii")
 

@@ -96,7 +96,7 @@ class Verifier:
     def begin(
         self, changes: Sequence[RefChange], on_progress: Callable[[str], None]
     ) -> Verification:
-        """The verification of the objects that these changes need."""
+        """Creates the object that verifies these changes' objects. It verifies nothing yet."""
         return Verification(self, changes, on_progress)
 
     async def ingest(
