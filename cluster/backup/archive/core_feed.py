@@ -103,7 +103,7 @@ class ArchiveFeed:
         self._requests = {key: kept for key, kept in self._requests.items() if kept[1] > now}
         view = archiver_pb2.CoreBackup(
             silent_ms=int((now - self._called_at) * 1000),
-            wishes=[request for request, _ in self._requests.values()],
+            requests=[request for request, _ in self._requests.values()],
         )
         view.MergeFrom(self._known)
         for number, backlog in self._backlogs.items():

@@ -132,7 +132,7 @@ class Archiver:
     def _keep_restorable(self, group: int) -> None:
         try:
             if led := self._current(group):
-                led.keep_restorable(self.view.wishes)
+                led.keep_restorable(self.view.requests)
             elif group in self._refused:
                 raise CoreAway("the archive is still refused")  # keeps this task's problem
         except ArchiveUnusable as fault:
@@ -166,7 +166,7 @@ class Archiver:
     def _look(self) -> None:
         if self.leads_directory():
             self._scanner = self._scanner or ArchiveScanner(self.archive())
-            self._survey = self._scanner.look(self.view.wishes)
+            self._survey = self._scanner.look(self.view.requests)
         else:
             self._scanner = self._survey = None
 
@@ -178,14 +178,14 @@ class Archiver:
         return {
             *((number, one.leading_term) for number, one in groups),
             *(one.progress.base_name for _, one in groups if not one.leading_term),
-            *(request.id for request in self.view.wishes if request.archive),
+            *(request.id for request in self.view.requests if request.archive),
         }
 
     def _problem(self, error: Exception, triggers: Set[object]) -> archiver_pb2.ArchiverProblem:
         problem = _problem_of(error, self.view.url)
         if isinstance(error, ArchiveRefused | ArchiveUnusable | PacksLost):
             problem.refused.extend(
-                request.id for request in self.view.wishes if request.id in triggers
+                request.id for request in self.view.requests if request.id in triggers
             )
         return problem
 

@@ -21,7 +21,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class BackupWish(_message.Message):
-    """A caller waits for the archivers. It repeats its wish to all nodes until the leaders grant it."""
+    """A caller waits for the archivers. It repeats its request to all nodes until the leaders have completed it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -80,7 +80,7 @@ class ArchiveProgress(_message.Message):
     """that base may need packs that entries up to `index` have replaced"""
     @_builtins.property
     def granted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """ids of wishes"""
+        """ids of the completed requests"""
 
     def __init__(
         self,
@@ -156,7 +156,7 @@ class ArchiverProblem(_message.Message):
     """the archive lacks stored files that the tier has lost too"""
     @_builtins.property
     def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """ids of the wishes that met it, if waiting does not help"""
+        """ids of the requests that met it, if waiting does not help"""
 
     def __init__(
         self,
@@ -328,7 +328,7 @@ class CoreBackup(_message.Message):
     WRITTEN_BYTES_FIELD_NUMBER: _builtins.int
     SILENT_MS_FIELD_NUMBER: _builtins.int
     HAS_REPORT_FIELD_NUMBER: _builtins.int
-    WISHES_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
     JOURNAL_USED_FIELD_NUMBER: _builtins.int
     KEY_ID_FIELD_NUMBER: _builtins.int
     url: _builtins.str
@@ -350,7 +350,7 @@ class CoreBackup(_message.Message):
         """of this node's archiver"""
 
     @_builtins.property
-    def wishes(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupWish]: ...
+    def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupWish]: ...
     def __init__(
         self,
         *,
@@ -362,13 +362,13 @@ class CoreBackup(_message.Message):
         written_bytes: _builtins.int = ...,
         silent_ms: _builtins.int = ...,
         has_report: _builtins.bool = ...,
-        wishes: _abc.Iterable[Global___BackupWish] | None = ...,
+        requests: _abc.Iterable[Global___BackupWish] | None = ...,
         journal_used: _builtins.float = ...,
         key_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["survey", b"survey"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "groups", b"groups", "has_report", b"has_report", "journal_used", b"journal_used", "key_id", b"key_id", "problems", b"problems", "silent_ms", b"silent_ms", "survey", b"survey", "url", b"url", "wishes", b"wishes", "written_bytes", b"written_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "groups", b"groups", "has_report", b"has_report", "journal_used", b"journal_used", "key_id", b"key_id", "problems", b"problems", "requests", b"requests", "silent_ms", b"silent_ms", "survey", b"survey", "url", b"url", "written_bytes", b"written_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -245,7 +245,7 @@ class CoreServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AwaitBackup(self, request, context):
-        """For the archiver: what the core knows of the backup, after the timeout or a new wish.
+        """For the archiver: what the core knows of the backup, after the timeout or a new request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -65,7 +65,7 @@ class CoreStub:
     ReportAccess: _grpc.UnaryUnaryMultiCallable[_core_pb2.ReportAccessRequest, _core_pb2.ReportAccessResponse]
     """Tells which users the edge lets in. The core shows it in its status until the next report."""
     AwaitBackup: _grpc.UnaryUnaryMultiCallable[_archiver_pb2.AwaitBackupRequest, _archiver_pb2.CoreBackup]
-    """For the archiver: what the core knows of the backup, after the timeout or a new wish."""
+    """For the archiver: what the core knows of the backup, after the timeout or a new request."""
     ReadApplied: _grpc.UnaryUnaryMultiCallable[_archiver_pb2.ReadAppliedRequest, _archiver_pb2.ReadAppliedResponse]
     """For the archiver: committed entries that this node has applied."""
     ReportBackup: _grpc.UnaryUnaryMultiCallable[_archiver_pb2.ArchiverReport, _archiver_pb2.ReportBackupResponse]
@@ -118,7 +118,7 @@ class CoreAsyncStub(CoreStub):
     ReportAccess: _aio.UnaryUnaryMultiCallable[_core_pb2.ReportAccessRequest, _core_pb2.ReportAccessResponse]  # type: ignore[assignment]
     """Tells which users the edge lets in. The core shows it in its status until the next report."""
     AwaitBackup: _aio.UnaryUnaryMultiCallable[_archiver_pb2.AwaitBackupRequest, _archiver_pb2.CoreBackup]  # type: ignore[assignment]
-    """For the archiver: what the core knows of the backup, after the timeout or a new wish."""
+    """For the archiver: what the core knows of the backup, after the timeout or a new request."""
     ReadApplied: _aio.UnaryUnaryMultiCallable[_archiver_pb2.ReadAppliedRequest, _archiver_pb2.ReadAppliedResponse]  # type: ignore[assignment]
     """For the archiver: committed entries that this node has applied."""
     ReportBackup: _aio.UnaryUnaryMultiCallable[_archiver_pb2.ArchiverReport, _archiver_pb2.ReportBackupResponse]  # type: ignore[assignment]
@@ -252,7 +252,7 @@ class CoreServicer(metaclass=_abc_1.ABCMeta):
         request: _archiver_pb2.AwaitBackupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_archiver_pb2.CoreBackup, _abc.Awaitable[_archiver_pb2.CoreBackup]]:
-        """For the archiver: what the core knows of the backup, after the timeout or a new wish."""
+        """For the archiver: what the core knows of the backup, after the timeout or a new request."""
 
     @_abc_1.abstractmethod
     def ReadApplied(
