@@ -24,13 +24,14 @@ Exit codes:
 
 \b
 Environment:
-  QUOREPO_CONTEXT   the context to use, when --context is not given
-  QUOREPO_ENDPOINT  HOST:PORT of a node's gRPC API (several: with commas) instead of the context's
-  QUOREPO_TOKEN     the access token, when --token-file is not given
-  QUOREPO_CA_FILE   CA certificates (PEM) of the gRPC API, when --ca-file is not given
-  QUOREPO_CONFIG    a node's configuration, when --config is not given
-  QUOREPO_SECTION__KEY  overrides a value of the configuration; see docs/configuration.md
-  NO_COLOR          no colours
+  QUOREPO_CONTEXT       the default of --context
+  QUOREPO_ENDPOINT      HOST:PORT,... in place of the context's endpoints
+  QUOREPO_TOKEN         the access token, unless --token-file is given
+  QUOREPO_CA_FILE       the default of --ca-file
+  QUOREPO_CONFIG        the default of --config: a node's configuration file
+  QUOREPO_SECTION__KEY  overrides a value of that file
+  QUOREPO_HOLD_LEVEL    serve: with 1, an upgrade keeps the way back open
+  NO_COLOR              no colours
 
 Results go to standard output, progress and messages to standard error.
 """
@@ -63,7 +64,7 @@ _COMMANDS = {
         "Connect git to the API, as git's core.sshCommand.",
     ),
     "user": ("quorepo.rpc.cli.user", "Manage users, their tokens and keys, and groups."),
-    "access": ("quorepo.rpc.cli.access.command", "Control access to repositories."),
+    "access": ("quorepo.rpc.cli.access.command", "Grant roles, protect refs and set quotas."),
     "webhook": ("quorepo.rpc.cli.webhook", "Notify other servers of pushes."),
     "audit": ("quorepo.rpc.cli.audit", "List the changes, refusals and reads of a path."),
     "cluster": ("quorepo.rpc.cli.cluster.command", "Check health, finish upgrades and repair."),

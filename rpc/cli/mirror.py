@@ -221,7 +221,8 @@ def resume(
 def remove(path: str, url: str, request_id: str | None, settings: Settings) -> None:
     """Removes a mirror. The repository stays and takes pushes.
 
-    URL chooses among several mirrors.
+    URL chooses among several mirrors. If you remove a mirrored folder, its repositories still
+    refuse pushes.
 
     \b
     Example:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 @click.group("access", cls=CommandGroup)
 def command() -> None:
-    """Control access to repositories.
+    """Grant roles, protect refs and set quotas.
 
     A PATH is one repository (team/app), all repositories below a path (team/), or all
     repositories (/). See docs/access.md.

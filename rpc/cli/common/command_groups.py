@@ -9,6 +9,7 @@ from __future__ import annotations
 import difflib
 import importlib
 import sys
+from collections.abc import Iterator
 
 import click
 
@@ -18,6 +19,7 @@ _SYNONYMS = (
     ("delete", "remove", "rm"),
     ("info", "show", "get"),
 )
+_LIKENESS_MIN = 0.7  # with difflib's default, "clone" is a typo of "context"
 
 
 class CommandGroup(click.Group):
@@ -44,6 +46,9 @@ class CommandGroup(click.Group):
             and not name.startswith("-")
             and not ctx.resilient_parsing
         ):
+            if name == "help":
+                click.echo(_help_of(ctx, args[1:]))
+                ctx.exit()
             hint = self._hint(ctx, name)
             raise click.UsageError(f"no command {name!r}, nothing was tried; {hint}", ctx)
         return super().resolve_command(ctx, args)
@@ -60,18 +65,38 @@ class CommandGroup(click.Group):
         return [(name, command) for name, command in found if command and not command.hidden]
 
     def _hint(self, ctx: click.Context, typed: str) -> str:
-        """Suggests the subcommands that have this word in their name, or else a similar name."""
-        known = dict(self._listed(ctx))
-        below = [
-            f"{name} {subcommand}"
-            for name, group in known.items()
-            if isinstance(group, CommandGroup)
-            for subcommand, _ in group._listed(ctx)
-            if typed in (subcommand, *subcommand.split("-"))
-        ]
-        if meant := below or difflib.get_close_matches(typed, [*known, "--help"], n=1):
-            return f"did you mean {ctx.command_path} {' or '.join(sorted(meant, key=len))}?"
-        return f"known are {', '.join(known)}"
+        """Suggests commands with this word or a similar name, or else lists this group's."""
+        known = sorted(name for name, _ in self._listed(ctx))
+        similar = difflib.get_close_matches(typed, [*known, "help"], 1, _LIKENESS_MIN)
+        if meant := list(_named(ctx, self, typed)) or similar:
+            return _did_you_mean(ctx, meant)
+        listing, root = f"known are {', '.join(known)}", ctx.find_root()
+        elsewhere = list(_named(root, root.command, typed))
+        return f"{listing}; {_did_you_mean(root, elsewhere)}" if elsewhere else listing
+
+
+def _named(ctx: click.Context, group: click.Command, word: str) -> Iterator[str]:
+    """Yields the paths of the commands below `group` that have this word in their name."""
+    for name, command in group._listed(ctx) if isinstance(group, CommandGroup) else ():
+        if word in (name, *name.split("-")):
+            yield name
+        else:
+            yield from (f"{name} {path}" for path in _named(ctx, command, word))
+
+
+def _did_you_mean(ctx: click.Context, paths: list[str]) -> str:
+    return f"did you mean {ctx.command_path} {' or '.join(sorted(paths, key=len))}?"
+
+
+def _help_of(ctx: click.Context, words: list[str]) -> str:
+    """Returns the help of the command that `words` name below the current group. Runs nothing."""
+    for word in words:
+        if not isinstance(ctx.command, click.Group) or word.startswith("-"):
+            break
+        name, command, _ = ctx.command.resolve_command(ctx, [word])
+        assert command is not None
+        ctx = click.Context(command, parent=ctx, info_name=name)
+    return ctx.get_help()
 
 
 class LazyGroup(CommandGroup):

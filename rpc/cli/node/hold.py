@@ -18,7 +18,7 @@ _POLL_INTERVAL_S = 1.0
 @click.command("hold")
 @click.argument("file", type=click.Path(path_type=Path))
 def hold(file: Path) -> None:
-    """Waits while FILE exists. Run it before `quorepo serve` to keep that node stopped.
+    """Keeps a node from starting while FILE exists. Run it before `quorepo serve`.
 
     The Helm chart runs it as an init container, so that another pod can use the node's volume for
     a restore, a recovery or an export. The exit code is 0 only if FILE is not there.

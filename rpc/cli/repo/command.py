@@ -261,7 +261,7 @@ def info(path: str, settings: Settings) -> None:
 @request_id_option
 @common_options
 def delete(path: str, yes: bool, request_id: str | None, settings: Settings) -> None:
-    """Deletes a repository. For a while you can restore it completely.
+    """Deletes a repository. For a while you can restore it, but not its grants.
 
     The path is free at once. The repository is kept for the storage.undelete_retention_s of the
     node that you ask; `quorepo repo deleted` lists what you can restore.

@@ -73,7 +73,9 @@ def undelete(
     request_id: str | None,
     settings: Settings,
 ) -> None:
-    """Restores a deleted repository completely.
+    """Restores a deleted repository, without its own grants.
+
+    The grants of its folders apply, so in a public folder it becomes public.
 
     A path is enough if only one deleted repository had it; `quorepo repo deleted` lists the ids.
 

@@ -94,7 +94,8 @@ def test_tables_have_no_blanks_at_the_end_of_a_line(run: Run) -> None:
     [
         (("stauts",), "quorepo status"),
         (("repo", "crate"), "quorepo repo create"),
-        (("help",), "quorepo --help?"),
+        (("hepl",), "quorepo help?"),
+        (("access", "set"), "quorepo access rule set or "),
         (("import",), "quorepo repo import or repo cancel-import?"),
         (("token",), "quorepo node token or user token or access token?"),
         (("upgrade",), "quorepo cluster finish-upgrade?"),
@@ -107,6 +108,31 @@ def test_an_unknown_command_is_answered_with_the_nearest(
     assert result.exit_code == 2
     assert f"no command {typed[-1]!r}, nothing was tried; did you mean" in result.stderr
     assert meant in result.stderr.replace("root", "quorepo")
+
+
+def test_a_command_of_another_group_is_named_after_this_groups_own(run: Run) -> None:
+    said = run("cluster", "drain").stderr.replace("root", "quorepo")
+    assert re.search(r"known are .*health.*; did you mean quorepo node drain\?", said)
+
+
+def test_a_word_that_resembles_no_command_gets_the_list_and_no_guess(run: Run) -> None:
+    assert "nothing was tried; known are access, api, audit, " in run("clone").stderr
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        (("help",), ()),
+        (("help", "repo"), ("repo",)),
+        (("repo", "help", "ls"), ("repo", "list")),
+        (("help", "repo", "delete", "team/app", "--yes"), ("repo", "delete")),
+    ],
+)
+def test_help_as_a_word_shows_the_help_and_runs_nothing(
+    run: Run, typed: tuple[str, ...], meant: tuple[str, ...]
+) -> None:
+    result = run(*typed)
+    assert (result.exit_code, result.output) == (0, run(*meant, "--help").output)
 
 
 @pytest.mark.parametrize(
@@ -136,6 +162,10 @@ def test_the_help_lists_every_command_under_one_heading(run: Run) -> None:
     assert "Commands" not in sections
     listed = re.findall(r"^  (\w\S*)", "".join(sections.values()), re.MULTILINE)
     assert sorted(listed) == sorted(root.list_commands(click.Context(root)))
+
+
+def test_the_help_fits_80_columns(run: Run) -> None:
+    assert [line for line in run("--help").stdout.splitlines() if len(line) > 80] == []
 
 
 def test_the_help_names_every_exit_code(run: Run) -> None:
