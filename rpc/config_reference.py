@@ -42,6 +42,8 @@ the problem and raises the alert `QuorepoConfigurationWrong`.
 An environment variable overrides the file: `QUOREPO_STORAGE__RESERVE_BYTES=0` is `reserve_bytes` of
 `[storage]`, `QUOREPO_CLUSTER__TLS__CA_FILE=/etc/quorepo/ca.pem` is `ca_file` of `[cluster.tls]`.
 Lists and tables are written as in TOML. An unknown variable of this form is refused like a key.
+[`QUOREPO_HOLD_LEVEL=1`](operations.md#upgrading) keeps the way back from an upgrade. It has no key,
+because the former release would refuse one.
 
 `quorepo config show` prints every value with where it came from, `quorepo config validate` checks
 the file and starts nothing, `quorepo config schema` prints a JSON schema for editors.

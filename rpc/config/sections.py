@@ -149,8 +149,8 @@ class WorkersSection(Section):
         le=256,
         description="Worker processes of this node. With two or more, two spare ones serve small "
         "jobs while they are busy. With three or more, a single user never occupies all of them. "
-        "History queries that would wait long may start two more. Default: one for each core and "
-        "each 2 GiB that the node may use, from 2 to 32; 2 in a pod without limits.",
+        "History queries that would wait long may start three more. Default: one for each core "
+        "and each 2 GiB that the node may use, from 2 to 32; 2 in a pod without limits.",
     )
     queue_max: int = Field(
         64,
