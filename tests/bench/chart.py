@@ -51,6 +51,11 @@ BARS = (
         "generated-40k | fetch of 1,000 commits, first time",
     ),
     Bar(
+        "Clone after 10,000 pushes, with git's client",
+        Table("growth", "quorepo", "git", "ms"),
+        "git/git | full clone, ms",
+    ),
+    Bar(
         "Bytes of a clone after 10,000 pushes",
         Table("growth", "quorepo", "git", "MB"),
         "git/git | full clone, MB",
@@ -60,7 +65,7 @@ BARS = (
         Table("growth", "quorepo", "git", "s"),
         "git/git | CPU of maintenance, s",
     ),
-    Bar("Pushes of 32 agents", _AGENTS, "`rate`"),
+    Bar("Time per push, with 32 agents", _AGENTS, "`rate`"),
     Bar("Push of one commit", _SERVING, "generated-180k | push of one commit, 3 nodes"),
     Bar("Push of git/git", _FIRST, "git/git | push"),
     Bar("Push of 4 million objects", _MONOREPO, "`push`"),
