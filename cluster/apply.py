@@ -146,8 +146,9 @@ class DiskActions:
         return {fork.repository_id for fork in made}
 
     def _came_meanwhile(self, repository_id: str, digest: bytes) -> bool:
-        """Looks again for a missing pack, after it was removed from `DurablePacks`. This finds a
-        pack that was fetched in between; a later fetch adds the pack to `DurablePacks` itself.
+        """Tries again to promote a missing pack, and returns whether it has arrived meanwhile.
+
+        Call it after the pack was removed from `DurablePacks`, to which a later fetch adds it.
 
         Returns False if the entry has to be applied without the pack. The gate let the entry pass,
         so this disk had the pack, and lost it or cannot copy it. The entry is committed, and

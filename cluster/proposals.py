@@ -148,8 +148,10 @@ class ProposalDriver:
             forget_work(token)
 
     async def propose_own(self, group: int, command: log_pb2.Command, timeout_s: float) -> Answer:
-        """Proposes a command of the node itself. If apply refuses it because this node's clock is
-        off by hours, retries with the log time, which the refused entry has updated."""
+        """Proposes a command of the node itself, and retries once if this node's clock is far off.
+
+        The retry carries the log time, which the refused entry has brought up to date.
+        """
         answer = await self.propose(group, command, timeout_s)
         rejection = log_pb2.Rejection() if answer.result is None else answer.result.rejection
         if rejection.reason != log_pb2.REJECTION_REASON_REQUEST_EXPIRED:

@@ -299,9 +299,9 @@ class Engine(SyncObj):  # type: ignore[misc]
     def _SyncObj__getEntries(
         self, start: int, count: int | None = None, maxSizeBytes: int | None = None
     ) -> list[tuple[bytes, int, int]]:
-        """Shows the commit rule only entries that our journal has synced.
+        """Hides unsynced entries from pysyncobj when it advances the commit index.
 
-        The rule always counts the leader itself (D1; dissertation, 10.2.1). But it skips an index
+        Its commit rule counts the leader itself (D1; dissertation, 10.2.1). But it skips an index
         for which it gets no entry, so it commits nothing that is not synced here.
         """
         assert count == 1, "only the commit rule reads entries through pysyncobj"

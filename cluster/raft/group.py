@@ -508,7 +508,10 @@ class RaftGroup:
         )
 
     def status_indexes(self) -> tuple[object, ...]:
-        """The other fields that can change; they are published with a short delay."""
+        """Returns the status fields that change often, such as the indexes, to detect a change.
+
+        Unlike a change of `status_key`, theirs is published with a short delay.
+        """
         engine = self.engine
         log, followers = self.log, self.replication.progress.values() if engine.is_leader else ()
         return (

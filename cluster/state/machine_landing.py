@@ -15,8 +15,10 @@ _FORGOTTEN_MORE = 8  # than the transaction adds
 
 
 def record(context: Context, command: log_pb2.Transaction, *, is_applied: bool) -> None:
-    """Updates the branch's landing queue, and records the landed commits if the transaction's one
-    ref update `is_applied`."""
+    """Applies a landing's bookkeeping: its node joins or leaves the branch's queue.
+
+    If the branch has moved (`is_applied`), it also records which commit each pushed commit became.
+    """
     migrate(context.connection, WORK_FORMAT)
     execute, landing = context.connection.execute, command.landing
     key = command.repository_id, command.ref_updates[0].name

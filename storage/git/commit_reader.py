@@ -90,7 +90,7 @@ class CommitReader:
         return () if oid in grafts else self.get(oid).parents
 
     def roots(self, oids: Iterable[bytes]) -> Roots:
-        """Sort objects by type and follow tags. Raises NotFound when one does not exist."""
+        """Groups objects and their tags' targets by type. Raises NotFound for a missing one."""
         found = Roots()
         lists = {COMMIT: found.commits, TREE: found.trees, BLOB: found.blobs, TAG: found.tags}
         kinds = self._cache.kinds

@@ -46,7 +46,7 @@ class WantedLines:
         return cls(0, lines)
 
     def runs(self) -> list[tuple[int, int, int]]:
-        """Returns runs of consecutive lines: (start here, start in the blamed file, length)."""
+        """Returns runs of consecutive lines as (start in this version, in the blamed, length)."""
         found = []
         start, lines = 0, self.lines
         while start < len(lines):

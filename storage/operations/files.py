@@ -90,7 +90,7 @@ class _Folder:
         return self.folders[name]
 
     def opened(self) -> list[_Folder]:
-        """This folder and those that were read below it, parents first; paths may be very deep."""
+        """Returns this folder and its loaded subfolders, parents first, without recursion."""
         found = [self]
         for folder in found:
             found += folder.folders.values()

@@ -42,7 +42,7 @@ class _Marks:
         self._steps_left = min(_STEPS_PER_LINE * (len(old) + len(new)), _STEPS_MAX)
 
     def compare(self) -> None:
-        """Keeps the best common run of lines, and does the same before and after that run."""
+        """Runs the histogram diff: marks the best common run as unchanged, and diffs both sides."""
         pending = [(0, len(self._lines[0]), 0, len(self._lines[1]))]
         while pending:
             a, a_end, b, b_end = span = pending.pop()

@@ -366,7 +366,7 @@ class PackCache:
 
     @property
     def open_packs(self) -> int:
-        """Packs that are open or would be reused: kept ones and those of living sets."""
+        """The number of packs that the cache keeps, or that a `PackSet` still uses."""
         return len(self._living)
 
 

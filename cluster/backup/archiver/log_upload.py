@@ -107,8 +107,10 @@ class LogUpload:
 
     @contextlib.contextmanager
     def _open_chain(self) -> Iterator[Chain]:
-        """Yields the segment chain. Drops it after any failure, because its end may not have been
-        compared with this cluster's log yet."""
+        """Yields the cached `Chain` of the archive's segments, and discards it if the block fails.
+
+        After a failure its last segment may not have been compared with this cluster's log.
+        """
         chain, self._chain = self._chain or self._find_end(), None
         self.index = chain.last_index
         yield chain

@@ -154,7 +154,10 @@ class _Comparison:
                 yield f"{subject} has the role {role} on {path}", grant
 
     def _later_grants(self) -> defaultdict[str, dict[str, str]]:
-        """Returns the later roles by subject and scope, as if no repository had been deleted."""
+        """Returns the roles by subject and scope as they were after the restored moment.
+
+        Only a revocation removes a grant here; the deletion of its repository does not.
+        """
         grants = _grants_in(self._own)
         if self._descends:  # the tables also know what was cut from the history
             grants = self._grants_by_tables(grants)

@@ -77,7 +77,10 @@ def bound_limit(directory: Directory, issuer: str, claims: Mapping[str, Any]) ->
 
 
 def checked_binding(given: access_pb2.Binding, issuer_url: str) -> access_pb2.Binding:
-    """The binding with its defaults filled in. Raises InvalidArgument."""
+    """Validates a binding of a CI job's claims to rights, and returns it with defaults filled in.
+
+    Raises InvalidArgument.
+    """
     if given.ByteSize() > _BINDING_BYTES_MAX:
         raise InvalidArgument(
             f"the binding has more than {_BINDING_BYTES_MAX} bytes", next_step="make it several"

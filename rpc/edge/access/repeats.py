@@ -100,7 +100,7 @@ class Repeats:
         """Returns the error to report for a failed call: AppliedBefore if the request was applied.
 
         A repeated request may find its repository renamed or deleted, or its grant lost. "Nothing
-        happened" would then be wrong. The errors of changing calls name their request.
+        happened" would then be wrong. A write's error has the request id in its metadata.
         """
         if identity is not None and not identity.reads_all:
             return await self._final_error_by_actor(error, identity.user, request)

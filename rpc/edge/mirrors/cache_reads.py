@@ -374,7 +374,7 @@ class CacheRead:
                 tags = {oid: tags[oid] for oid in tags if (view.repository_id, oid) not in refused}
 
     async def _selected(self) -> RepositoryView:
-        """Returns the repository with only the tips that the forge has shown to this reader."""
+        """Returns a view with only the tips that the forge has listed or sent to this reader."""
         view = await self._view()
 
         def select() -> RepositoryView:

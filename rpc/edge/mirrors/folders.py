@@ -154,7 +154,10 @@ class FolderRepositories:
         path, name = planned.path, planned.path.removeprefix(planned.record.folder.path)
 
         async def seal(repository_id: str) -> None:
-            """Stores the sealed mirror first, so that no user sees or fills the new repository."""
+            """Stores a sealed folder's mirror before its repository is created.
+
+            Otherwise the folder's users could read or fill the new repository for a moment.
+            """
             if planned.record.is_sealed and await self.reads.find(path) is None:
                 await self._add_mirror(planned, repository_id)
 

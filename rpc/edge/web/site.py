@@ -201,7 +201,7 @@ class Site:
 
     @contextlib.asynccontextmanager
     async def _share(self, page: Page) -> AsyncIterator[None]:
-        """Holds one of the few slots of anonymous visitors. Their addresses take turns."""
+        """Limits how many pages anonymous visitors get at a time. Client addresses take turns."""
         async with contextlib.AsyncExitStack() as stack:
             if not page.identity.user:
                 try:

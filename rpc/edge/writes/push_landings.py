@@ -72,7 +72,7 @@ class PushLandings:
                 self._take(position, receipt)
 
     def refusals(self, directory: Directory, *, atomic: bool) -> dict[bytes, str]:
-        """Returns, by branch, why landings are refused before the pack is read."""
+        """Checks the push's landings before the pack is read; returns each refusal by branch."""
         refused = {}
         for change in (self._changes[position] for position in self.open()):
             if directory.level < WORK_LEVEL:
