@@ -42,6 +42,7 @@ from quorepo.cluster.disk.identity import (
     NodeIdentity,
 )
 from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, ClusterRecord, Founding
+from quorepo.cluster.members.membership_steps import replica_of
 from quorepo.cluster.peer.authority import read_bootstrap_secret
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.state.levels import LEVEL
@@ -521,11 +522,6 @@ def voter(node: str, replica_id: str, peer_address: str) -> log_pb2.Replica:
         stores_packs=True,
         may_lead=True,
     )
-
-
-def replica_of(configuration: log_pb2.Configuration, replica_id: str) -> log_pb2.Replica | None:
-    """The replica with this id, if the configuration has it."""
-    return next((r for r in configuration.replicas if r.replica_id == replica_id), None)
 
 
 def remove_node(
