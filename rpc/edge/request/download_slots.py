@@ -18,7 +18,25 @@ _PATIENCE_S = 0.5
 
 
 class AnonymousSlotsFull(Unavailable):
-    """Raised when all download slots for anonymous callers are taken."""
+    """Raised when all slots of a kind for anonymous callers are taken."""
+
+
+@contextlib.asynccontextmanager
+async def anonymous_slot(
+    slots: FairSemaphore, address: str, wait_s: float, doing: str
+) -> AsyncIterator[None]:
+    """Holds a slot for an anonymous caller's address. Raises AnonymousSlotsFull after `wait_s`."""
+    async with contextlib.AsyncExitStack() as stack:
+        try:
+            with Phase("wait"):
+                async with asyncio.timeout(wait_s):
+                    await stack.enter_async_context(slots.slot(address))
+        except (Unavailable, TimeoutError):
+            raise AnonymousSlotsFull(
+                f"busy: too many visitors without a sign-in {doing}",
+                next_step="sign in, or try again in a few seconds",
+            ) from None
+        yield
 
 
 class DownloadSlots:
@@ -39,19 +57,11 @@ class DownloadSlots:
         """Waits for a slot and holds it. Raises Unavailable."""
         async with contextlib.AsyncExitStack() as stack:
             user, visit = user_served(), current_visit()
-            with Phase("wait"):
-                if visit is not None and user == ANYONE:
-                    await self._wait_as_stranger(stack, visit.client)
-                elif self._users is not None:
+            if visit is not None and user == ANYONE:
+                doing = f"download {self._what}"
+                slot = anonymous_slot(self._strangers, visit.client, _WAIT_S, doing)
+                await stack.enter_async_context(slot)
+            elif self._users is not None:
+                with Phase("wait"):
                     await stack.enter_async_context(self._users.slot(user))
             yield
-
-    async def _wait_as_stranger(self, stack: contextlib.AsyncExitStack, address: str) -> None:
-        try:
-            async with asyncio.timeout(_WAIT_S):
-                await stack.enter_async_context(self._strangers.slot(address))
-        except (Unavailable, TimeoutError):
-            raise AnonymousSlotsFull(
-                f"busy: too many visitors without a sign-in download {self._what}",
-                next_step="sign in, or try again in a few seconds",
-            ) from None

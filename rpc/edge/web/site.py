@@ -5,7 +5,6 @@ Must not know what a page shows.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import logging
 import re
@@ -32,9 +31,8 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.question_workers import slots_of_strangers
 from quorepo.rpc.edge.reads.sources import Sources
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
-from quorepo.rpc.edge.request.download_slots import AnonymousSlotsFull
+from quorepo.rpc.edge.request.download_slots import AnonymousSlotsFull, anonymous_slot
 from quorepo.rpc.edge.request.failures import Failures
-from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Resource
 from quorepo.rpc.edge.web.answers import add_headers, error_answer, robots, static_file
 from quorepo.rpc.edge.web.page import Page, RepositoryPage, Route, SiteRoute, is_browser, unquoted
@@ -48,7 +46,6 @@ from quorepo.storage.errors import (
     QuorepoError,
     RepositoryNotFound,
     Unauthenticated,
-    Unavailable,
 )
 from quorepo.storage.names import normalize_path
 from quorepo.storage.workers.shares import FairSemaphore
@@ -199,22 +196,12 @@ class Site:
             visit.is_read = bool(path)  # as with monitoring, no repository is handed out
             yield
 
-    @contextlib.asynccontextmanager
-    async def _share(self, page: Page) -> AsyncIterator[None]:
+    def _share(self, page: Page) -> contextlib.AbstractAsyncContextManager[None]:
         """Limits how many pages anonymous visitors get at a time. Client addresses take turns."""
-        async with contextlib.AsyncExitStack() as stack:
-            if not page.identity.user:
-                try:
-                    async with asyncio.timeout(_STRANGERS_WAIT_S):
-                        slot = self._strangers.slot(page.request.remote or "")
-                        with Phase("wait"):
-                            await stack.enter_async_context(slot)
-                except (Unavailable, TimeoutError):
-                    raise AnonymousSlotsFull(
-                        "busy: too many visitors without a sign-in ask for pages",
-                        next_step="sign in, or try again in a few seconds",
-                    ) from None
-            yield
+        if page.identity.user:
+            return contextlib.nullcontext()
+        address = page.request.remote or ""
+        return anonymous_slot(self._strangers, address, _STRANGERS_WAIT_S, "ask for pages")
 
     async def _repository_page(
         self, route: Route, asked: str, rest: bytes, page: Page
