@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import sqlite3
+from functools import partial
 from pathlib import Path
+
+import pytest
 
 from support.demo import Demo, DemoNode
 from support.git import git, refs_of
@@ -73,19 +76,24 @@ def check_replicas(demo: Demo, path: str, ask: str) -> set[str]:
     lines = [f"{oid} {name}\n" for name, oid in sorted(refs.items()) if name.startswith("refs/")
              and not name.endswith("^{}")]  # fmt: skip
     found: set[str] | None = None
-    for node in demo.nodes.values():
-        eventually(
-            lambda node=node: (  # type: ignore[misc]
-                packs_of(demo.nodes[ask], repository_id)
-                == packs_of(node, repository_id)
-                == files_of(node, repository_id)
-            ),
-            what=f"{node.name} has the packs of {ask}",
-        )
+
+    def read(node: DemoNode) -> list[set[str]]:
+        """The node's objects in a list; an empty list while its packs differ or change."""
+        packs = packs_of(demo.nodes[ask], repository_id)
+        if not packs == packs_of(node, repository_id) == files_of(node, repository_id):
+            return []
         folder = folder_of(node, repository_id)
         (folder / "packed-refs").write_text("# pack-refs with: sorted \n" + "".join(lines))
-        git("--git-dir", str(folder), "fsck", "--full", "--strict", "--no-dangling")
-        objects = objects_of(node, repository_id)
+        try:
+            git("--git-dir", str(folder), "fsck", "--full", "--strict", "--no-dangling")
+            return [objects_of(node, repository_id)]
+        except AssertionError as error:
+            if packs_of(node, repository_id) != packs:  # upkeep took a pack from under git
+                return []
+            pytest.fail(f"{node.name}: {error}")  # `eventually` must not try that again
+
+    for node in demo.nodes.values():
+        (objects,) = eventually(partial(read, node), what=f"{node.name} has the packs of {ask}")
         assert found is None or objects == found, f"{node.name} has other objects"
         found = objects
     assert found
