@@ -325,16 +325,18 @@ def test_a_cut_off_node_goes_by_what_it_knew_and_then_by_its_file(demo):
         return status(demo, "n1").nodes[0].serving.access_age_ms
 
     with frozen(demo, "n2", "n3"):
-        before_ms = eventually(age_ms)
+        cut = time.time()
+        eventually(age_ms)
         wait_for_status(demo, "n1", user.token, 200)
         assert git_status(demo, "n1", "quorepo_perhaps-made-meanwhile") == 503
-        restarted = time.time()
         restart(demo, "n1")
         wait_for_status(demo, "n1", user.token, 200)
-        assert before_ms + (time.time() - restarted) * 1000 - 2 <= age_ms(), "the age goes on"
+        # Not by the age before the restart: that is up to five seconds too high.
+        cut_off_s = time.time() - cut
+        assert cut_off_s * 1000 - 2 <= age_ms(), "the age goes on"
         assert "file_users_only" not in problems(demo, "n1")
 
-        restart(demo, "n1", QUOREPO_AUTH__STALE_MAX_S=str(before_ms / 1000))
+        restart(demo, "n1", QUOREPO_AUTH__STALE_MAX_S=str(cut_off_s))
         wait_for_status(demo, "n1", demo.token, 200)
         assert git_status(demo, "n1", user.token) == 503
         assert "n1 has heard no majority" in problems(demo, "n1")["file_users_only"]
