@@ -344,12 +344,10 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         request_id = request_uuid(request.request_id)
         origin = self._origins.new(identity.user, request_id.bytes)
         with telling_request_id(request_id):
-            await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
-            done = await self._reads.states.in_thread(lambda: self._deleted_by(origin))
-            if done is not None:
-                await self._repeats.check_answer(origin, done.repository_id)
-            else:
-                path = normalize_path(request.path)
+            if (done := await self._first_deletion(origin, context)) is not None:
+                return done
+            path = normalize_path(request.path)
+            try:
                 view = await self._reads.open(path, consistency="local")
                 self._repository_rules.check_deletion(view)
                 await self._repositories.delete(
@@ -358,14 +356,17 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                     only_id=view.repository_id,  # rights and rules were checked for no other
                     timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S),
                 )
-                with contextlib.suppress(Unavailable):  # it would say that nothing happened
-                    await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
-                    own = partial(self._deleted_by, origin, view.repository_id)
-                    done = await self._reads.states.in_thread(own)
-                done = done or repository_pb2.DeleteRepositoryResponse(
-                    revision=revision_message(view), repository_id=view.repository_id
-                )
-        return done
+            except RepositoryNotFound:  # an earlier attempt may have been applied just now
+                if (done := await self._first_deletion(origin, context)) is None:
+                    raise
+                return done
+            with contextlib.suppress(Unavailable):  # it would say that nothing happened
+                await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+                own = partial(self._deleted_by, origin, view.repository_id)
+                done = await self._reads.states.in_thread(own)
+        return done or repository_pb2.DeleteRepositoryResponse(
+            revision=revision_message(view), repository_id=view.repository_id
+        )
 
     async def ExpireRepository(
         self, request: repository_pb2.ExpireRepositoryRequest, context: Context
@@ -409,22 +410,22 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             ):
                 whose = "" if identity.reads_all else " that this caller may restore"
                 raise NotFound(f"there was never a repository {wanted[:80]!r}{whose}")
-            known = await self._reads.kept(GROUP_STORAGE, origin.request_id, wanted)
-            if known is not None and not identity.reads_all:  # it names a former path
-                known = await self._repeats.own_change(origin, wanted)
-                if known is None:
-                    raise foreign_request()
-            if known is not None and known.WhichOneof("kind") == "repository":
-                return _undeleted(request.path or known.repository.path, known)
+            if (done := await self._first_undeletion(origin, request)) is not None:
+                return done
             if not row.deleted:
                 raise NotDeleted(f"repository {wanted!r} is not deleted")
             path = normalize_path(request.path or row.deleted_path or "")
             await self._guard.authorize("create", path)
             reservation = Reservation(path, wanted, GROUP_STORAGE)
             self._repository_rules.check_undeletion(row, path)
-            result = await self._repositories.reservations.take_back(
-                reservation, origin, time_left_s(context, PROPOSE_TIMEOUT_S)
-            )
+            try:
+                result = await self._repositories.reservations.take_back(
+                    reservation, origin, time_left_s(context, PROPOSE_TIMEOUT_S)
+                )
+            except NotDeleted:  # an earlier attempt may have been applied just now
+                if (done := await self._first_undeletion(origin, request)) is None:
+                    raise
+                return done
         return _undeleted(path, result)
 
     async def ListDeletedRepositories(
@@ -822,6 +823,29 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             return None
         resource = Resource(normalize_path(path))
         return await self._minter.prepare(caller(), resource, request.mint, refs)
+
+    async def _first_undeletion(
+        self, origin: Origin, request: repository_pb2.UndeleteRepositoryRequest
+    ) -> repository_pb2.UndeleteRepositoryResponse | None:
+        """Returns the stored answer if this request has undeleted the repository, or else None."""
+        known = await self._reads.kept(GROUP_STORAGE, origin.request_id, request.repository_id)
+        if known is not None and not caller().reads_all:  # it names a former path
+            known = await self._repeats.own_change(origin, request.repository_id)
+            if known is None:
+                raise foreign_request()
+        if known is None or known.WhichOneof("kind") != "repository":
+            return None
+        return _undeleted(request.path or known.repository.path, known)
+
+    async def _first_deletion(
+        self, origin: Origin, context: Context
+    ) -> repository_pb2.DeleteRepositoryResponse | None:
+        """Waits for the read index, and returns `_deleted_by` if the caller may see it."""
+        await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+        done = await self._reads.states.in_thread(lambda: self._deleted_by(origin))
+        if done is not None:
+            await self._repeats.check_answer(origin, done.repository_id)
+        return done
 
     def _deleted_by(
         self, origin: Origin, repository_id: str | None = None

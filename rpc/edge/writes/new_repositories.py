@@ -143,11 +143,12 @@ class NewRepositories:
             Unavailable: that can't be told now.
             Rejected: the request is another caller's. OutcomeUnknown: see `make_creator_admin`.
         """
-        if (made := await self.made(origin)) is not None:
-            return await self._repeated(made, origin)
-        if await self._reads.find(path, consistency="local") is not None:
-            raise _exists(path)
-        return None
+        made = await self.made(origin)
+        if made is None and await self._reads.find(path, consistency="local") is not None:
+            made = await self.made(origin)  # an earlier attempt may have been applied just now
+            if made is None:
+                raise _exists(path)
+        return None if made is None else await self._repeated(made, origin)
 
     def check_room(self) -> None:
         """Refuses before anything is received: a drained or full node takes no packs.

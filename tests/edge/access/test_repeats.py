@@ -1,14 +1,20 @@
 """A request id gives its kept answer to the caller that made the request, and nothing to others."""
 
+import asyncio
+import itertools
 from unittest.mock import AsyncMock
 
 import pytest
 from support.access import add_user, create, delete, grant, outcome, reading, rename, revoke
 from support.api import once
 from support.api.api_calls import Call, invoke
+from support.edge import TOKEN
 from support.git import refs_of
 
+import quorepo
 from quorepo.rpc.edge.access import access_changes
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import Unavailable
 from quorepo.v1 import access_pb2, ref_pb2, repository_pb2, user_pb2
@@ -136,3 +142,51 @@ def test_a_repeated_push_finishes_the_grant_of_its_creator(api, team, monkeypatc
     assert outcome(delete, api, path, user.token) == "PERMISSION_DENIED"
     assert push(api, path, request_id, user.token) == report
     delete(api, path, user.token)
+
+
+def overtaken(api, call, step, monkeypatch):
+    """Makes a call, and makes it once more while the call stands still at one of its steps.
+
+    Returns both answers, or None if the call has fewer steps.
+    """
+    steps, answers = itertools.count(), []
+
+    def pausing(real):
+        async def paused(*arguments, **named):
+            if next(steps) == step:
+                answers.append(await asyncio.to_thread(invoke, api.channel, TOKEN, call))
+            return await real(*arguments, **named)
+
+        return paused
+
+    with monkeypatch.context() as patch:
+        for part, name in ((States, "confirm"), (Reads, "find"), (api.under_test.core, "propose")):
+            patch.setattr(part, name, pausing(getattr(part, name)))
+        answer = invoke(api.channel, TOKEN, call)
+    return (answer, *answers) if answers else None
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "RepositoryService/CreateRepository",
+        "RepositoryService/ForkRepository",
+        "RepositoryService/RenameRepository",
+        "RepositoryService/DeleteRepository",
+        "RepositoryService/UndeleteRepository",
+        "ImportService/CreateRepositoryFromBundle",
+    ],
+)
+def test_a_repeat_gets_the_answer_of_an_attempt_that_is_applied_while_it_runs(
+    api, team, work, monkeypatch, name
+):
+    work.commit("first")
+    work.git("push", api.under_test.url(team), "main")
+    with quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client:
+        for step in itertools.count():
+            path = client.repositories.fork(team, f"{team}-{step}").path
+            answers = overtaken(api, once.request_of(name, client, path, None), step, monkeypatch)
+            if answers is None:
+                break
+            assert answers[0] == answers[1], step
+    assert step > 1
