@@ -128,9 +128,9 @@ class Members:
         """Revokes an unused token. A repeat returns only the id, since nothing of the token is
         kept. Raises NotFound, Rejected.
         """
-        if await self._kept(asked) is not None:
-            return JoinTokenRow(_digest_start(token_id), "", 0, "", 0, "", 0)
         found = [r for r in await self.join_tokens() if r.token_digest.hex().startswith(token_id)]
+        if await self._kept(asked) is not None:  # asked second: an attempt may be applied meanwhile
+            return JoinTokenRow(_digest_start(token_id), "", 0, "", 0, "", 0)
         if len(found) != 1 or len(token_id) < _TOKEN_ID_CHARS_MIN:
             raise NotFound(
                 f"{token_id[:80]!r} is not the id of one join token; nothing was changed",
@@ -254,6 +254,8 @@ class Members:
         await self._confirm()
         row = await self.change(change_id)
         if row.ended:
+            if await self._kept(asked) is not None:  # an earlier attempt was applied just now
+                return row
             raise Rejected(
                 f"the change of node {row.node!r} has ended already; nothing was changed",
                 next_step=f"quorepo node remove {row.node}",
@@ -336,6 +338,9 @@ class Members:
             )
         if asked.dry_run:
             return plan, None
+        # An earlier attempt may have been applied while this attempt made its plan.
+        if (plan.impossible or plan.refusals) and (known := await self._repeated(asked)):
+            return cluster_pb2.MembershipPlan(action=plan.action, node=plan.node), known
         _refuse(plan, asked, status.cluster_id)
         begin.forced = asked.force
         level = 7 if begin.kind == log_pb2.MEMBERSHIP_KIND_DEMOTE else 0

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import os
 from unittest.mock import AsyncMock
 
 import pytest
@@ -12,15 +13,18 @@ from support.edge import TOKEN
 from support.git import refs_of
 
 import quorepo
+from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.edge.access import access_changes
+from quorepo.rpc.edge.members.member_changes import Members
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import Unavailable
-from quorepo.v1 import access_pb2, ref_pb2, repository_pb2, user_pb2
+from quorepo.v1 import access_pb2, cluster_pb2, ref_pb2, repository_pb2, user_pb2
 
 PB = repository_pb2
 FOREIGN = "the request id is that of another caller's request"
+STEPS = ((States, "confirm"), (Reads, "find"), (Members, "_confirm"))
 
 
 def new_id():
@@ -160,7 +164,7 @@ def overtaken(api, call, step, monkeypatch):
         return paused
 
     with monkeypatch.context() as patch:
-        for part, name in ((States, "confirm"), (Reads, "find"), (api.under_test.core, "propose")):
+        for part, name in (*STEPS, (api.under_test.core, "propose")):
             patch.setattr(part, name, pausing(getattr(part, name)))
         answer = invoke(api.channel, TOKEN, call)
     return (answer, *answers) if answers else None
@@ -189,4 +193,44 @@ def test_a_repeat_gets_the_answer_of_an_attempt_that_is_applied_while_it_runs(
             if answers is None:
                 break
             assert answers[0] == answers[1], step
+    assert step > 1
+
+
+def applied(api, **kind):
+    """Applies a command of the directory; returns its request id."""
+    command = api.under_test.edge.origins.new("admin").command()
+    command.MergeFrom(log_pb2.Command(**kind))
+    assert not api.under_test.core.apply(0, command).HasField("rejection")
+    return command.request_id
+
+
+@pytest.mark.parametrize("name", ["AddNode", "CancelMembershipChange", "RevokeJoinToken"])
+def test_so_does_a_repeated_change_of_the_members(api, monkeypatch, name):
+    newcomer = {"node": "n9", "replica_id": "n9@1"}
+    found = core_pb2.IdentifyNodeResponse(**newcomer, peer_address="n9:1", level=99)
+    core = api.under_test.core
+    monkeypatch.setitem(core.newcomers, "n9", found)
+    status = api.under_test.do(core.status())
+    for group in status.groups:
+        group.replicas.add(node="n1", role="leader", votes=True, reachable=True, may_lead=True)
+    monkeypatch.setattr(core, "status", AsyncMock(return_value=status))
+    for step in itertools.count():
+        request = getattr(cluster_pb2, f"{name}Request")(request_id=new_request_uuid().bytes)
+        if name == "AddNode":
+            request.node, request.peer_address = "n9", "n9:1"
+        elif name == "RevokeJoinToken":
+            request.id = os.urandom(32).hex()
+            token = {"token_digest": bytes.fromhex(request.id), "expires_ms": 2**42}
+            applied(api, add_join_token=token)
+        else:
+            applied(api, begin_membership_change={"kind": "MEMBERSHIP_KIND_PROMOTE", **newcomer})
+        method = f"ClusterService/{name}"
+        answers = overtaken(api, Call(method, request), step, monkeypatch)
+        if name == "AddNode":
+            end = {"change_id": request.request_id, "end": "MEMBERSHIP_END_DONE"}
+            applied(api, end_membership_change=end)
+        if answers is None:
+            break
+        told = (once.CASES | once.MEMBERS)[method].told
+        assert told(answers[0]) == told(answers[1]), step
     assert step > 1
