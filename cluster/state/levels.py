@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from quorepo.internal.v1 import log_pb2
 
 LEVEL_MIN = 1  # of a new cluster, until all its members have registered
-LEVEL = 13  # of this program
+LEVEL = 14  # of this program
 
 # The level that each kind of command needs. A member with a lower level exits on such an entry.
 # The kinds of levels 1 to 4 are not listed, because every release knows them. Nor are the fields
