@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Gets the clients that the tests drive beside the machine's own git: go-git, connect-go, grpcurl and the checker
 # Porcupine through the Go module proxy, the TypeScript package's dependencies from npm, JGit from Maven Central, an old
-# and a new git from conda-forge, git-lfs from there and from Debian, and nginx from Debian. `make clients` calls it. A
-# registry has bad moments and is asked three times. What can't be had is named, and its tests are skipped for that
-# reason; what is here and can't be built is an error.
+# and a new git from conda-forge, git-lfs from there and from Debian, and nginx and libfaketime from Debian.
+# `make clients` calls it. A registry has bad moments and is asked three times. What can't be had is named, and its tests
+# are skipped for that reason; what is here and can't be built is an error.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 target=$(cd "$here/../.." && pwd)/build/clients
@@ -111,6 +111,7 @@ from_debian() { # PACKAGE VERSION
 
 from_debian git-lfs 3.3.0
 from_debian nginx 1.22.1
+from_debian libfaketime 0.9.10
 from_conda_forge git-lfs-3.7.1
 program_in_go gogit .
 program_in_go hookreceiver .
