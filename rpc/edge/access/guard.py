@@ -220,26 +220,32 @@ class Guard:
         """Whether the caller is an admin of the resource or above it."""
         return administers(self._directory, identity, resource)
 
-    async def named(self, path: str) -> Resource:
+    async def named(self, path: str, *, with_storage: bool = False) -> Resource:
         """Resolves `team/app`, `team/` or `/` to a resource, linearizably. Checks no right.
+
+        Afterwards the directory is current; the repositories' states only `with_storage`.
 
         Raises: InvalidArgument, Unavailable.
         """
-        path = normalize_scope(path)
-        await self._reads.states.confirm()
+        path, states = normalize_scope(path), self._reads.states
+        await (states.confirm() if with_storage else states.confirm_directory())
         if path.endswith("/"):
             return Resource(path)
         view = await self._reads.find(path, consistency="local")
+        if view is None and await self._reads.path_row(path):  # this node may lack its creation
+            view = await self._reads.find_alone(path)
         return Resource(path, "" if view is None else view.repository_id)
 
-    async def administered(self, identity: Identity, path: str) -> Resource:
+    async def administered(
+        self, identity: Identity, path: str, *, with_storage: bool = False
+    ) -> Resource:
         """Resolves a path to its resource, and checks that the caller is an admin there.
 
         The resource's grants and rules are stored under `scopes[0]`.
 
         Raises: NotFound for a repository that does not exist, and what `require` raises.
         """
-        resource = await self.named(path)
+        resource = await self.named(path, with_storage=with_storage)
         if not self.administers(identity, resource):
             raise self._refusal(identity, "admin", resource)
         self.require_existing(resource)

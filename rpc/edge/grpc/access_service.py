@@ -326,7 +326,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         issuer = checked_issuer(request)
         if issuer.name in (OWN_ISSUER, "node") or issuer.name in self._users_file.users.roles:
             raise AlreadyExists(f"the name {issuer.name!r} is taken", next_step="use another name")
-        await self._states.confirm()  # also, a node that is still joining has no cluster id
+        await self._states.confirm_directory()  # also, a joining node has no cluster id
         self._check_url(issuer, request.replace)
         if issuer.discovers:
             issuer.public_keys[:] = await self._issuer_keys.published(issuer.url)
@@ -369,7 +369,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         """Stores the binding with its defaults filled in."""
         await self._guard.authorize("admin")
         name = checked_name(request.issuer_name, "an issuer")
-        await self._states.confirm()
+        await self._states.confirm_directory()
         urls = [issuer.url for issuer in self._stored(name)]  # without one, apply refuses
         if not all(urls):
             raise InvalidArgument(f"issuer {name!r} has no URL: its tokens name their own rights")
@@ -404,7 +404,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
     ) -> access_pb2.ListIssuersResponse:
         """Lists all issuers with their bindings, without paging."""
         await self._guard.authorize("admin")
-        await self._states.confirm()
+        await self._states.confirm_directory()
         records = await self._directory.many_rows(access_lookups.issuers)
         answer = access_pb2.ListIssuersResponse(issuers=map(access_pb2.Issuer.FromString, records))
         for issuer in answer.issuers:
@@ -420,7 +420,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         change = ChangeAccess(revoke_issued=entries.RevokeIssued(issuer=name, sub=request.sub))
         is_actor = request.sub.startswith(f"{name}:")
         if is_actor:
-            await self._states.confirm()
+            await self._states.confirm_directory()
         is_literal = is_actor and not any(issuer.url for issuer in self._stored(name))
         answer = await self._commit(request, context, change)
         if is_literal:

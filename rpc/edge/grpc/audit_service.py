@@ -62,7 +62,7 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
     ) -> ListAuditRecordsResponse:
         """Lists the audit records of a path, even if its repository is gone."""
         identity = caller()
-        resource = await self._guard.named(request.path or "/")
+        resource = await self._guard.named(request.path or "/", with_storage=True)
         administers = functools.cache(functools.partial(self._guard.administers, identity))
         if not administers(resource):
             self._guard.require(identity, "admin", resource)

@@ -325,7 +325,7 @@ class Methods(grpc.GenericRpcHandler):
                 identity = await self._logins.by_header(text, lambda: self._guests_path(request))
             if change is not None and identity.is_replicated and self._directory.is_cut_off:
                 # A proposal could outwait the cut, and with it a revocation that this node missed.
-                await self._states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+                await self._states.confirm_directory(time_left_s(context, READ_INDEX_TIMEOUT_S))
                 identity = self._logins.again(identity)
         except Unauthenticated as error:
             why = why_refused(error, bool(text))

@@ -280,7 +280,6 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
         resource = await self.guard.administered(caller(), path)
         if url:  # a refusal quotes it, so it must hold no password
             check_url(url, "name the mirror as `quorepo mirror list` shows it")
-        await self.states.confirm()
         found = self.permits.of_repository(resource.scopes[0])
         if url and resource.path.endswith("/"):
             url = url.rstrip("/") + "/"

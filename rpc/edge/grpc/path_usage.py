@@ -35,7 +35,7 @@ class PathUsage:
 
         `team` stands for `team/` unless the caller may read a repository of that name.
         """
-        resource = self.guard.as_seen(identity, await self.guard.named(path))
+        resource = self.guard.as_seen(identity, await self.guard.named(path, with_storage=True))
         packs, lfs_files = Tally(resource.path), Tally(resource.path)
 
         def count(keys: Collection[str], storage: Connection) -> None:

@@ -163,6 +163,7 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         count, is_cut = await reads.states.in_thread(
             lambda: count_matches(reads.states, resource, pattern, hidden)
         )
+        is_cut |= reads.states.confirmations.is_behind
         report = access_pb2.AccessChange(matched_refs=count, may_match_more=is_cut)
         advice = advice_on(pattern)
         if not count:

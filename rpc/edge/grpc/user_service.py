@@ -94,7 +94,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     async def GetUser(self, request: user_pb2.GetUserRequest, context: Context) -> user_pb2.User:
         """Returns a user with its credentials and integrations, but no digest."""
         await self._authorize_for(request.user)
-        await self._states.confirm()
+        await self._states.confirm_directory()
         for row in self._directory.rows(access_lookups.user, request.user):
             user = self._user(row)
             for found in await self._directory.many_rows(access_lookups.credentials_of, row.name):
@@ -134,7 +134,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         key = PageKey("users", group)
         after = key.key(request.page_token).decode(errors="replace")
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
-        await self._states.confirm()
+        await self._states.confirm_directory()
         rows = await self._directory.many_rows(access_lookups.users, group, after, size + 1)
         return user_pb2.ListUsersResponse(
             users=map(self._user, rows[:size]),
@@ -220,7 +220,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     ) -> user_pb2.NewCredential:
         """Adds an OpenPGP key, or merges the upload into the key that the user has."""
         key = await self._states.in_thread(lambda: _openpgp_key(request))
-        await self._states.confirm()
+        await self._states.confirm_directory()
         rows = await self._directory.many_rows(access_lookups.certificate_of, key.user, key.digest)
         stored, expires_ms = rows[0] if rows else (b"", 0)
         if stored:
@@ -288,7 +288,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         key = PageKey("groups")
         after = key.key(request.page_token).decode(errors="replace")
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
-        await self._states.confirm()
+        await self._states.confirm_directory()
         rows = await self._directory.many_rows(access_lookups.groups, after, size + 1)
         answer = user_pb2.ListGroupsResponse(
             next_page_token=key.token(rows[size - 1][0].encode()) if rows[size:] else ""
@@ -309,7 +309,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         nodes = await self._node_reports.nodes_with_file_user(user)
         if not nodes:
             return
-        await self._states.confirm()
+        await self._states.confirm_directory()
         repeated = request_uuid(request_id).bytes
         if not await self._directory.many_rows(access_lookups.changes_of_request, repeated):
             raise Rejected(

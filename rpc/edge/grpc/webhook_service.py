@@ -61,7 +61,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
 
     async def AddWebhook(self, request: pb.AddWebhookRequest, context: Context) -> pb.Webhook:
         """Stores a webhook without calling it. Its address is checked at each use."""
-        resource = await self._guard.administered(caller(), request.path)
+        resource = await self._guard.administered(caller(), request.path, with_storage=True)
         request.request_id = str(request_uuid(request.request_id))
         if request.replaces:
             former, start, _ = await self._found(resource, request.replaces)
@@ -139,7 +139,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
 
     async def SendDelivery(self, request: pb.SendDeliveryRequest, context: Context) -> pb.Delivery:
         """Sends a ping or resends a delivery. A receiver's failure is returned, not raised."""
-        resource = await self._guard.administered(caller(), request.path)
+        resource = await self._guard.administered(caller(), request.path, with_storage=True)
         webhook, _, state = await self._found(resource, request.webhook)
         due = await self._due(webhook, state, request.delivery) if request.delivery else None
         ping = pb.Delivery(id=str(request_uuid(request.request_id)), event="ping")

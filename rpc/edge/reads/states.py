@@ -83,6 +83,10 @@ class States:
         if (position := await self.confirmations.ask(timeout_s)).lag:
             await self.confirmations.catch_up(position, None, timeout_s)
 
+    async def confirm_directory(self, timeout_s: float = READ_INDEX_TIMEOUT_S) -> None:
+        """Waits like `confirm`, but only for the directory, which no copy of a pack delays."""
+        await self.confirmations.ask(timeout_s)
+
     async def in_thread(self, function: Callable[[], _T]) -> _T:
         """Runs a blocking read of SQLite or of packs off the event loop. If `function` asks a view
         for packs that have no lease, or a pack is evicted under it, the packs are loaded and it

@@ -141,6 +141,21 @@ def test_a_lagging_node_delays_only_the_repositories_that_it_lacks(api, server, 
         assert (waiting[0].result().returncode, waiting[1].result()) == (0, "OK")
 
 
+def test_access_can_be_changed_while_a_node_copies_a_pack(api, server, endpoint, path, monkeypatch):
+    user, lacked = add_user(api, "read").user, [create(api, path)]
+    monkeypatch.setattr(
+        server.core, "lag", core_pb2.GroupLag(repository_ids=lacked, is_copying=True)
+    )
+    monkeypatch.setattr(server.edge.states.confirmations, "_applied_index", 0)
+    with quorepo.Client(endpoint, token=TOKEN, timeout_s=20) as client:
+        for scope in (path, f"{path}/"):
+            client.access.grant(user, "write", scope)
+            client.access.revoke(user, scope)
+            assert client.rules.set(scope, "refs/heads/main", no_force=True).may_match_more
+            assert client.access.mint_token(scope).token
+        assert client.users.get(user).name == user
+
+
 @pytest.mark.slow
 @needs_openssh
 def test_a_waiting_ssh_client_gets_keepalives(api, server, client, count, path, tmp_path):
