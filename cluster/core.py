@@ -27,6 +27,7 @@ from quorepo.cluster.backup.site.fence_record import FenceRecord
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.core_service import CoreService, serve_edge
 from quorepo.cluster.core_settings import CoreSettings
+from quorepo.cluster.deletion_pause import DeletionPause
 from quorepo.cluster.disk.disk_handshake import DiskHandshake
 from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.disk.divergence import watch_divergence
@@ -244,6 +245,7 @@ class _Core:
         founding = founding_configuration(identity)
         disk = await open_disk(settings.data_dir, GROUPS, self._space, self._metrics, stack)
         refuse_older_program(disk.stores, self._levels.own)
+        self._watch_clock(disk)
         roster = Roster(self._configurations)
         handshake = DiskHandshake(settings.data_dir, identity, GROUPS, self._clients, _end_process)
         self._handshake = handshake
@@ -302,6 +304,12 @@ class _Core:
         self._background.spawn(self._register(driver), "register")
         self._begin_work(handshake, upkeep, host, boot)
         self._rely_on(self._open_tier(stack, disk, apply, packs, upkeep), checks, gate, upkeep)
+
+    def _watch_clock(self, disk: NodeDisk) -> None:
+        self._view.pause = DeletionPause(
+            self._settings.data_dir, lambda: max(one.log_time_ms for one in disk.stores.values())
+        )
+        self._background.spawn(self._view.pause.run(), "watch the clock")
 
     def _open_tier(
         self,
@@ -409,6 +417,8 @@ class _Core:
             self._background.spawn(feed.run(), "measure the backup")
         for name, work in upkeep.work(host).items():
             self._background.spawn(work, name)
+        assert upkeep.sweeper is not None
+        upkeep.sweeper.pause = self._view.pause
 
     def _open_membership(
         self,

@@ -14,6 +14,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 from quorepo.cluster.backup.site.fence import Fence
 from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.deletion_pause import DeletionPause
 from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.members.formation import Formation
 from quorepo.cluster.members.member_watch import MemberWatch
@@ -56,6 +57,7 @@ class NodeReport:
     membership: Membership | None = None
     upkeep: ReplicaUpkeep | None = None
     fence: Fence | None = None
+    pause: DeletionPause | None = None
     registered: bool = False
     unheard: Callable[[], Collection[str]] = tuple  # living members that do not reach this node
     _awaits_members_until: float | None = None
@@ -123,6 +125,9 @@ class NodeReport:
                 )
         if self.fence is not None:
             self.fence.describe(condition)
+        if self.pause is not None:
+            condition.log_time_ahead_ms = self.pause.log_time_ahead_ms()
+            condition.deletion_pause_s = math.ceil(self.pause.left_s())
         return condition
 
     def _phase(self) -> str:

@@ -38,6 +38,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from pathlib import Path
 
 from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.deletion_pause import DeletionPause
 from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.gate import pack_needs, packs_inside
 from quorepo.cluster.raft.entries import is_command, payload_of
@@ -133,6 +134,7 @@ class Sweeper:
         self._retention = retention
         self._metrics = metrics
         self._clock = clock
+        self.pause: DeletionPause | None = None
 
     async def run(self) -> None:
         """Sweeps every group at each interval, for ever."""
@@ -147,7 +149,9 @@ class Sweeper:
         loop = asyncio.get_running_loop()
         if not self._retention.sweep:
             layout = self._layouts[group]
-            return await loop.run_in_executor(None, self._sweep_uploads, layout, group)
+            return await loop.run_in_executor(
+                None, self._sweep_uploads, layout, group, self._times(group)[1]
+            )
         async with self._locks[group]:
             store = self._stores[group]
             erased_at = await asyncio.to_thread(store.read, "reading purges of", last_erasure_index)
@@ -165,7 +169,9 @@ class Sweeper:
             await self._wipe_log(group, erased_at)
         async with self._locks[group]:
             extent = (await asyncio.wrap_future(self._host.extents()))[group]
-            found = await asyncio.to_thread(self._find, group, extent.first_index, replaced_ms)
+            found = await asyncio.to_thread(
+                self._find, group, extent.first_index, replaced_ms, *self._times(group)
+            )
             if not found:
                 return 0
             removed = await self._sweep_found(group, found)
@@ -174,6 +180,12 @@ class Sweeper:
                 "files removed after their retention", extra=fields(group=group, files=removed)
             )
         return removed
+
+    def _times(self, group: int) -> tuple[int, float]:
+        """Returns the log time (ms) and the Unix time (s) by which retentions end. Both are 0
+        during a pause, so that only purged and erased files go."""
+        times = self._stores[group].log_time_ms, self._clock()
+        return (0, 0.0) if self.pause and self.pause.left_s() else times
 
     async def sweep_merged(
         self, group: int, index_max: int, read_counters: Mapping[str, int]
@@ -259,24 +271,26 @@ class Sweeper:
 
     # ---- what there is; on a thread
 
-    def _sweep_uploads(self, layout: GroupLayout, group: int) -> int:
-        uploads = sweep_uploads(layout, group, _UPLOAD_AGE_S_MIN, self._clock())
+    def _sweep_uploads(self, layout: GroupLayout, group: int, now_s: float) -> int:
+        uploads = sweep_uploads(layout, group, _UPLOAD_AGE_S_MIN, now_s)
         return uploads + sweep_copies(layout.copies)
 
-    def _find(self, group: int, first_index: int, replaced_ms: int) -> list[_Found]:
+    def _find(
+        self, group: int, first_index: int, replaced_ms: int, log_ms: int, now_s: float
+    ) -> list[_Found]:
         layout, store = self._layouts[group], self._stores[group]
-        self._sweep_uploads(layout, group)
+        self._sweep_uploads(layout, group, now_s)
         for folder in (layout.retired, layout.retired_pack_folder, *lfs_folders(layout)):
             for name in list(names_in(folder, _SWEPT)):  # of a sweep that did not end
                 half = folder / (name + _SWEPT)
                 shutil.rmtree(half) if half.is_dir() else half.unlink()
-        staged_s = self._clock() - self._retention.quarantine_s
+        staged_s = now_s - self._retention.quarantine_s
         staged = _staged(layout.quarantine, staged_s)
         retired = retired_packs(layout)  # before the state is read, which then knows why
         retention_ms = int(1000 * self._retention.retired_s)
 
         def look(connection: sqlite3.Connection) -> list[_Found]:
-            horizon_ms = retention_horizon_ms(connection, store.log_time_ms, retention_ms)
+            horizon_ms = retention_horizon_ms(connection, log_ms, retention_ms)
             found = [
                 _Found("quarantine", frozenset({digest}), tuple(files))
                 for digest, files in staged.items()
@@ -380,7 +394,7 @@ def _of_lfs(
             path = layout.lfs_path(oid)
             with contextlib.suppress(FileNotFoundError):
                 status = path.stat()
-                if max(status.st_mtime, status.st_ctime) <= max(staged_s, purged_ms / 1000):
+                if _changed_s(path, status) <= max(staged_s, purged_ms / 1000):
                     yield _Found("LFS file", frozenset({lfs_name(oid)}), ((path, status.st_ino),))
 
 
@@ -455,10 +469,18 @@ def _staged(folder: Path, horizon: float) -> dict[bytes, list[tuple[Path, int]]]
             continue
         with contextlib.suppress(FileNotFoundError):  # promoted meanwhile
             status = path.stat()
-            if max(status.st_mtime, status.st_ctime) > horizon:
+            if _changed_s(path, status) > horizon:
                 young.add(digest)
             found.setdefault(digest, []).append((path, status.st_ino))
     return {digest: files for digest, files in found.items() if digest not in young}
+
+
+def _changed_s(path: Path, status: os.stat_result) -> float:
+    """Returns when a file last changed. Touches a file from the future, so that it can age."""
+    changed_s = max(status.st_mtime, status.st_ctime)
+    if changed_s > time.time() + _UPLOAD_AGE_S_MIN:
+        os.utime(path)
+    return changed_s
 
 
 def _digests_in(folder: Path) -> set[bytes]:
@@ -521,7 +543,7 @@ def sweep_uploads(
         try:
             status = path.stat()
             # A link that apply is just making of an old pack is as old as that by its bytes only.
-            if max(status.st_mtime, status.st_ctime) <= horizon:
+            if _changed_s(path, status) <= horizon:
                 path.unlink()
                 removed += 1
         except FileNotFoundError:

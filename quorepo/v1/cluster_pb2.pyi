@@ -592,6 +592,8 @@ class NodeCondition(_message.Message):
     PREFERRED_LEADERS_FIELD_NUMBER: _builtins.int
     SILENT_PEERS_FIELD_NUMBER: _builtins.int
     COPYING_FIELD_NUMBER: _builtins.int
+    LOG_TIME_AHEAD_MS_FIELD_NUMBER: _builtins.int
+    DELETION_PAUSE_S_FIELD_NUMBER: _builtins.int
     disk_free_bytes: _builtins.int
     disk_free_inodes: _builtins.int
     """Files that may still be made; not set: the file system makes inodes as it needs them."""
@@ -613,6 +615,10 @@ class NodeCondition(_message.Message):
     """for how long it has known of a commit that it has not applied"""
     copying: _builtins.bool
     """bytes of files that it lacks have arrived in the last ten seconds"""
+    log_time_ahead_ms: _builtins.int
+    """how far log time is ahead of its clock"""
+    deletion_pause_s: _builtins.int
+    """the rest of the pause of time-based deletion after a jump in time"""
     @_builtins.property
     def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeLink]:
         """to the members that answer it"""
@@ -642,10 +648,12 @@ class NodeCondition(_message.Message):
         preferred_leaders: _abc.Iterable[_builtins.str] | None = ...,
         silent_peers: _abc.Iterable[_builtins.str] | None = ...,
         copying: _builtins.bool = ...,
+        log_time_ahead_ms: _builtins.int = ...,
+        deletion_pause_s: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "clock_offset_ms", b"clock_offset_ms", "copying", b"copying", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "clock_offset_ms", b"clock_offset_ms", "copying", b"copying", "deletion_pause_s", b"deletion_pause_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015

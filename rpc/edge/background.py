@@ -20,6 +20,7 @@ from quorepo.storage.errors import (
     FatalError,
     OutcomeUnknown,
     QuorepoError,
+    Rejected,
     StorageFull,
     Unavailable,
     WorkerBug,
@@ -46,6 +47,17 @@ class NeedsOperator(QuorepoError):
 
     Unlike other failures of a job with `is_vital`, it does not end the process.
     """
+
+
+class DeletionPaused(Rejected):
+    """Raised for a request that would delete by a retention while `is_deletion_paused`."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "time-based deletion is paused, because the time has jumped forward or the node was "
+            "off; nothing was changed",
+            next_step="quorepo cluster health says for how long",
+        )
 
 
 @dataclasses.dataclass(eq=False)
@@ -93,6 +105,14 @@ async def leads(core: Core, group: int) -> bool:
     """
     status = await core.status(this_node_only=True)
     return any(one.group == group and one.role == "leader" for one in status.groups)
+
+
+async def is_deletion_paused(core: Core) -> bool:
+    """Returns whether time-based deletion must wait, because the time has jumped forward.
+
+    Ask after reading the time that the deletion uses. Raises Unavailable.
+    """
+    return (await core.status(this_node_only=True)).condition.deletion_pause_s > 0
 
 
 async def pause(interval_s: float, changes: Changes | None, idle_since: int | None) -> None:

@@ -36,6 +36,7 @@ _OLD_FILES = (
     "known-disks.json",
     "wrong-disk",
     "recovering",
+    "clock-seen",
     "directory-seen",
     "majority-seen",
 )

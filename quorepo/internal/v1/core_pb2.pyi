@@ -1130,6 +1130,8 @@ class CoreCondition(_message.Message):
     LAG_MS_FIELD_NUMBER: _builtins.int
     PREFERRED_LEADERS_FIELD_NUMBER: _builtins.int
     SILENT_PEERS_FIELD_NUMBER: _builtins.int
+    LOG_TIME_AHEAD_MS_FIELD_NUMBER: _builtins.int
+    DELETION_PAUSE_S_FIELD_NUMBER: _builtins.int
     disk_free_bytes: _builtins.int
     disk_free_inodes: _builtins.int
     """Files that may still be made; not set: the file system makes inodes as it needs them."""
@@ -1151,6 +1153,8 @@ class CoreCondition(_message.Message):
     awaits_archive: _builtins.bool
     """the node has just started, and does not know yet whether it was superseded"""
     lag_ms: _builtins.int
+    log_time_ahead_ms: _builtins.int
+    deletion_pause_s: _builtins.int
     @_builtins.property
     def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoreLink]:
         """As in quorepo.v1.NodeCondition."""
@@ -1177,10 +1181,12 @@ class CoreCondition(_message.Message):
         lag_ms: _builtins.int = ...,
         preferred_leaders: _abc.Iterable[_builtins.str] | None = ...,
         silent_peers: _abc.Iterable[_builtins.str] | None = ...,
+        log_time_ahead_ms: _builtins.int = ...,
+        deletion_pause_s: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "deletion_pause_s", b"deletion_pause_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015

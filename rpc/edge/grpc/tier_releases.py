@@ -12,6 +12,7 @@ from quorepo.cluster.state.recovery_schema import retention_horizon_ms
 from quorepo.cluster.state.tier_lookups import has_row, may_release, rows_after, tier_of
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.edge.background import DeletionPaused, is_deletion_paused
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
@@ -64,6 +65,8 @@ class TierReleases:
                 "the request names another",
                 next_step="give only endpoints of one cluster",
             )
+        if await is_deletion_paused(self._core):
+            raise DeletionPaused
         tier_id = bytes.fromhex(place.tier_id)
         command.release.CopyFrom(
             log_pb2.Release(tier_id=tier_id, names=names, files_kept_ms=self._kept_ms)

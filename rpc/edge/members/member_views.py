@@ -72,6 +72,8 @@ def condition_message(
         lease_problem=own.lease_problem,
         write_stalled_ms=own.write_stalled_ms,
         clock_offset_ms=own.clock_offset_ms,
+        log_time_ahead_ms=own.log_time_ahead_ms,
+        deletion_pause_s=own.deletion_pause_s,
         links=[
             cluster_pb2.NodeLink(
                 peer=link.peer,

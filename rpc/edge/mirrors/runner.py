@@ -33,7 +33,7 @@ from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.mirror_records import MirrorRecord
 from quorepo.rpc.edge.access.owners import owner_name
-from quorepo.rpc.edge.background import BackgroundJob, leads
+from quorepo.rpc.edge.background import BackgroundJob, is_deletion_paused, leads
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.imports.fetching import SourceFailed
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -439,6 +439,7 @@ class MirrorRunner:
         owner = await self.permits.identity(mirror)
         if (
             await self.folders.may_delete(mirror)
+            and not await is_deletion_paused(self.core)
             and self._now(mirror).asked <= mirror.state.answered
         ):
             # The time starts anew, in case somebody undeletes the repository.

@@ -15,7 +15,7 @@ from functools import partial
 from quorepo.cluster.state.expiry_lookups import ExpiryRow, expiries_until
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.ref_rules import rules_for
-from quorepo.rpc.edge.background import IDLE, BackgroundJob, leads
+from quorepo.rpc.edge.background import IDLE, BackgroundJob, is_deletion_paused, leads
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.core_client.rejections import NotDue
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -80,6 +80,8 @@ class Expiry:
         log_ms = await self.states.in_thread(self.states.newest_log_time_ms)
         now_ms = max(log_ms, self.clock.now_ms())
         oldest = await self._due(now_ms, _START, 1)
+        if oldest and await is_deletion_paused(self.core):
+            oldest = []
         self.metrics.expiry_overdue.set((now_ms - oldest[0].end_ms) / 1000 if oldest else 0)
         if time.monotonic() > self._held_until:
             self._after, self._held_until = _START, time.monotonic() + _HELD_S

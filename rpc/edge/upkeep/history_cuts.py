@@ -7,7 +7,7 @@ import math
 from datetime import UTC, datetime
 
 from quorepo.rpc.config.sections import NodeSection, StorageSection
-from quorepo.rpc.edge.background import BackgroundJob
+from quorepo.rpc.edge.background import BackgroundJob, is_deletion_paused
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
@@ -97,6 +97,8 @@ class HistoryCuts:
     async def _cut_old(self) -> None:
         # Log time, so that one clock that jumps ahead ends no retention.
         now_ms = await self._states.in_thread(self._states.newest_log_time_ms)
+        if await is_deletion_paused(self._core):
+            return
         before_ms = now_ms - int(self._storage_config.history_retention_s * 1000)
         waiting = await self._states.in_group(GROUP_DIRECTORY, waiting_since)
         before_ms = min([before_ms, *waiting])  # keeps the events that webhooks need

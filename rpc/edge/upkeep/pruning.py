@@ -35,6 +35,7 @@ from quorepo.cluster.state.rows import PackRow, PackUse, PruneRoots
 from quorepo.cluster.state.undo_lookups import log_time_ms
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import StorageSection
+from quorepo.rpc.edge.background import DeletionPaused, is_deletion_paused
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import NeededAgain, PacksChanged, check_result
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -258,6 +259,10 @@ class Pruning:
         unnamed = [file.oid for file in old_files if options.goes_unnamed(file.oid)]
         if not old and not unnamed:
             return None
+        if options.grace_s is None and await is_deletion_paused(self._core):
+            if options.is_automatic:
+                return None
+            raise DeletionPaused
         cut = await asyncio.to_thread(
             self._storage.read, lambda state: repository_cut(state, repository_id)
         )

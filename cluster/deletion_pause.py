@@ -1,0 +1,94 @@
+"""Pauses time-based deletion after the clock has jumped forward. Must not know what is deleted.
+
+A node cannot tell a wrong clock from a long downtime, so both start the pause. The pause counts
+monotonic time while the node runs, and a restart continues it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from quorepo.storage.disk.layout import write_durably
+from quorepo.storage.errors import FatalError
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+PAUSE_VARIABLE = "QUOREPO_DELETION_PAUSE_S"  # for tests
+_PAUSE_S = 3600.0
+_JUMP_S_MIN = 3600.0
+_SAVE_INTERVAL_S = 60.0
+
+
+class DeletionPause:
+    """Detects forward jumps of this node's clock, and of log time. Lives in the core's loop."""
+
+    def __init__(
+        self,
+        data_dir: Path,
+        log_time_ms: Callable[[], int],
+        clock: Callable[[], float] = time.time,
+        monotonic: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """Reads what the last process saved. Call it before this start is in `boots.json`."""
+        self._file = data_dir / "clock-seen"
+        self._log_time_ms, self._clock, self._monotonic = log_time_ms, clock, monotonic
+        self._pause_s = _pause_s()
+        seen_s, left_s = clock(), 0.0
+        try:
+            seen_s, left_s = map(float, self._file.read_text().split())
+        except (OSError, ValueError):  # releases up to 0.8.0 recorded only their last start
+            with contextlib.suppress(FileNotFoundError):  # a new disk has nothing to delete
+                seen_s = (data_dir / "boots.json").stat().st_mtime
+        self._offset_s = seen_s - monotonic()
+        self._ends_at = monotonic() + min(left_s, self._pause_s)
+
+    def log_time_ahead_ms(self) -> int:
+        """Returns how far log time is ahead of this node's clock; 0 if it is not."""
+        return max(0, self._log_time_ms() - int(1000 * self._clock()))
+
+    def left_s(self) -> float:
+        """Returns the rest of the pause, or 0. Ask after reading the time that a deletion uses."""
+        now = self._monotonic()
+        before_s, self._offset_s = self._offset_s, self._clock() - now
+        jump_s = max(self._offset_s - before_s, self.log_time_ahead_ms() / 1000)
+        if jump_s > _JUMP_S_MIN and self._pause_s:
+            if now >= self._ends_at:
+                log.warning(
+                    "the time has jumped forward, or this node was off: time-based deletion pauses",
+                    extra=fields(jump_s=round(jump_s), pause_s=self._pause_s),
+                )
+            self._ends_at = now + self._pause_s
+        return max(0.0, self._ends_at - now)
+
+    async def save(self) -> None:
+        """Saves the time and the rest of the pause. A failure can only lengthen the next pause."""
+        record = f"{self._clock():.0f} {math.ceil(self.left_s())}\n"
+        try:
+            await asyncio.to_thread(write_durably, self._file, record.encode())
+        except OSError as error:
+            log.warning("cannot record the time", extra=fields(error=str(error)))
+
+    async def run(self) -> None:
+        """Saves at each interval, until it is cancelled."""
+        while True:
+            await self.save()
+            await asyncio.sleep(_SAVE_INTERVAL_S)
+
+
+def _pause_s() -> float:
+    text = os.environ.get(PAUSE_VARIABLE) or str(_PAUSE_S)
+    with contextlib.suppress(ValueError):
+        if 0 <= float(text) <= _PAUSE_S:
+            return float(text)
+    raise FatalError(
+        f"{PAUSE_VARIABLE} must be a number from 0 to {_PAUSE_S:.0f}, not {text!r}",
+        exit_code=FatalError.EXIT_CONFIG,
+    )
