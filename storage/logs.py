@@ -77,11 +77,14 @@ def _priorities() -> dict[int, str]:
 
     Children inherit the variable, so only its device and inode prove that (systemd.exec(5)).
     """
-    if stream := os.environ.get("JOURNAL_STREAM"):
-        status = os.fstat(2)
-        if stream == f"{status.st_dev}:{status.st_ino}":
-            return _PRIORITIES
-    return {}
+    stream = os.environ.get("JOURNAL_STREAM")
+    return _PRIORITIES if stream and stream == stream_id(2) else {}
+
+
+def stream_id(descriptor: int) -> str:
+    """Returns a descriptor's device and inode, in the form of JOURNAL_STREAM."""
+    status = os.fstat(descriptor)
+    return f"{status.st_dev}:{status.st_ino}"
 
 
 def print_error(text: str) -> None:
@@ -98,10 +101,12 @@ class _Handler(logging.StreamHandler[TextIO]):
         super().__init__(stream)
         self._priorities = _priorities()
 
+    def format(self, record: logging.LogRecord) -> str:
+        return self._priorities.get(record.levelno, "") + super().format(record)
+
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            prefix = self._priorities.get(record.levelno, "")
-            self.stream.write(f"{prefix}{self.format(record)}\n")
+            self.stream.write(f"{self.format(record)}\n")
             self.stream.flush()
         except Exception:  # a log line must not make its caller fail  # noqa: BLE001
             self.handleError(record)
@@ -221,6 +226,13 @@ def configure_logging(
     # line's time, and every request writes one.
     logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False
     logging._srcfile = None
+
+
+def warning_line(logger: logging.Logger, message: str, **values: object) -> str:
+    """Returns the line that a warning would write. Logging must be configured."""
+    extra = fields(**values)
+    record = logger.makeRecord(logger.name, logging.WARNING, "", 0, message, (), None, extra=extra)
+    return f"{logging.getLogger().handlers[0].format(record)}\n"
 
 
 def _calm_lost_caller(record: logging.LogRecord) -> bool:

@@ -25,6 +25,7 @@ from quorepo.rpc.node.runtime_dir import runtime_directory
 from quorepo.rpc.node.supervisor import Supervisor, archiver_child, node_children
 from quorepo.storage.disk.disk_error import finding, next_step, read_note
 from quorepo.storage.errors import FatalError
+from quorepo.storage.log_relay import relayed_stderr
 from quorepo.storage.logs import fields, print_error
 from quorepo.storage.machine import MemoryLimits, usable_memory_bytes
 from quorepo.storage.process import EXIT_ALREADY_RUNNING, EXIT_OK, print_traceback, run_process
@@ -61,9 +62,14 @@ def serve(config_argument: str) -> int:
     """
     is_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
     stops_on_hangup = any(map(os.isatty, (0, 1, 2))) and not is_nohup
-    sys.excepthook = print_traceback
-    with _early_signals(stops_on_hangup):
-        return run_process("quorepo serve", lambda: _serve(config_argument, stops_on_hangup))
+    with contextlib.ExitStack() as last, _early_signals(stops_on_hangup):
+        try:
+            return run_process(
+                "quorepo serve", lambda: _serve(config_argument, stops_on_hangup, last)
+            )
+        except Exception as error:  # noqa: BLE001 - Python would print it after the relay has ended
+            print_traceback(None, error, None)
+            return 1
 
 
 @contextlib.contextmanager
@@ -86,7 +92,8 @@ def _early_signals(stops_on_hangup: bool) -> Iterator[None]:
         signal.signal(signal.SIGHUP, hangup_before)
 
 
-def _serve(config_argument: str, stops_on_hangup: bool) -> int:
+def _serve(config_argument: str, stops_on_hangup: bool, last: contextlib.ExitStack) -> int:
+    """Runs the node. `last` is closed after the last message."""
     from quorepo.rpc.config.node_config import load_config, load_peer_credentials
     from quorepo.rpc.config.sections import start_logging
     from quorepo.rpc.edge.access.users_file import load_tokens
@@ -102,6 +109,7 @@ def _serve(config_argument: str, stops_on_hangup: bool) -> int:
     _refuse_noted_disk(name, config.node.data_dir, path)
     warnings = check_machine(config.node.data_dir)
     start_logging("supervisor", name, config.log)
+    last.enter_context(relayed_stderr(config.node.data_dir))
     for warning in warnings:
         log.warning(f"{warning.what}; {warning.next_step}")
     config.backup.check_key()

@@ -19,6 +19,8 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from quorepo.storage.log_relay import dropped_lines
+
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _MAIN_MODULES = {
@@ -97,6 +99,11 @@ class ProcessMetrics(Collector):
         memory.add_metric(["workers"], sum(worker.memory_bytes for worker in workers))
         files.add_metric(["workers"], sum(worker.open_files for worker in workers))
         yield from (cpu, memory, files, files_max, started)
+        yield CounterMetricFamily(
+            "quorepo_log_lines_dropped",
+            "Log lines of all processes that were lost because standard error was blocked.",
+            value=dropped_lines(),
+        )
 
     def _look(self) -> tuple[dict[str, Process], list[Process]]:
         """Returns the usage of the main processes, by name, and of the workers. Also updates the

@@ -270,6 +270,12 @@ groups:
 
       # ---- certificates and tokens
 
+      - alert: QuorepoLogLinesDropped
+        expr: increase(quorepo_log_lines_dropped_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} drops log lines because its standard error is blocked; requests and the audit are not affected"
+          action: "check the journal, log driver or disk that takes the node's log; quorepo audit still has every change"
       - alert: QuorepoUsersFileWrong
         expr: quorepo_users_file_unusable == 1
         for: 1m

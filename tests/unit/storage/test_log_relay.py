@@ -1,0 +1,68 @@
+"""No writer waits for the reader of a node's log, and what matters still arrives."""
+
+import os
+import re
+import socket
+import subprocess
+import sys
+
+import pytest
+from support.waiting import PATIENCE_S
+
+LINES = 6000  # of 1 KB each: more than the backlog
+PROGRAM = f"""
+import logging, os, subprocess, sys, time
+from pathlib import Path
+from quorepo.storage import log_relay, logs
+
+def flood():
+    for number in range({LINES}):
+        logging.info("request %d %s", number, "x" * 1000)
+
+log_relay._EXIT_WAIT_S = float(sys.argv[2])
+logs.configure_logging("supervisor", form=sys.argv[1])
+with log_relay.relayed_stderr(Path.cwd()):
+    flood()
+    subprocess.run(["sh", "-c", "echo a child crashed >&2"])
+    flood()
+    while not log_relay.dropped_lines():
+        time.sleep(0.01)
+    print("served", flush=True)
+    logs.print_error("the last message")
+"""
+
+
+def start(folder, stderr, form="text", exit_wait_s=PATIENCE_S):
+    return subprocess.Popen(
+        [sys.executable, "-c", PROGRAM, form, str(exit_wait_s)], stdout=subprocess.PIPE,
+        stderr=stderr, text=True, cwd=folder, env={**os.environ, "QUOREPO_RUNTIME_DIR": folder},
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize("form", ["text", "json"])
+def test_every_line_arrives_in_order_or_is_counted(tmp_path, form):
+    with start(tmp_path, subprocess.PIPE, form) as process:
+        assert process.stdout.readline() == "served\n"
+        text = process.stderr.read()
+    dropped = sum(map(int, re.findall(r'log lines dropped.*lines"?[=:](\d+)', text)))
+    assert 0 < dropped == 2 * LINES - text.count("request ")
+    before, after = text.split("a child crashed\n")
+    for part in (before, after):
+        numbers = list(map(int, re.findall(r"request (\d+)", part)))
+        assert numbers == sorted(set(numbers))
+    assert "the last message" in after
+
+
+@pytest.mark.parametrize("kind", ["pipe", "socket"])
+def test_a_reader_that_returns_after_the_exit_gets_the_last_messages(tmp_path, kind):
+    ends = os.pipe() if kind == "pipe" else [one.detach() for one in socket.socketpair()]
+    with start(tmp_path, ends[1], exit_wait_s=1) as process, open(ends[0]) as reader:
+        os.close(ends[1])
+        assert process.wait(PATIENCE_S) == 0
+        assert re.search(r"a child crashed\n.*the last message\n", reader.read(), re.DOTALL)
+
+
+def test_a_reader_that_has_gone_stops_nothing(tmp_path):
+    with start(tmp_path, subprocess.PIPE) as process:
+        process.stderr.close()
+        assert process.wait(PATIENCE_S) == 0
