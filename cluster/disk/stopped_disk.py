@@ -11,7 +11,7 @@ import contextlib
 import fcntl
 import shutil
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from quorepo.cluster.packs.gate import packs_inside
@@ -42,6 +42,19 @@ def kept_stopped(data_dir: Path) -> Iterator[None]:
                 f"a node runs on {data_dir}; nothing was written", next_step="stop the node first"
             ) from None
         yield
+
+
+def copy_without_packs(data_dir: Path, groups: Sequence[int], target: Path) -> None:
+    """Copies the journal and the states, so that `target` can be opened as a start opens a disk."""
+    paths = list(data_dir.glob("journal/*"))
+    for group in groups:
+        folder = GroupLayout(data_dir, group).state_dir
+        paths += [*folder.glob("CURRENT"), *folder.glob("state.*")]
+        paths += folder.glob("snapshot.tmp/SWITCH")
+    for path in filter(Path.is_file, paths):
+        copy = target / path.relative_to(data_dir)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(path, copy)
 
 
 class StoppedDisk:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
+import tempfile
 from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from prometheus_client import CollectorRegistry
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.disk.opening import NodeDisk, founding_configuration, open_disk
+from quorepo.cluster.disk.stopped_disk import copy_without_packs
 from quorepo.cluster.raft.entries import (
     decode_configuration,
     decode_entry,
@@ -112,10 +114,21 @@ def furthest(survivors: Sequence[Survivor]) -> Survivor:
 
 
 @contextlib.asynccontextmanager
-async def _opened(data_dir: Path, groups: Sequence[int]) -> AsyncIterator[NodeDisk]:
+async def _opened(
+    data_dir: Path, groups: Sequence[int], scratch: Path | None
+) -> AsyncIterator[NodeDisk]:
+    """Opens and repairs the disk, or with `scratch` a temporary copy of it in that folder."""
     async with contextlib.AsyncExitStack() as stack:
-        metrics = ClusterMetrics(CollectorRegistry())
-        yield await open_disk(data_dir, groups, DiskReserve(data_dir, 0), metrics, stack)
+        metrics, opened = ClusterMetrics(CollectorRegistry()), data_dir
+        if scratch is not None:
+            opened = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=scratch)))
+            copy_without_packs(data_dir, groups, opened)
+        try:
+            disk = await open_disk(opened, groups, DiskReserve(opened, 0), metrics, stack)
+        except FatalError as error:
+            text = str(error).replace(str(opened), str(data_dir))
+            raise FatalError(text, exit_code=error.exit_code) from error
+        yield disk
 
 
 def _identity(data_dir: Path) -> NodeIdentity:
@@ -134,16 +147,16 @@ def _identity(data_dir: Path) -> NodeIdentity:
     return identity
 
 
-async def look(data_dir: Path, groups: Sequence[int]) -> Survivor:
+async def look(data_dir: Path, groups: Sequence[int], scratch: Path | None = None) -> Survivor:
     """Summarizes the logs, voters and repositories on a surviving node's disk. It opens the disk as
-    a start does, so the node must be stopped.
+    a start does, so the node must be stopped. With a `scratch` folder, it writes only there.
 
     Raises Rejected, FatalError.
     """
     identity, begun = _identity(data_dir), Recovering.read(data_dir)
     if begun and begun.survivor:
         return begun.survivor  # the states may already be those of the new cluster
-    async with _opened(data_dir, groups) as disk:
+    async with _opened(data_dir, groups, scratch) as disk:
         directory = StateReader(disk.layouts[groups[0]])
         try:
             looks = tuple(_look_at(disk, identity, group, directory) for group in groups)
@@ -168,10 +181,12 @@ async def look(data_dir: Path, groups: Sequence[int]) -> Survivor:
     )
 
 
-async def copy_states(data_dir: Path, paths: Mapping[int, Path]) -> dict[int, list[Entry]]:
+async def copy_states(
+    data_dir: Path, paths: Mapping[int, Path], scratch: Path | None = None
+) -> dict[int, list[Entry]]:
     """Copies each group's state to its path, in a new folder. Returns the entries that follow."""
     tails = {}
-    async with _opened(data_dir, list(paths)) as disk:
+    async with _opened(data_dir, list(paths), scratch) as disk:
         for group, path in paths.items():
             path.parent.mkdir()
             start = disk.stores[group].copy_to(path).applied_index + 1

@@ -56,6 +56,8 @@ def fatal_on_os_error(action: str, path: Path) -> Iterator[None]:
     except OSError as error:
         code = errno.errorcode.get(error.errno or 0, "unknown error")
         next_step = _MAKE_ROOM if error.errno in NO_ROOM else _CHECK
+        if isinstance(error, PermissionError):
+            next_step = "the node's user must own its files; quorepo doctor checks that"
         message = f"cannot {action} {str(path)!r}: {error.strerror or error} ({code}); {next_step}"
         raise FatalError.of_disk(error, message) from error
 

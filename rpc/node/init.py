@@ -9,14 +9,17 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import json
+import os
 import secrets
 import shlex
+import sys
 from pathlib import Path
 
 from quorepo.cluster.peer.authority import make_bootstrap_secret
 from quorepo.rpc.config.node_config import load_config
 from quorepo.rpc.node.default_paths import DEFAULT_CONFIG
 from quorepo.storage.disk.layout import write_durably
+from quorepo.storage.disk.ownership import service_account
 from quorepo.storage.errors import ConfigError
 
 
@@ -44,6 +47,8 @@ class Initialized:
 def initialize(folder: Path, plan: InitPlan) -> Initialized:
     """Writes a new node's configuration file and secrets into `folder`.
 
+    In the folder of a service account, root gives them to that account.
+
     Raises:
         ConfigError: the plan does not fit together, or something is there already; nothing was
             changed.
@@ -64,7 +69,10 @@ def initialize(folder: Path, plan: InitPlan) -> Initialized:
             f"{str(folder / 'data')!r} exists: a node ran here; nothing was changed",
             next_step="choose another folder",
         )
-    (folder / "secrets").mkdir(mode=0o700, parents=True, exist_ok=True)
+    secrets_dir = folder / "secrets"
+    made = [one for one in (secrets_dir, *secrets_dir.parents) if not one.exists()]
+    owner = service_account(folder) if sys.platform == "linux" and os.geteuid() == 0 else None
+    secrets_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     for path, content in files.items():
         write_durably(path, content, 0o600)
     write_durably(config, _toml(plan).encode(), 0o644)
@@ -76,6 +84,9 @@ def initialize(folder: Path, plan: InitPlan) -> Initialized:
         raise ConfigError(
             f"these options give an invalid configuration: {error}; nothing was left behind"
         ) from error
+    if owner is not None:
+        for path in (config, *files, *made):
+            os.chown(path, owner, -1, follow_symlinks=False)
     return Initialized(config, [config, *files], _next_steps(config, plan))
 
 

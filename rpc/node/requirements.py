@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from quorepo.cluster.state.database import SQLITE_VERSION_MIN
+from quorepo.storage.disk.ownership import refuse_root
 from quorepo.storage.errors import ConfigError
 
 _MOUNTS = Path("/proc/self/mountinfo")
@@ -90,12 +91,13 @@ def check_machine(data_dir: Path) -> list[MachineProblem]:
     """Returns the problems that need only a warning.
 
     Raises:
-        ConfigError: a node must not start here.
+        ConfigError: a node must not start here, or not as root.
     """
     found = list(machine_problems(data_dir))
     for one in found:
         if one.prevents:
             raise ConfigError(f"{one.what}; nothing was written", next_step=one.next_step)
+    refuse_root(data_dir)
     return found
 
 

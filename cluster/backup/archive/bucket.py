@@ -11,7 +11,6 @@ import functools
 import os
 import re
 import sys
-import tempfile
 import threading
 import time
 import uuid
@@ -38,6 +37,7 @@ from quorepo.cluster.backup.archive.faults import (
 )
 from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.storage.disk.layout import fsync_dir, fsync_file
+from quorepo.storage.disk.ownership import owner_of_new_files, user_name
 from quorepo.storage.failpoints import failpoint
 
 TIMEOUT_S = 120.0
@@ -361,30 +361,13 @@ class SharedFolder:
         if (first := next(filter(Path.exists, firsts), None)) is None:
             return  # a new store
         owner = first.stat().st_uid
-        if owner != os.geteuid() and owner != self._owner_of_new_files():
-            name = _user_name(owner)
+        if owner != os.geteuid() and owner != owner_of_new_files(self.root):
+            name = user_name(owner)
             raise ArchiveRefused(
                 attempt,
                 f"the archive belongs to the user {name}, who could not read this user's files",
                 f"run commands with sudo -u {name}, and give all nodes the same uid",
             )
-
-    def _owner_of_new_files(self) -> int | None:
-        """Returns the uid that new files get, or None. A file server may map all users to one."""
-        try:
-            with tempfile.TemporaryFile(dir=self.root) as file:
-                return os.fstat(file.fileno()).st_uid
-        except PermissionError:
-            return None
-
-
-def _user_name(uid: int) -> str:
-    import pwd  # Windows has none
-
-    try:
-        return pwd.getpwuid(uid).pw_name
-    except KeyError:
-        return f"'#{uid}'"  # as sudo takes it
 
 
 def store_error(attempt: str, error: Exception) -> ArchiveUnavailable:

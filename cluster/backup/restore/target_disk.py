@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from quorepo.cluster.disk.identity import RESTORED, RESTORING, NodeIdentity
+from quorepo.cluster.disk.stopped_disk import kept_stopped
 from quorepo.cluster.members.formation import voter
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.cluster.raft.entries import is_command, payload_of
@@ -77,9 +78,11 @@ class TargetDisk:
             if create:
                 self.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
             try:
-                if create or (self.data_dir / "lock").exists():
+                if create:
                     stack.callback(DirectoryLock(self.data_dir / "lock", _WAIT_S).release)
-            except Unavailable as error:
+                else:
+                    stack.enter_context(kept_stopped(self.data_dir))
+            except (Unavailable, Rejected) as error:
                 raise Rejected(
                     f"a node or another restore runs on {self.data_dir}; nothing was changed",
                     next_step=f"to restore everything: stop all nodes; here, {EXPORT_THEN_EMPTY}; "
@@ -181,6 +184,8 @@ class TargetDisk:
 def _state_has_data(path: Path) -> bool:
     # Immutable, so that SQLite creates no side files; with a write-ahead log they exist already.
     mode = "mode=ro" if path.with_name(f"{path.name}-wal").exists() else "immutable=1"
+    if path.with_name(f"{path.name}-shm").exists():
+        mode += "&readonly_shm=1"  # else even a reader rebuilds that file
     try:
         with contextlib.closing(sqlite3.connect(f"{path.as_uri()}?{mode}", uri=True)) as state:
             tables = [

@@ -113,13 +113,14 @@ class Takeover:
         following = max(fence_record.timeline, self._survivor.timeline) + 1
         record.timeline = max(record.timeline, following)
 
-    def preview(self, committed: Committed) -> Report:
-        """Returns the report that a takeover would give now. Fetches no pack; claims nothing."""
+    def preview(self, committed: Committed, scratch: Path | None = None) -> Report:
+        """Returns the report that a takeover would give now. Fetches no pack; claims nothing.
+        With a `scratch` folder, it writes only there."""
         if self._record.report is not None:
             return self._record.report | {"new_cluster_id": None}
-        folder = self._data_dir / "recovery-preview"
+        folder = (scratch or self._data_dir) / "recovery-preview"
         try:
-            with self._copies(folder) as logs:
+            with self._copies(folder, scratch) as logs:
                 return self._draft(logs, committed)[1]
         finally:
             _remove(folder)
@@ -166,11 +167,11 @@ class Takeover:
         return self._record.report
 
     @contextlib.contextmanager
-    def _copies(self, folder: Path) -> Iterator[dict[int, LongestLog]]:
+    def _copies(self, folder: Path, scratch: Path | None = None) -> Iterator[dict[int, LongestLog]]:
         _remove(folder)
         folder.mkdir(mode=0o700)
         paths = {group: _state_in(folder, group) for group in self._groups}
-        tails = asyncio.run(copy_states(self._data_dir, paths))
+        tails = asyncio.run(copy_states(self._data_dir, paths, scratch))
         with contextlib.ExitStack() as stack:
             logs = {}
             for group, path in paths.items():

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from quorepo.cluster.backup.archive.faults import ArchiveRefused
-from quorepo.rpc.cli.backup.scratch import scratch_folder
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.failures import (
     EXIT_FAILED,
@@ -23,6 +22,7 @@ from quorepo.rpc.cli.common.failures import (
     Failure,
 )
 from quorepo.rpc.cli.common.options import Settings, common_options, config_option
+from quorepo.rpc.cli.common.scratch import scratch_folder
 from quorepo.storage.errors import ConfigError, InvalidArgument, QuorepoError, Unavailable
 
 if TYPE_CHECKING:

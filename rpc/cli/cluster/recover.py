@@ -25,6 +25,7 @@ from quorepo.rpc.cli.common.failures import EXIT_REFUSED, Failure
 from quorepo.rpc.cli.common.options import config_option, output_option
 from quorepo.rpc.cli.common.output import emit, note
 from quorepo.rpc.cli.common.platforms import require_linux
+from quorepo.rpc.cli.common.scratch import scratch_folder
 
 if TYPE_CHECKING:
     from quorepo.cluster.backup.site.takeover import Report
@@ -81,12 +82,17 @@ def recover(
     from quorepo.cluster.core import GROUPS
     from quorepo.cluster.members.lost_majority import furthest, look
 
-    with stopped_node(config, compare) as node:
-        survivors = [asyncio.run(look(path, GROUPS)) for path in (node.node.data_dir, *compare)]
+    with stopped_node(config, compare, dry_run=dry_run) as (node, scratch):
+        survivors = [asyncio.run(look(node.node.data_dir, GROUPS, scratch))]
+        for path in compare:  # these may be another user's, and are never changed
+            with scratch_folder(scratch or node.node.data_dir) as folder:
+                survivors.append(asyncio.run(look(path, GROUPS, folder)))
         best = furthest(survivors)
         settings = takeover_settings(node, "recover", without_archive=without_archive)
         takeover = Takeover(best, settings)
-        _show(node, survivors, best, takeover.preview({}), output if dry_run else None)
+        with scratch_folder(scratch or node.node.data_dir) as folder:
+            preview = takeover.preview({}, scratch if best is survivors[0] else folder)
+        _show(node, survivors, best, preview, output if dry_run else None)
         if dry_run:
             note("dry run: nothing was changed")
             return

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import shlex
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
@@ -62,8 +63,8 @@ def take_over(config: str, output: str, **flags: bool) -> None:
     require_linux()
     if flags["planned"] and (flags["force"] or flags["without_archive"]):
         raise click.UsageError("--planned excludes --force and --without-archive")
-    with stopped_node(config) as node:
-        report = _take_over(node, config, flags)
+    with stopped_node(config, dry_run=flags["dry_run"]) as (node, scratch):
+        report = _take_over(node, config, flags, scratch)
     report["lost"] = takeover_loss(report, is_planned=flags["planned"])
     lines = _lines(report, node, is_planned=flags["planned"])
     if not flags["dry_run"]:
@@ -86,14 +87,16 @@ Example:
 """
 
 
-def _take_over(node: NodeConfig, config: str, flags: dict[str, bool]) -> Report:
+def _take_over(
+    node: NodeConfig, config: str, flags: dict[str, bool], scratch: Path | None
+) -> Report:
     from quorepo.cluster.backup.site.old_site import OldSite
     from quorepo.cluster.backup.site.takeover import Takeover
     from quorepo.cluster.core import GROUPS
     from quorepo.cluster.members.lost_majority import look
     from quorepo.rpc.config.node_config import load_peer_credentials
 
-    survivor = asyncio.run(look(node.node.data_dir, GROUPS))
+    survivor = asyncio.run(look(node.node.data_dir, GROUPS, scratch))
     if not survivor.others:
         raise _refused(f"{survivor.node} is the only member already", "start it")
     settings = takeover_settings(node, "promote", without_archive=flags["without_archive"])
@@ -104,7 +107,7 @@ def _take_over(node: NodeConfig, config: str, flags: dict[str, bool]) -> Report:
         _check(old, node, flags)
     known = {"cluster_id": survivor.cluster_id, "goes_on": survivor.node, "leaders": old.leaders}
     # Also with --yes: an archive that this program cannot apply must show before the claim.
-    preview = known | takeover.preview({} if planned else old.committed)
+    preview = known | takeover.preview({} if planned else old.committed, scratch)
     if flags["dry_run"]:
         return preview
     if not flags["yes"]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 import shlex
+import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -13,6 +14,7 @@ import click
 
 from quorepo.rpc.cli.common.failures import EXIT_REFUSED, EXIT_UNAVAILABLE, EXIT_UNKNOWN, Failure
 from quorepo.rpc.cli.common.output import note
+from quorepo.rpc.cli.common.scratch import scratch_folder
 
 if TYPE_CHECKING:
     from quorepo.cluster.backup.site.takeover import Report, TakeoverSettings
@@ -30,8 +32,13 @@ without_archive_option = click.option(
 
 
 @contextlib.contextmanager
-def stopped_node(config: str, others: Sequence[Path] = ()) -> Iterator[NodeConfig]:
-    """Locks the node's data directory and `others`, and turns errors into Failure."""
+def stopped_node(
+    config: str, others: Sequence[Path] = (), *, dry_run: bool
+) -> Iterator[tuple[NodeConfig, Path | None]]:
+    """Locks the node's data directory and `others`, and turns errors into Failure.
+
+    Yields the configuration, and for a dry run the scratch folder that takes all its writes.
+    """
     from quorepo.cluster.backup.archive.faults import ArchiveRefused, ArchiveUnavailable
     from quorepo.rpc.config.node_config import load_config
     from quorepo.storage.disk.disk_error import finding, read_note, refuse_noted
@@ -42,14 +49,15 @@ def stopped_node(config: str, others: Sequence[Path] = ()) -> Iterator[NodeConfi
     except ConfigError as error:
         raise Failure(error.message, next_step=error.next_step) from error
     with contextlib.ExitStack() as stack:
-        for data_dir in (node.node.data_dir, *others):
-            _lock(data_dir, stack)
         try:
+            _lock(node.node.data_dir, stack, writes=not dry_run)
+            for other in others:
+                _lock(other, stack, writes=False)
             refuse_noted(node.node.data_dir, config)
             for other in others:  # no cluster is built on these
                 if (noted := read_note(other)) is not None:
                     note(f"warning: {finding(other, noted)}")
-            yield node
+            yield node, stack.enter_context(_dry_run_folder()) if dry_run else None
         except FatalError as error:
             raise Failure(str(error), exit_code=EXIT_REFUSED) from error
         except ArchiveRefused as error:
@@ -61,6 +69,20 @@ def stopped_node(config: str, others: Sequence[Path] = ()) -> Iterator[NodeConfi
         except QuorepoError as error:
             code = EXIT_UNKNOWN if isinstance(error, OutcomeUnknown) else EXIT_REFUSED
             raise Failure(error.message, next_step=error.next_step, exit_code=code) from error
+
+
+@contextlib.contextmanager
+def _dry_run_folder() -> Iterator[Path]:
+    parent = Path(tempfile.gettempdir())
+    try:
+        with scratch_folder(parent) as folder:
+            yield folder
+    except OSError as error:
+        raise Failure(
+            f"the dry run cannot work on a copy in {parent}: {error}; nothing was changed",
+            next_step="run it as the node's user, with a TMPDIR that has space for the journal and "
+            "twice the state",
+        ) from error
 
 
 @contextlib.contextmanager
@@ -168,9 +190,11 @@ def access_line(as_of_ms: int) -> str:
     )
 
 
-def _lock(data_dir: Path, stack: contextlib.ExitStack) -> None:
-    from quorepo.cluster.raft.durable import DirectoryLock
-    from quorepo.storage.errors import Unavailable
+def _lock(data_dir: Path, stack: contextlib.ExitStack, *, writes: bool) -> None:
+    from quorepo.cluster.disk.stopped_disk import kept_stopped
+    from quorepo.cluster.raft.durable import DirectoryLock, fatal_on_os_error
+    from quorepo.storage.disk.ownership import refuse_root
+    from quorepo.storage.errors import Rejected, Unavailable
 
     if not data_dir.is_dir():
         raise Failure(
@@ -178,16 +202,21 @@ def _lock(data_dir: Path, stack: contextlib.ExitStack) -> None:
             next_step="run this on a survivor's machine, with its configuration",
             exit_code=EXIT_REFUSED,
         )
+    if writes:
+        refuse_root(data_dir)
     try:
-        lock = DirectoryLock(data_dir / "lock", _LOCK_WAIT_S)
-    except Unavailable as error:
+        with fatal_on_os_error("lock", data_dir):
+            if writes:
+                stack.callback(DirectoryLock(data_dir / "lock", _LOCK_WAIT_S).release)
+            else:
+                stack.enter_context(kept_stopped(data_dir))
+    except (Unavailable, Rejected) as error:
         raise Failure(
             f"a node runs on {data_dir}; nothing was changed",
             next_step="stop it first (systemctl stop quorepo); if it still finds a majority, "
             "nothing needs recovering",
             exit_code=EXIT_REFUSED,
         ) from error
-    stack.callback(lock.release)
 
 
 def iso_time(time_ms: int) -> str:

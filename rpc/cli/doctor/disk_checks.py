@@ -3,11 +3,14 @@ process."""
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import fcntl
+import itertools
 import json
 import os
 import resource
+import shlex
 import sqlite3
 import stat
 import tempfile
@@ -20,6 +23,7 @@ from quorepo.cluster.wrong_disk import next_step, read_wrong_disk
 from quorepo.rpc.cli.doctor.findings import Finding, Machine
 from quorepo.rpc.node.requirements import file_system, machine_problems
 from quorepo.storage.disk import disk_error
+from quorepo.storage.disk.ownership import node_user, service_account, user_name
 from quorepo.storage.empty_disk_advice import advice_to_empty
 
 _SYNCS = 20
@@ -27,6 +31,7 @@ _SYNC_BYTES = 4096
 _SYNC_TIME_MAX_S = 3.0
 # Every acknowledged push waits for several syncs on a majority.
 _SYNC_WARNING_S, _SYNC_ERROR_S = 0.02, 0.25
+_OWNERS_CHECKED_MAX = 200_000  # a few seconds
 _FILES_GOOD = 16_384
 _FILES_BESIDE_PACKS = 512  # connections, databases, journal
 
@@ -84,12 +89,58 @@ def check_data_directory(machine: Machine) -> Iterator[Finding]:
         yield Finding(
             2, "warning", f"{path} is open to other users (mode {mode:04o})", f"chmod 700 {path}"
         )
-    problem = _noted_error(path, machine.config_file) or _identity_problem(path, name)
+    # Owners first: the advice for a file that cannot be read would be to replace the disk.
+    problem = (
+        _wrong_owner(path)
+        or _noted_error(path, machine.config_file)
+        or _identity_problem(path, name)
+    )
     if problem is not None:
         yield problem
         return
     state = f"in use by process {machine.core_pid}" if machine.running else "the node is stopped"
     yield Finding(2, "ok", f"{path}: of {name}, {state}")
+
+
+def _wrong_owner(data_dir: Path) -> Finding | None:
+    """Returns an error if the node's user cannot use some files, because they are another's."""
+    identity, me = data_dir / "node.json", os.geteuid()
+    if not os.access(data_dir, os.R_OK | os.X_OK):
+        return None  # already reported
+    # Not `node_user` first: a start as root under an older release has taken boots.json.
+    uid = me or (identity.exists() and identity.stat().st_uid) or service_account(data_dir)
+    if not uid:
+        return None  # root can open everything
+    wrong = []
+    for path in itertools.islice(_top_down(data_dir), _OWNERS_CHECKED_MAX):
+        with contextlib.suppress(FileNotFoundError):  # the running node has removed it
+            owner = path.lstat().st_uid
+            # With fsGroup, a pod may use the files of another user.
+            if owner != uid and not (me and os.access(path, os.R_OK | os.W_OK)):
+                wrong.append(f"{path} (user {user_name(owner)})")
+    if not wrong:
+        return None
+    folder = shlex.quote(str(data_dir.resolve()))
+    more = f" and {len(wrong) - 1} more" if len(wrong) > 1 else ""
+    return Finding(
+        2,
+        "error" if me or node_user(data_dir) else "warning",  # the node may run as root by now
+        f"the user {user_name(uid)} does not own {wrong[0]}{more}",
+        f"if the node runs as that user: sudo chown -R {uid} {folder}",
+    )
+
+
+def _top_down(root: Path) -> Iterator[Path]:
+    """Yields the paths below a folder, breadth first, so that the packs come last."""
+    folders = collections.deque([root])
+    while folders:
+        # The caller has judged a folder that cannot be listed.
+        with contextlib.suppress(OSError), os.scandir(folders.popleft()) as entries:
+            for entry in entries:
+                if entry.name != "lost+found":
+                    yield Path(entry)
+                    if entry.is_dir(follow_symlinks=False):
+                        folders.append(Path(entry))
 
 
 def _noted_error(path: Path, config: Path) -> Finding | None:

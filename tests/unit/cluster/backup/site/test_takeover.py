@@ -122,6 +122,15 @@ def test_the_archive_adds_pushes_that_were_merged_since(lost, archive):
     assert pushes(disk) == "abcd"
 
 
+def test_a_preview_in_a_scratch_folder_says_the_same(lost, tmp_path_factory):
+    lost.push("ab")
+    disk, scratch = lost.survivor(), tmp_path_factory.mktemp("scratch")
+    lost.push("c")
+    assert asyncio.run(look(disk, (0, 1), scratch)) == asyncio.run(look(disk, (0, 1)))
+    assert lost.takeover(disk).preview({}, scratch) == lost.takeover(disk).preview({})
+    assert not list(scratch.iterdir())
+
+
 def test_a_tail_beyond_the_archive_stays(lost):
     lost.push("ab")
     lost.push("cd", archived=False)

@@ -1,4 +1,4 @@
-"""The folder for the temporary files of a command that reads an archive."""
+"""The folder for the temporary files of a command that reads an archive or a stopped node."""
 
 from __future__ import annotations
 

@@ -1,0 +1,37 @@
+"""Root is kept out of another user's node, but may run a node of its own on any volume."""
+
+import os
+import pwd
+
+import pytest
+from support.commands import run_quorepo
+
+from quorepo.storage.disk.ownership import refuse_root
+from quorepo.storage.errors import ConfigError
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+
+
+def test_root_is_refused_where_another_user_last_ran_the_node(tmp_path):
+    (tmp_path / "boots.json").touch()
+    os.chown(tmp_path / "boots.json", 43210, -1)
+    with pytest.raises(ConfigError, match="sudo -u '#43210'"):
+        refuse_root(tmp_path)
+
+
+@pytest.mark.parametrize("owner", [43210, 65534])
+def test_a_container_runs_as_root_on_a_volume_of_any_user(tmp_path, owner):
+    os.chown(tmp_path, owner, -1)
+    refuse_root(tmp_path / "data")
+    for name, uid in (("node.json", owner), ("boots.json", 0)):
+        (tmp_path / name).touch()
+        os.chown(tmp_path / name, uid, -1)
+    refuse_root(tmp_path)
+
+
+def test_a_new_node_in_the_folder_of_a_service_account_is_that_accounts(tmp_path):
+    os.chown(tmp_path, uid := pwd.getpwnam("daemon").pw_uid, -1)
+    run_quorepo("init", tmp_path / "n1", "--bootstrap", "--name=n1", "--advertise=127.0.0.1")
+    assert {path.stat().st_uid for path in tmp_path.rglob("*")} == {uid}
+    with pytest.raises(ConfigError, match="sudo -u daemon"):
+        refuse_root(tmp_path / "n1/data")
