@@ -178,11 +178,16 @@ tier forget none --dry-run
 SINCE_LEVEL_12 = """
 access rule keys {prefix}/a
 """
+SINCE_LEVEL_13 = """
+cluster finish-upgrade --dry-run
+log {prefix}/a --path README --follow
+repo prune {prefix}/a --erase --dry-run
+"""
 
 
 def commands_of(level: int) -> str:
     later = {6: SINCE_LEVEL_6, 7: SINCE_LEVEL_7, 8: SINCE_LEVEL_8, 9: SINCE_LEVEL_9}
-    later |= {10: SINCE_LEVEL_10, 12: SINCE_LEVEL_12}
+    later |= {10: SINCE_LEVEL_10, 12: SINCE_LEVEL_12, 13: SINCE_LEVEL_13}
     return COMMANDS + "".join(lines.lstrip() for since, lines in later.items() if level >= since)
 
 

@@ -26,7 +26,7 @@ ADA = Signature("Ada", "ada@example.org")
 LARGE_BYTES = 400_000  # more than travels in a log entry
 SMALL, LARGE, FORK, SHA256 = "team/small", "team/large", "team/fork", "team/sha256"
 ASKED, BACK, GONE = "team/asked", "team/back", "team/gone"
-LFS = "team/lfs"
+LFS, ERASED = "team/lfs", "team/erased"
 LFS_FILES = (b"", b"small", random.Random(0).randbytes(1_000_000))
 COMMIT_ID = "018f0000-0000-4000-8000-000000000001"
 REFS_ID = "018f0000-0000-4000-8000-000000000002"
@@ -98,6 +98,20 @@ class Stored:
             self.policies = policies_of(client)
         assert all(self.policies)
 
+    def add_cache_and_erasure(self) -> None:
+        """A cache whose forge decides, and a repository with an erased commit. Needs level 13."""
+        with self._demo.client("n1") as client:
+            cache = MirrorFolder(repositories=("org/*",), on_demand=True, forge_decides=True)
+            client.mirrors.add("cache/", "https://127.0.0.1:1/", "pull", folder=cache)
+            self.policies = policies_of(client)
+        work, url = WorkTree(self._folder / "erased"), self._demo.url("n1", ERASED)
+        work.commit("kept")
+        work.commit("secret")
+        for refspec in ("main", "+main~:main"):
+            work.git("push", "-q", url, refspec)
+        self._demo.cli("repo", "prune", ERASED, "--erase", "--yes")
+        self.refs[ERASED] = refs_of(url)
+
     def _push_small(self, client: quorepo.Client) -> None:
         """Packs that travelled in the log: merged ones, and one that came later."""
         work = WorkTree(self._folder / "small")
@@ -147,7 +161,11 @@ def policies_of(client: quorepo.Client) -> tuple[list, list, list]:
     return (
         list(client.rules.list("signed/")),
         [one.fingerprint for one in client.users.get("ada").keys],
-        [(one.path, one.url, one.folder) for one in client.mirrors.list("forge/")],
+        [
+            (one.path, one.url, one.folder)
+            for folder in ("forge/", "cache/")
+            for one in client.mirrors.list(folder)
+        ],
     )
 
 

@@ -32,6 +32,7 @@ node.data_dir = "/srv/data"
 node.pid_file = "/run/quorepo.pid"
 node.proxy_url = "http://proxy.example:3128"
 cluster.peers = { n1 = "n1.example:7423", n2 = "n2.example:7423" }
+cluster.preferred_leaders = ["n1"]
 cluster.tls.ca_file = "/srv/tls/ca.pem"
 cluster.tls.ca_key_file = "/srv/tls/ca.key"
 cluster.tls.certificate_file = "/srv/tls/node.pem"
@@ -42,6 +43,7 @@ listen.metrics = "0.0.0.0:7422"
 listen.peer = "0.0.0.0:7423"
 listen.raft = "0.0.0.0:7424"
 listen.ssh = "0.0.0.0:7425"
+listen.trusted_proxies = ["10.0.8.0/24"]
 advertise.host = "n1.example"
 advertise.http_url = "https://git.example"
 advertise.public_url = "https://example.com/git"

@@ -43,7 +43,7 @@ def restore(program, demo, *options, **environment):
 
 
 def maintain(demo, work, folder):
-    """Optimizes, prunes and purges, and waits until the disks show it."""
+    """Optimizes, prunes, erases and purges, and waits until the disks show it."""
     grow(demo, work, 3)
     demo.cli("repo", "optimize", "kept")
     eventually(lambda: files(demo, "*.searched"), what="a pack that was searched for deltas")
@@ -52,8 +52,7 @@ def maintain(demo, work, folder):
     for path, refspec in (("kept", "main:dead"), ("kept", ":dead"), ("gone", "main")):
         dead.git("push", "-q", demo.url("n1", path), refspec)
     assert "nothing to prune" not in demo.cli("repo", "prune", "kept", "--grace=0", "--yes").stdout
-    erase = demo.cli("repo", "prune", "kept", "--erase", "--yes", check=False)
-    assert "finish-upgrade" in erase.stderr
+    demo.cli("repo", "prune", "kept", "--erase", "--yes")
     segments = files(demo, "*.segment")
     assert segments
     demo.cli("repo", "delete", "gone", "--yes")

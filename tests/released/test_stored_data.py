@@ -110,6 +110,8 @@ def store_all(demo: MixedDemo, release: Release, folder: Path) -> Stored:
         stored.add_tier()
     if release.level >= 12:
         stored.add_policies()
+    if release.level >= 13:
+        stored.add_cache_and_erasure()
     return stored
 
 
