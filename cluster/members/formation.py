@@ -156,7 +156,7 @@ class Formation:
         if self._plan.secret_file is None:
             return b""
         try:
-            secret = read_bootstrap_secret(self._plan.secret_file)
+            secret = read_bootstrap_secret(self._plan.secret_file).value
         except ConfigError as error:
             log.debug("cannot read the bootstrap secret", extra=fields(error=str(error)))
             return b""

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import dataclasses
 import datetime
 import ipaddress
 import secrets
@@ -31,16 +32,26 @@ from quorepo.cluster.peer.certificates import (
     read_certificates,
     read_private,
     sign_certificate,
+    with_ecdsa_host_key,
 )
 from quorepo.storage.errors import ConfigError
 
 LISTENER_LIFETIME = datetime.timedelta(days=90)
 
-_SECRET_PREFIX = "quorepo-bootstrap-1:"  # noqa: S105 - not the secret
+_SECRET_PREFIX = b"quorepo-bootstrap-2:"
+_FIRST_SECRET_PREFIX = b"quorepo-bootstrap-1:"  # up to 0.8.0; its CA has no ECDSA host key
 _SECRET_BYTES = 32
 _MAKE_ONE = "make one with `quorepo init --bootstrap-expect N`, copy that file to every node"
 # The order of the group of P-256 (SEC 2): private keys are 1 to this less 1.
 _P256_ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class BootstrapSecret:
+    """The secret from which the founding nodes derive their CA."""
+
+    value: bytes = dataclasses.field(repr=False)
+    has_ecdsa_host_key: bool
 
 
 def load_authority(ca_file: Path, ca_key_file: Path) -> Issued:
@@ -74,10 +85,10 @@ def fingerprint(ca_pem: bytes) -> str:
 def make_bootstrap_secret() -> bytes:
     """The content of a fresh bootstrap secret file."""
     encoded = base64.urlsafe_b64encode(secrets.token_bytes(_SECRET_BYTES)).rstrip(b"=")
-    return _SECRET_PREFIX.encode() + encoded + b"\n"
+    return _SECRET_PREFIX + encoded + b"\n"
 
 
-def read_bootstrap_secret(path: Path) -> bytes:
+def read_bootstrap_secret(path: Path) -> BootstrapSecret:
     """The secret in a file that `make_bootstrap_secret` made.
 
     Raises:
@@ -85,7 +96,8 @@ def read_bootstrap_secret(path: Path) -> bytes:
             refused, because a certificate would let an attacker test guesses.
     """
     text = read_private(path, "bootstrap_secret_file", section="cluster").strip()
-    encoded = text.removeprefix(_SECRET_PREFIX.encode())
+    is_current = text.startswith(_SECRET_PREFIX)
+    encoded = text.removeprefix(_SECRET_PREFIX if is_current else _FIRST_SECRET_PREFIX)
     try:
         secret = base64.b64decode(encoded + b"=", altchars=b"-_", validate=True)
     except binascii.Error:
@@ -95,20 +107,24 @@ def read_bootstrap_secret(path: Path) -> bytes:
             f"cluster.bootstrap_secret_file {str(path)!r} holds no bootstrap secret",
             next_step=_MAKE_ONE,
         )
-    return secret
+    return BootstrapSecret(secret, has_ecdsa_host_key=is_current)
 
 
-def authority_of_secret(secret: bytes, now: datetime.datetime) -> Issued:
+def authority_of_secret(secret: BootstrapSecret, now: datetime.datetime) -> Issued:
     """The CA that follows from a shared secret: one key on every node that has the secret.
 
     The certificates that two nodes make differ in their dates; each verifies what the other signed,
     because name and key are the same.
     """
-    derived = HKDF(
-        algorithm=hashes.SHA256(), length=48, salt=None, info=b"quorepo cluster CA, P-256, 1"
-    ).derive(secret)
+    authority = authority_of_key(derive_key(secret.value, b"quorepo cluster CA, P-256, 1"), now)
+    return with_ecdsa_host_key(authority) if secret.has_ecdsa_host_key else authority
+
+
+def derive_key(secret: bytes, purpose: bytes) -> ec.EllipticCurvePrivateKey:
+    """Derives a P-256 key from a secret. Keys of different purposes are independent."""
+    derived = HKDF(hashes.SHA256(), length=48, salt=None, info=purpose).derive(secret)
     number = int.from_bytes(derived, "big") % (_P256_ORDER - 1) + 1
-    return authority_of_key(ec.derive_private_key(number, ec.SECP256R1()), now)
+    return ec.derive_private_key(number, ec.SECP256R1())
 
 
 def issue_listener_certificate(

@@ -33,6 +33,8 @@ _DOMAIN = ".node.quorepo"
 MEMBER_DNS_NAME = "member.quorepo"
 # A clock that is hours off must not make a fresh certificate invalid.
 _BACKDATED = datetime.timedelta(days=1)
+# A line after the PEM block of a CA's key. A join and a restore copy it with the key.
+ECDSA_HOST_KEY_MARK = b"quorepo-ssh-host-keys: ed25519 ecdsa"
 _AUTHORITY_LIFETIME = datetime.timedelta(days=3650)
 NODE_LIFETIME = datetime.timedelta(days=397)
 _OF_VOLUME, _FOLDER_OF_VOLUME = 0o660, 0o2770
@@ -77,7 +79,12 @@ class Credentials:
 
 def make_authority(now: datetime.datetime) -> Issued:
     """A new cluster CA: ECDSA P-256, ten years, signs nodes and no other CAs. `now` in UTC."""
-    return authority_of_key(ec.generate_private_key(ec.SECP256R1()), now)
+    return with_ecdsa_host_key(authority_of_key(ec.generate_private_key(ec.SECP256R1()), now))
+
+
+def with_ecdsa_host_key(authority: Issued) -> Issued:
+    """Marks the key file of a new CA, so that nodes also derive an ECDSA host key from it."""
+    return Issued(authority.certificate_pem, authority.key_pem + ECDSA_HOST_KEY_MARK + b"\n")
 
 
 def authority_of_key(key: ec.EllipticCurvePrivateKey, now: datetime.datetime) -> Issued:

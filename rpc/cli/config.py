@@ -132,7 +132,9 @@ def _problems(config: str, files: bool) -> list[str]:
     found = []
     checks: list[Any] = [lambda: load_users(loaded.auth.tokens_file)]
     checks += [loaded.backup.check_key, loaded.tier.check_key, lambda: ServerKeys(loaded.git)]
-    if loaded.listen.ssh and (loaded.ssh.host_key_file or _exists(loaded.cluster.tls.ca_key_file)):
+    if loaded.listen.ssh and (
+        not loaded.ssh.needs_ca_key or _exists(loaded.cluster.tls.ca_key_file)
+    ):
         checks.append(lambda: load_ssh_credentials(loaded))
     if loaded.cluster.peers or loaded.cluster.tls.certificate_file.exists():
         checks.append(lambda: load_peer_credentials(loaded))

@@ -108,14 +108,16 @@ class NodeConfig(Section):
                 "advertise.ssh_address is set, but without listen.ssh nothing serves git over SSH: "
                 "set that too, or remove it"
             )
-        if self.listen.ssh and not (self.ssh.host_key_file or self.cluster.tls.ca_key_file):
+        if self.listen.ssh and self.ssh.needs_ca_key and not self.cluster.tls.ca_key_file:
+            if self.ssh.derived_host_keys:
+                raise ValueError("ssh.derived_host_keys needs cluster.tls.ca_key_file")
             raise ValueError(
                 "listen.ssh needs ssh.host_key_file where cluster.tls.ca_key_file is not set; make "
                 "one with: ssh-keygen -t ed25519 -N '' -f FILE"
             )
         for key, path in (
             *self.cluster.files(),
-            ("ssh.host_key_file", self.ssh.host_key_file),
+            *self.ssh.files(),
             ("git.signing_key_file", self.git.signing_key_file),
             ("auth.tokens_file", self.auth.tokens_file),
             ("backup.key_file", self.backup.key_file),

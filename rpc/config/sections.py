@@ -9,7 +9,8 @@ from __future__ import annotations
 import dataclasses
 import re
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
 
 from pydantic import Field, create_model, field_validator
 
@@ -190,7 +191,18 @@ class SshSection(Section):
         None,
         description="Private key (OpenSSH or PEM, not encrypted), mode 0600, by which clients "
         "recognize this node; give all nodes the same. Default: derived from "
-        "`cluster.tls.ca_key_file`, which gives all nodes the same key.",
+        "`cluster.tls.ca_key_file`, which gives all nodes the same keys.",
+    )
+    host_key_files: tuple[AbsolutePath, ...] = Field(
+        (),
+        description="Several keys like `host_key_file`, at most one of each type, such as those of "
+        "the server that you migrate from.",
+    )
+    derived_host_keys: tuple[Literal["ed25519", "ecdsa"], ...] = Field(
+        (),
+        description="Types of host keys to derive from `cluster.tls.ca_key_file`, in addition to "
+        "any key files. If neither is set, the node offers the keys that the cluster was founded "
+        "with. Read [SSH host keys](ssh-host-keys.md) before you add a type.",
     )
     login_s: float = Field(
         20.0, gt=0, le=600, description="Seconds that a client may take to authenticate."
@@ -201,6 +213,16 @@ class SshSection(Section):
         le=65536,
         description="Most connections that have not authenticated yet; the node closes any more.",
     )
+
+    def files(self) -> list[tuple[str, Path]]:
+        """Returns the host key files, each with the configuration key that names it."""
+        single = [("ssh.host_key_file", self.host_key_file)] if self.host_key_file else []
+        return [*single, *(("ssh.host_key_files", path) for path in self.host_key_files)]
+
+    @property
+    def needs_ca_key(self) -> bool:
+        """Whether any host key is derived from the CA's key."""
+        return bool(self.derived_host_keys) or not self.files()
 
 
 class ApiSection(Section):

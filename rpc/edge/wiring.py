@@ -809,13 +809,13 @@ class Edge:
         """Serves git over SSH.
 
         Raises:
-            ConfigError: the host key or the users' keys can't be used.
+            ConfigError: the host keys or the users' keys can't be used.
             OSError: the address is in use.
         """
         from quorepo.rpc.edge.ssh.ssh_server import SshServer  # its library takes a while to load
 
         config = self.config
-        host_key, user_keys = load_ssh_credentials(config)
+        host_keys, user_keys = load_ssh_credentials(config)
         commands = GitCommands(
             self.fetches, self.guard, self.history, self.pushes, self.reads, self.stale_reads,
             self.metrics, config.api, config.limits,
@@ -826,7 +826,7 @@ class Edge:
         )
         server = SshServer(
             self.auditor, commands, self.guard, lfs_commands, self.logins, self.refused_logins,
-            self.failures, self.metrics, config.ssh, address, host_key,
+            self.failures, self.metrics, config.ssh, address, host_keys,
         )
         await server.start(len(user_keys))
         return server

@@ -172,7 +172,7 @@ grpc = "0.0.0.0:{port + 1}"
 metrics = "0.0.0.0:{port + 2}"
 peer = "0.0.0.0:{port + 3}"
 raft = "0.0.0.0:{port + 4}"
-# git over SSH, for users with `ssh_keys`:
+# git over SSH. To add a user's key: quorepo user key add USER FILE.pub
 # ssh = "0.0.0.0:{port + 5}"
 
 [advertise]
@@ -180,8 +180,9 @@ raft = "0.0.0.0:{port + 4}"
 {host}
 
 [auth]
+# Add ordinary users with `quorepo user add`. The users of this file can log in without a majority:
 # user = {{ sha256 = "…", role = "read|write|admin" }}, from: printf %s "$TOKEN" | sha256sum
-# For SSH, with or without a token: ssh_keys = ["ssh-ed25519 …"]
+# Such a user may also have: ssh_keys = ["ssh-ed25519 …"]
 tokens_file = "secrets/tokens"
 
 [push]

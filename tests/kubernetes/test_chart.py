@@ -357,7 +357,7 @@ def test_a_node_takes_the_secrets_and_gets_no_token(offline, tmp_path):
     for key, value in made.items():
         (tmp_path / key).touch(0o600)
         (tmp_path / key).write_bytes(value)
-    read_bootstrap_secret(tmp_path / "bootstrap-secret")
+    assert read_bootstrap_secret(tmp_path / "bootstrap-secret").has_ecdsa_host_key
     load_users(tmp_path / "tokens")
     assert tomllib.loads(made["tokens"].decode()) == {
         "admin": {"role": "admin", "sha256": hashlib.sha256(made["admin-token"]).hexdigest()},

@@ -7,6 +7,7 @@ import dataclasses
 import json
 import shlex
 import shutil
+import subprocess
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -96,3 +97,17 @@ def ssh_command(key: Path, *options: str) -> list[str]:
 def with_key(key: Path, *options: str) -> dict[str, str]:
     """Environment of a git that uses it."""
     return {"GIT_SSH_COMMAND": shlex.join(ssh_command(key, *options))}
+
+
+def keygen(path: Path, *options: str) -> Path:
+    """Makes a key pair with OpenSSH, and returns the private key's path."""
+    subprocess.run(["ssh-keygen", "-q", "-N", "", "-f", path, *options], check=True)
+    return path
+
+
+def scanned_host_keys(address: str) -> dict[str, str]:
+    """Returns the public keys that the server at HOST:PORT offers, by type."""
+    host, port = address.split(":")
+    command = ["ssh-keyscan", "-T30", "-ted25519,ecdsa,rsa", "-p", port, host]
+    lines = subprocess.check_output(command, text=True).splitlines()
+    return dict(line.split()[1:] for line in lines if not line.startswith("#"))

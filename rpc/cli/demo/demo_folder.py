@@ -204,20 +204,20 @@ def prepare(
     spares = tuple(node for node in made[nodes:] if node.first_port + _LAST_PORT <= _PORT_MAX)
     now = datetime.datetime.now(datetime.UTC)
     provide_certificates(root / "secrets", [node.name for node in (*members, *spares)], now)
+    host_keys = ""
     if ssh_key is not None:
         _let_in(ssh_key, tokens)
+        host_keys = _provide_host_keys(root / "secrets")
     for node in (*members, *spares):
         known = members if node in members else (*members, node)
-        text = _node_toml(node, known, create_on_push=create_on_push) + more
+        text = _node_toml(node, known, create_on_push=create_on_push) + host_keys + more
         write_durably(node.config, text.encode(), 0o600)
     link_code = _secret(tokens.with_name(CODE_FILE), secrets.token_hex(16))
     return DemoLayout(root, members, token, ephemeral, spares, link_code)
 
 
 def _let_in(ssh_key: str | bytes, tokens: Path) -> None:
-    """Adds the admin user `ssh` with this public key to the users file, and writes a host key."""
-    from quorepo.rpc.edge.ssh.credentials import host_key
-
+    """Adds the admin user `ssh` with this public key to the users file."""
     others = [
         line
         for line in tokens.read_text(encoding="utf-8").splitlines()
@@ -236,8 +236,19 @@ def _let_in(ssh_key: str | bytes, tokens: Path) -> None:
         fresh.unlink()
         raise ConfigError(f"{error.message}; nothing was started") from error
     fresh.replace(tokens)
-    key = host_key(None, tokens.with_name("ca.key"))
-    write_durably(tokens.with_name("ssh-host-key"), key, 0o600)
+
+
+def _provide_host_keys(folder: Path) -> str:
+    """Writes the SSH host keys, and returns the section of the configuration that names them."""
+    from quorepo.rpc.edge.ssh.credentials import derive_host_keys
+
+    keys = derive_host_keys(folder / "ca.key")
+    write_durably(path := folder / "ssh-host-key", keys["ed25519"], 0o600)
+    section = f"\n[ssh]\nhost_key_file = {_toml_string(path)}\n"
+    if "ecdsa" in keys:
+        write_durably(path := folder / "ssh-host-key-ecdsa", keys["ecdsa"], 0o600)
+        section += f"host_key_files = [{_toml_string(path)}]\n"
+    return section
 
 
 def _shape(root: Path, nodes: int | None, base_port: int | None, ephemeral: bool) -> dict[str, int]:
@@ -313,7 +324,6 @@ def _node_toml(node: DemoNode, members: Sequence[DemoNode], *, create_on_push: b
     peers = ", ".join(f'{member.name} = "{member.peer}"' for member in members)
     secrets_dir = node.root / "secrets"
     ssh = f'ssh = "{node.ssh}"\n' if node.has_ssh else ""
-    host_key = _toml_string(secrets_dir / "ssh-host-key")
     return f"""\
 # Written by `quorepo demo`; the next start writes it again.
 [node]
@@ -339,9 +349,6 @@ grpc = "{node.grpc}"
 metrics = "{node.metrics}"
 peer = "{node.peer}"
 {ssh}
-[ssh]
-host_key_file = {host_key}
-
 [auth]
 tokens_file = {_toml_string(secrets_dir / "tokens")}
 

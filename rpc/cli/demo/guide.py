@@ -96,7 +96,7 @@ def _start_members(stopped: Sequence[DemoNode], asked: DemoNode, command: str) -
 
 def _over_ssh(node: DemoNode, name: str) -> str:
     return f"""
-  Over SSH, with your key (the host key is the same on all nodes):
+  Over SSH, with your key (the host keys are the same on all nodes):
     git clone ssh://{node.ssh}/{name} {name}-over-ssh
 """
 

@@ -78,6 +78,7 @@ def _secret_files(machine: Machine) -> Iterator[tuple[str, Path]]:
         ("cluster.bootstrap_secret_file", config.cluster.bootstrap_secret_file),
         ("cluster.join_token_file", config.cluster.join_token_file),
         ("git.signing_key_file", config.git.signing_key_file),
+        *(config.ssh.files() if config.listen.ssh else ()),
     ]
     for name in ("http", "grpc", "metrics"):
         tls = getattr(config, name).tls

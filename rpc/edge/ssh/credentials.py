@@ -1,11 +1,13 @@
-"""The files of the SSH server: its host key and the users' keys.
+"""The files of the SSH server: its host keys and the users' keys.
 
-All nodes share one host key, so a client that reaches another node sees the same host.
+All nodes share their host keys, so a client that reaches another node sees the same host. A client
+may prefer a new type of key to the one that it knows, and then reports a changed host key. So the
+default types are fixed when the CA is created, and recorded in the file of its key.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -13,30 +15,53 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from quorepo.cluster.peer.certificates import read_private
+from quorepo.cluster.peer.authority import derive_key
+from quorepo.cluster.peer.certificates import ECDSA_HOST_KEY_MARK, read_private
 from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.config.sections import SshSection
 from quorepo.rpc.edge.access.users_file import load_ssh_keys
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.errors import ConfigError
 
 _PURPOSE = b"quorepo ssh host key"
+_ECDSA_PURPOSE = b"quorepo ssh host key, P-256"
 
 
-def load_ssh_credentials(config: NodeConfig) -> tuple[bytes, Mapping[bytes, Identity]]:
-    """The host key, and the owners of the users' keys. Raises ConfigError."""
-    key = host_key(config.ssh.host_key_file, config.cluster.tls.ca_key_file)
-    return key, load_ssh_keys(config.auth.tokens_file)
+def load_ssh_credentials(config: NodeConfig) -> tuple[list[bytes], Mapping[bytes, Identity]]:
+    """Returns the host keys, and the owners of the users' keys. Raises ConfigError."""
+    keys = host_keys(config.ssh, config.cluster.tls.ca_key_file)
+    return keys, load_ssh_keys(config.auth.tokens_file)
 
 
-def host_key(host_key_file: Path | None, ca_key_file: Path | None) -> bytes:
-    """The private key in OpenSSH's format; see `ssh.host_key_file`.
+def host_keys(section: SshSection, ca_key_file: Path | None) -> list[bytes]:
+    """Returns the private host keys, in OpenSSH's format or PEM.
 
     Raises:
-        ConfigError: the file can't be used, or there is none.
+        ConfigError: a file can't be used, or two keys have the same type.
     """
-    if host_key_file is not None:
-        return _given(host_key_file)
-    assert ca_key_file is not None, "the configuration asks for one of them"
+    found = {
+        f"{name} {str(path)!r}": read_private(path, name.removeprefix("ssh."), "ssh")
+        for name, path in section.files()
+    }
+    if section.needs_ca_key:
+        assert ca_key_file is not None, "the configuration requires it"
+        derived = derive_host_keys(ca_key_file, section.derived_host_keys)
+        found |= {f"ssh.derived_host_keys {kind!r}": key for kind, key in derived.items()}
+    sources: dict[str, str] = {}
+    for source, content in found.items():
+        if (first := sources.setdefault(_key_type(source, content), source)) != source:
+            raise ConfigError(
+                f"{first} and {source} are keys of the same type, and SSH can offer only one",
+                next_step="keep the one that your clients know",
+            )
+    return list(found.values())
+
+
+def derive_host_keys(ca_key_file: Path, types: Sequence[str] = ()) -> dict[str, bytes]:
+    """Derives host keys from the CA's key, and returns them by type. Raises ConfigError.
+
+    Without `types`, it derives those that the cluster was founded with.
+    """
     pem = read_private(ca_key_file, "ca_key_file")
     try:
         key = serialization.load_pem_private_key(pem, password=None)
@@ -53,27 +78,35 @@ def host_key(host_key_file: Path | None, ca_key_file: Path | None) -> bytes:
     number = key.private_numbers().private_value
     secret = number.to_bytes((key.key_size + 7) // 8, "big")
     seed = HKDF(hashes.SHA256(), length=32, salt=None, info=_PURPOSE).derive(secret)
-    return ed25519.Ed25519PrivateKey.from_private_bytes(seed).private_bytes(
-        serialization.Encoding.PEM,
-        serialization.PrivateFormat.OpenSSH,
-        serialization.NoEncryption(),
-    )
+    keys: dict[str, serialization.SSHPrivateKeyTypes] = {
+        "ed25519": ed25519.Ed25519PrivateKey.from_private_bytes(seed),
+        "ecdsa": derive_key(secret, _ECDSA_PURPOSE),
+    }
+    founded_with = ("ed25519", "ecdsa") if ECDSA_HOST_KEY_MARK in pem else ("ed25519",)
+    return {
+        kind: keys[kind].private_bytes(
+            serialization.Encoding.PEM,
+            serialization.PrivateFormat.OpenSSH,
+            serialization.NoEncryption(),
+        )
+        for kind in types or founded_with
+    }
 
 
-def _given(path: Path) -> bytes:
-    content = read_private(path, "host_key_file", "ssh")
+def _key_type(source: str, content: bytes) -> str:
+    """Returns a private key's type; in SSH each curve is a type. Raises ConfigError."""
     for load in (serialization.load_ssh_private_key, serialization.load_pem_private_key):
         try:
-            load(content, None)
-            return content
+            key = load(content, None)
         except (ValueError, TypeError, UnsupportedAlgorithm):  # another format, or encrypted
             continue
+        return key.curve.name if isinstance(key, ec.EllipticCurvePrivateKey) else type(key).__name__
     if content.startswith(b"PuTTY-User-Key-File"):
         raise ConfigError(
-            f"ssh.host_key_file {str(path)!r} is in PuTTY's format (.ppk)",
+            f"{source} is in PuTTY's format (.ppk)",
             next_step="convert it: puttygen FILE -O private-openssh -o NEW_FILE",
         )
     raise ConfigError(
-        f"ssh.host_key_file {str(path)!r} holds no private key that is not encrypted",
+        f"{source} holds no private key that is not encrypted",
         next_step="make one: ssh-keygen -t ed25519 -N '' -f FILE",
     )

@@ -11,7 +11,7 @@ import contextlib
 import logging
 import time
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from quorepo.cluster.peer.sockets import host_to_bind
 from quorepo.rpc.common.git_over_ssh import ARCHIVE, TRANSFERS, parse_command
@@ -63,9 +63,9 @@ class SshServer:
         metrics: EdgeMetrics,
         ssh_config: SshSection,
         address: str,
-        host_key: bytes,
+        host_keys: Sequence[bytes],
     ) -> None:
-        """`host_key` is the server's private key, in OpenSSH's format."""
+        """`host_keys` are the server's private keys, each of another type."""
         self.auditor = auditor
         self.git_commands = git_commands
         self.guard = guard
@@ -83,12 +83,7 @@ class SshServer:
         self.is_listening = True
         self._address = address
         self._acceptor: asyncssh.SSHAcceptor | None = None
-        self._host_key = asyncssh.import_private_key(host_key)
-
-    @property
-    def fingerprint(self) -> str:
-        """The host key's fingerprint, as `ssh` shows it."""
-        return self._host_key.get_fingerprint()
+        self._host_keys = [asyncssh.import_private_key(key) for key in host_keys]
 
     async def start(self, key_count: int) -> None:
         """Begins to listen, and logs how many keys the file of users has. Raises OSError."""
@@ -103,7 +98,7 @@ class SshServer:
                 port,
                 reuse_address=True,
                 backlog=BACKLOG,
-                server_host_keys=[self._host_key],
+                server_host_keys=self._host_keys,
                 login_timeout=section.login_s,
                 max_startups=None,  # `_Connection` keeps to ssh.logins_max, and counts refusals
                 keepalive_interval=_KEEPALIVE_S,
@@ -117,7 +112,13 @@ class SshServer:
             )
 
         self._acceptor = await when_free(listen)
-        log_fields = fields(address=self._address, host_key=self.fingerprint, keys=key_count)
+        offered = (f"{key.get_algorithm()} {key.get_fingerprint()}" for key in self._host_keys)
+        log_fields = fields(
+            address=self._address,
+            host_key=self._host_keys[0].get_fingerprint(),
+            host_keys=", ".join(offered),
+            keys=key_count,
+        )
         log.info("ssh serving", extra=log_fields)
 
     def stop_listening(self) -> None:

@@ -1,4 +1,4 @@
-"""One host key for all nodes, made of what they share, or given."""
+"""The same host keys for all nodes, made of what they share, or given."""
 
 from __future__ import annotations
 
@@ -8,11 +8,21 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from support.edge import edge_config
+from support.edge import edge_config, running_edge
+from support.ssh import keygen, needs_openssh, scanned_host_keys
 
-from quorepo.cluster.peer.certificates import make_authority
-from quorepo.rpc.edge.ssh.credentials import host_key
+from quorepo.cluster.peer.authority import (
+    authority_of_secret,
+    make_bootstrap_secret,
+    read_bootstrap_secret,
+)
+from quorepo.cluster.peer.certificates import key_pem, make_authority
+from quorepo.rpc.config.sections import SshSection
+from quorepo.rpc.edge.ssh.credentials import host_keys
 from quorepo.storage.errors import ConfigError
+
+NOW = datetime.datetime.now(datetime.UTC)
+ED25519, ECDSA = "ssh-ed25519", "ecdsa-sha2-nistp256"
 
 
 def private(path: Path, content: bytes, mode: int = 0o600) -> Path:
@@ -21,57 +31,80 @@ def private(path: Path, content: bytes, mode: int = 0o600) -> Path:
     return path
 
 
-def test_nodes_with_one_ca_are_one_host(tmp_path: Path) -> None:
-    one, other = (make_authority(datetime.datetime.now(datetime.UTC)).key_pem for _ in range(2))
-    keys = [
-        serialization.load_ssh_private_key(host_key(None, private(tmp_path / "ca", pem)), None)
-        for pem in (one, one, other)
-    ]
-    first, second, third = (
-        key.public_key().public_bytes(
-            serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
-        )
-        for key in keys
-    )
-    assert first == second != third
+def offered(ca_key=None, **settings):
+    """Returns the public host keys by type."""
+    found = host_keys(SshSection(**settings), ca_key)
+    keys = (serialization.load_ssh_private_key(one, None).public_key() for one in found)
+    form = serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
+    return dict(key.public_bytes(*form).decode().split() for key in keys)
 
 
-def test_the_derived_key_never_changes(tmp_path: Path) -> None:
-    """Clients remember it: another derivation would lock them out."""
+def test_each_new_ca_has_its_own_two_keys(tmp_path: Path) -> None:
+    one, other = (offered(private(tmp_path / "ca", make_authority(NOW).key_pem)) for _ in range(2))
+    assert list(one) == [ED25519, ECDSA]
+    assert not one.items() & other.items()
+
+
+def test_derived_keys_never_change_and_an_old_ca_gets_ecdsa_only_on_request(tmp_path: Path) -> None:
+    """Clients remember the keys: another derivation would lock them out."""
     key = ec.derive_private_key(12345678901234567890, ec.SECP256R1())
-    pem = key.private_bytes(
-        serialization.Encoding.PEM,
-        serialization.PrivateFormat.PKCS8,
-        serialization.NoEncryption(),
-    )
-    derived = serialization.load_ssh_private_key(
-        host_key(None, private(tmp_path / "ca", pem)), None
-    )
-    public = derived.public_key().public_bytes(
-        serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
-    )
-    assert (
-        public
-        == b"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIBWV1GFbIFA09LV4qmNeCH5XEyiBvu9NkupJX+89H0IN"
-    )
+    ca_key = private(tmp_path / "ca", key_pem(key))
+    before = {ED25519: "AAAAC3NzaC1lZDI1NTE5AAAAIBWV1GFbIFA09LV4qmNeCH5XEyiBvu9NkupJX+89H0IN"}
+    assert offered(ca_key) == before
+    after = offered(ca_key, derived_host_keys=["ed25519", "ecdsa"])
+    assert after.pop(ECDSA).endswith("3wQjZ9rHYwvnj8VMhIaPiwj3q8llhJYmn3i2v2coarM=")
+    assert after == before
+
+
+@pytest.mark.parametrize(
+    ("secret", "types"),
+    [(b"quorepo-bootstrap-1:" + b"A" * 43, [ED25519]), (make_bootstrap_secret(), [ED25519, ECDSA])],
+    ids=["old", "new"],
+)
+def test_the_bootstrap_secret_gives_an_empty_node_its_clusters_types(tmp_path, secret, types):
+    authority = authority_of_secret(read_bootstrap_secret(private(tmp_path / "s", secret)), NOW)
+    assert list(offered(private(tmp_path / "ca", authority.key_pem))) == types
+
+
+@needs_openssh
+def test_the_keys_of_a_former_server_are_served(tmp_path: Path) -> None:
+    files = [keygen(tmp_path / kind, "-t", kind) for kind in ("rsa", "ecdsa", "ed25519")]
+    private(tmp_path / "tokens.toml", b'admin = "a-token-of-sufficient-length"')
+    config = edge_config(tmp_path / "data", ssh={"host_key_files": files})
+    with running_edge(config):
+        served = scanned_host_keys(config.listen.ssh)
+    assert served == dict(file.with_suffix(".pub").read_text().split()[:2] for file in files)
+
+
+@needs_openssh
+def test_files_replace_the_derived_keys_unless_those_are_named(tmp_path: Path) -> None:
+    ca_key = private(tmp_path / "ca", make_authority(NOW).key_pem)
+    file = keygen(tmp_path / "key", "-ted25519")
+    assert list(offered(ca_key, host_key_file=file)) == [ED25519]
+    both = offered(ca_key, host_key_files=[file], derived_host_keys=["ecdsa"])
+    assert both == offered(ca_key) | offered(host_key_file=file)
+    with pytest.raises(ConfigError, match=r"key' and ssh\.derived_host_keys .* the same type"):
+        offered(ca_key, host_key_files=[file], derived_host_keys=["ed25519"])
 
 
 def test_a_key_that_cannot_be_used_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"cannot read ssh\.host_key_file .*none"):
-        host_key(tmp_path / "none", None)
+        offered(host_key_file=tmp_path / "none")
     with pytest.raises(ConfigError, match=r"ssh\.host_key_file .* is open to other users"):
-        host_key(private(tmp_path / "open", b"key", 0o644), None)
+        offered(host_key_file=private(tmp_path / "open", b"key", 0o644))
     with pytest.raises(ConfigError, match="holds no private key"):
-        host_key(private(tmp_path / "wrong", b"key"), None)
+        offered(host_key_files=[private(tmp_path / "wrong", b"key")])
     pem = rsa.generate_private_key(65537, 2048).private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
         serialization.NoEncryption(),
     )
     with pytest.raises(ConfigError, match="is no EC key"):
-        host_key(None, private(tmp_path / "rsa", pem))
+        offered(private(tmp_path / "rsa", pem))
 
 
 def test_ssh_without_any_key_is_refused_with_the_file(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"listen\.ssh needs ssh\.host_key_file"):
         edge_config(tmp_path / "data", ssh={})
+    with pytest.raises(ValueError, match=r"derived_host_keys needs cluster\.tls\.ca_key_file"):
+        edge_config(tmp_path / "data", ssh={"derived_host_keys": ["ecdsa"]})

@@ -11,7 +11,7 @@
 {{- $metrics := randAlphaNum 40 }}
 {{- $user := "%s = { role = %q, sha256 = %q }\n" }}
 {{- $tokens := print (printf $user "admin" "admin" (sha256sum $admin)) (printf $user "prometheus" "read" (sha256sum $metrics)) }}
-{{- $data = dict "bootstrap-secret" (print "quorepo-bootstrap-1:" $bootstrap | b64enc) "admin-token" (b64enc $admin) "metrics-token" (b64enc $metrics) "tokens" (b64enc $tokens) }}
+{{- $data = dict "bootstrap-secret" (print "quorepo-bootstrap-2:" $bootstrap | b64enc) "admin-token" (b64enc $admin) "metrics-token" (b64enc $metrics) "tokens" (b64enc $tokens) }}
 {{- end }}
 apiVersion: v1
 kind: Secret

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import datetime
 import json
+import shutil
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
 from support.demo import Demo
 from support.git import WorkTree, git
-from support.ssh import make_key, needs_openssh, with_key
+from support.nodes.follower import Machines
+from support.ssh import make_key, needs_openssh, scanned_host_keys, with_key
+
+from quorepo.cluster.peer.certificates import authority_of_key
+from quorepo.storage.disk.layout import write_durably
 
 pytestmark = [pytest.mark.system, needs_openssh]
 
@@ -41,3 +48,41 @@ def test_every_node_serves_ssh_as_the_same_host(tmp_path: Path, work: WorkTree) 
         work.git("push", "--quiet", url(left[0]), "main", environment=environment)
         told = git("ls-remote", url(left[1]), "refs/heads/main", environment=environment).stdout
         assert told.split()[0] == second
+
+
+class SshMachines(Machines):
+    def init(self, name, *options):
+        super().init(name, *options)
+        self.edit(name, "^# ssh = ", "ssh = ")
+
+    def host_keys(self, name):
+        self.health(name)
+        self.cli("node", "wait", name, at=name)
+        return scanned_host_keys(self.address(name, 5))
+
+
+@pytest.mark.parametrize("has_old_ca", [False, True])
+def test_joined_and_restored_nodes_offer_the_founders_keys(tmp_path, has_old_ca):
+    with SshMachines(tmp_path) as machines:
+        machines.prepare_founder("a")
+        if has_old_ca:
+            now = datetime.datetime.now(datetime.UTC)
+            authority = authority_of_key(ec.generate_private_key(ec.SECP256R1()), now)
+            (tmp_path / "a/tls").mkdir()
+            write_durably(tmp_path / "a/tls/ca.key", authority.key_pem)
+            write_durably(tmp_path / "a/tls/ca.pem", authority.certificate_pem)
+        machines.start("a")
+        keys = machines.host_keys("a")
+        assert len(keys) == (1 if has_old_ca else 2)
+        machines.join("b", "a")
+        assert machines.host_keys("b") == keys
+        machines.cli("backup", "now", at="a")
+        machines.kill("a")
+        machines.kill("b")
+
+        saved = (tmp_path / "a").rename(tmp_path / "saved")
+        machines.prepare_founder("a")
+        shutil.copytree(saved / "tls", tmp_path / "a/tls")
+        machines.cli("restore", "--config", "a/quorepo.toml", "--yes")
+        machines.start("a")
+        assert machines.host_keys("a") == keys

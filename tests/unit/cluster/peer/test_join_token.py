@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime
-import hashlib
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -152,7 +151,8 @@ def test_one_secret_makes_one_ca_everywhere(tmp_path: Path) -> None:
     ]
     later = now() + HOUR
     assert load_credentials("n1", files[0], files[1], files[2], later).node == "n1"
-    other = authority_of_secret(hashlib.sha256(b"another").digest(), now())
+    private(path, make_bootstrap_secret())
+    other = authority_of_secret(read_bootstrap_secret(path), now())
     assert other.key_pem != here.key_pem
     assert fingerprint(other.certificate_pem) != fingerprint(here.certificate_pem)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from pathlib import Path
 
 import pytest
@@ -106,7 +105,6 @@ def test_the_key_that_ssh_derives_from_is_checked_once_it_exists(run: Run, confi
     key = config.parent / "later.key"
     arguments = ("config", "validate", "--config", str(config), "--files")
     ssh = {"QUOREPO_LISTEN__SSH": "127.0.0.1:7429", "QUOREPO_CLUSTER__TLS__CA_KEY_FILE": str(key)}
-    config.write_text(re.sub(r"(?m)^host_key_file.*", "", config.read_text()))
     assert run(*arguments, **ssh).exit_code == 0
     key.write_text("no key")
     key.chmod(0o600)
