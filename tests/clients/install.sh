@@ -67,15 +67,15 @@ typescript() {
     ready typescript
 }
 
-jgit() {
-    local complete=$target/jgit/.complete
-    if [ ! -f "$complete" ] || [ "$here/jgit/pom.xml" -nt "$complete" ]; then
-        needs jgit java mvn || return 0
-        download jgit mvn -q -B -f "$here/jgit/pom.xml" dependency:copy-dependencies \
-            -DoutputDirectory="$target/jgit" || return 0
+from_maven() { # NAME
+    local name=$1 complete=$target/$1/.complete
+    if [ ! -f "$complete" ] || [ "$here/$name/pom.xml" -nt "$complete" ]; then
+        needs "$name" java mvn || return 0
+        download "$name" mvn -q -B -f "$here/$name/pom.xml" dependency:copy-dependencies \
+            -DoutputDirectory="$target/$name" || return 0
         touch "$complete"
     fi
-    ready jgit
+    ready "$name"
 }
 
 from_conda_forge() { # NAME
@@ -119,6 +119,7 @@ program_in_go porcupine .
 program_in_go grpcurl github.com/fullstorydev/grpcurl/cmd/grpcurl
 connectgo
 typescript
-jgit
+from_maven jgit
+from_maven jgit-library
 from_conda_forge git-2.12.2
 from_conda_forge git-2.56.0
