@@ -239,7 +239,12 @@ def verifies(payload: bytes, signature: bytes, certificates: Sequence[bytes]) ->
             key_id = signer_of(signature)
             alive = [one for one in certificates if expiry_of(one, key_id) > time.time()]
             usable = [pgp.Cert.from_bytes(one) for one in alive if key_id not in revoked_keys(one)]
-            return bool(pgp.verify(payload, lambda _ids: usable, signature=parsed).valid_sigs)
+            try:
+                return bool(pgp.verify(payload, lambda _ids: usable, signature=parsed).valid_sigs)
+            except RuntimeError:
+                from quorepo.storage.git.earlier_signatures import verifies_earlier
+
+                return any(verifies_earlier(pgp, payload, signature, key_id, one) for one in usable)
         import asyncssh
 
         key = asyncssh.public_key.decode_ssh_public_key(_ssh_key_in(signature))

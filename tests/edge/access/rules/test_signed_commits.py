@@ -434,6 +434,42 @@ def test_an_expired_subkey_counts_only_after_it_is_extended(gpg, user, endpoint,
     assert not problem(then)
 
 
+@pytest.mark.parametrize("algorithm", ["ed25519", "rsa2048", "nistp256", "rsa1024"])
+def test_a_signature_from_before_an_extension_is_checked_like_a_new_one(gpg, algorithm):
+    then = functools.partial(gpg, f"--faked-system-time={int(time.time()) - 9 * 86400}!")
+    then("--quick-generate-key", "ada", algorithm, "sign", "1y")
+    good, *bad = (
+        then(*options, "--detach-sign", text="x").encode()
+        for options in (
+            [],
+            ["--default-sig-expire=1d"],
+            ["--sig-notation=!unknown@example.com=1"],
+            ["--digest-algo=SHA1" if algorithm == "rsa2048" else "--textmode"],
+        )
+    )
+    gpg("--quick-set-expire", pysequoia.Sig.from_bytes(good).issuer_fingerprint, "2y")
+    known = [gpg("--export").encode()]
+    assert signature_formats.verifies(b"x", good, known) == (algorithm != "rsa1024")
+    assert not signature_formats.verifies(b"y", good, known)
+    assert not any(signature_formats.verifies(b"x", one, known) for one in bad)
+
+
+def test_an_extended_subkey_counts_only_for_the_key_that_binds_it(gpg, admin, user, problem):
+    then, fingerprint = nine_days_old_key(gpg, "1y", "1y")
+    old, signature = then("--export-secret-keys"), then("--detach-sign", text="x").encode()
+    gpg("--quick-set-expire", fingerprint, "2y")
+    gpg("--quick-set-expire", fingerprint, "2y", "*")
+    admin.users.add_key(user.user, extended := gpg("--export"))
+    go_back(gpg, fingerprint, old)
+    assert not problem(then)
+
+    gpg("--quick-generate-key", "other", "ed25519", "sign")
+    other = pysequoia.Cert.from_bytes(gpg("--export", "other").encode())
+    *_, subkey, binding = pysequoia.packet.PacketPile.from_bytes(extended.encode())
+    grafted = b"".join(map(bytes, (other, subkey, binding)))
+    assert not signature_formats.verifies(b"x", signature, [grafted])
+
+
 def go_back(gpg, fingerprint, secret):
     gpg("--yes", "--delete-secret-and-public-key", fingerprint)
     gpg("--import", text=secret)
