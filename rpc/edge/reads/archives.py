@@ -49,6 +49,7 @@ class Archive:
         commit, tree = tree_of(history, view, self.revision, self.folder)
         for path in self.paths:
             objects.entry_at(history, tree, path)
+        paths = () if b"" in self.paths else self.paths  # the root includes all others
         moment = objects.commit_of(view, commit).commit_time if commit else 0
         comment = commit.hex() if commit else ""
         if view.is_preview:  # attributes would let a pusher hide files from a callback
@@ -59,7 +60,7 @@ class Archive:
             root = tree_of(history, view, self.revision, b"")[1] if self.folder else tree
             export = Export(root, self.folder, commit, _refs(view, root))
         return streams.Archive(
-            tree, self.kind, self.prefix, int(moment), comment, bytes_max, self.paths, export
+            tree, self.kind, self.prefix, int(moment), comment, bytes_max, paths, export
         )
 
 

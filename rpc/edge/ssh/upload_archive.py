@@ -7,6 +7,7 @@ own server by default, it accepts refs but no other commits.
 from __future__ import annotations
 
 import contextlib
+import posixpath
 from collections.abc import Sequence
 
 from quorepo.rpc.config.sections import ApiSection
@@ -23,6 +24,7 @@ from quorepo.storage.git.pktline import FLUSH, PktLineReader, encode
 from quorepo.storage.history import streams
 from quorepo.storage.history.archive import FORMATS
 
+_ACK = encode(b"ACK\n") + FLUSH
 _BAND_DATA = 1
 _PACKET_BYTES_MAX = 65_520
 _KINDS = {**{kind: kind for kind in FORMATS}, "tgz": "tar.gz"}
@@ -38,13 +40,18 @@ async def send_archive(
         NotFound, InvalidArgument, LimitExceeded, Unavailable: nothing was sent yet.
     """
     view = await reads.open_alone(path)
-    archive = _parse(_arguments(request), view)
+    arguments = _arguments(request)
+    if arguments in ([b"-l"], [b"--list"]):
+        formats = "".join(f"{kind}\n" for kind in _KINDS).encode()
+        await reply.write(_ACK + sideband(formats, _BAND_DATA, _PACKET_BYTES_MAX) + FLUSH)
+        return
+    archive = _parse(arguments, view)
     stream = await history.read(
         view, lambda read: archive.stream(read, view, api.archive_bytes_max)
     )
     parts = history.stream(view, streams.Archive, lambda _: stream, api.read_timeout_s)
     async with contextlib.aclosing(parts):
-        begin = encode(b"ACK\n") + FLUSH
+        begin = _ACK
         async for part in parts:
             assert isinstance(part, bytes)
             with Phase("send"):
@@ -67,9 +74,16 @@ def _arguments(request: bytes) -> list[bytes]:
 
 def _parse(arguments: Sequence[bytes], view: RepositoryView) -> Archive:
     kind, prefix, names = "tar", b"", list[bytes]()
-    for argument in arguments:
-        option, _, value = argument.partition(b"=")
-        if names or not argument.startswith(b"-"):
+    rest = iter(arguments)
+    for argument in rest:
+        option, equals, value = argument.partition(b"=")
+        if option in (b"--format", b"--prefix") and not equals:
+            if (following := next(rest, None)) is None:
+                raise InvalidArgument(f"{option.decode()} needs a value")
+            value = following
+        if argument in (b"--", b"--end-of-options"):
+            names.extend(rest)
+        elif not argument.startswith(b"-"):
             names.append(argument)
         elif option == b"--format":
             kind = _KINDS.get(value.decode("ascii", "replace"), "")
@@ -85,7 +99,8 @@ def _parse(arguments: Sequence[bytes], view: RepositoryView) -> Archive:
     oid = next((found for start in _REF_PREFIXES if (found := view.resolve(start + ref))), None)
     if oid is None:
         raise NotFound(f"no such ref: {ref[:200].decode('utf-8', 'backslashreplace')}")
-    paths = [objects.normal_path(name) for name in names[1:] if name != b"--"]
+    cleaned = [name and posixpath.normpath(name) for name in names[1:]]
+    paths = [objects.normal_path(b"" if name == b"." else name) for name in cleaned]
     return Archive(
         oid.hex().encode(),
         objects.normal_path(folder),

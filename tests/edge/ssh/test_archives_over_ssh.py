@@ -45,6 +45,8 @@ def contents(data):
         ("v1", "src/deep", "z"),
         ("--prefix=app-1/", "refs/tags/v1"),
         ("main:src",),
+        ("--format", "tar", "main", "--prefix", "app/", "--", "./README", "src/deep/../a.txt"),
+        ("main", ".", "z"),
     ],
 )
 def test_the_files_are_those_of_a_local_archive(ssh, work, pushed, arguments):
@@ -57,6 +59,7 @@ def test_the_files_are_those_of_a_local_archive(ssh, work, pushed, arguments):
 
 
 def test_a_zip_is_one(ssh, pushed):
+    assert b"zip" in remote(ssh, pushed, "--list").stdout.split()
     packed = remote(ssh, pushed, "--format=zip", "main")
     with zipfile.ZipFile(io.BytesIO(packed.stdout)) as archive:
         assert archive.read("src/a.txt") == b"a\n"
@@ -68,6 +71,8 @@ def test_a_zip_is_one(ssh, pushed):
         (("nothing",), "no such ref: nothing"),
         (("main", "not/there"), "not/there"),
         (("--format=rar", "main"), "formats of archives"),
+        (("main", "--prefix"), "--prefix needs a value"),
+        (("main", "src/../../z"), "../z"),
     ],
 )
 def test_what_is_not_there_is_named(ssh, pushed, arguments, words):
