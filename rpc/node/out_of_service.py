@@ -51,7 +51,7 @@ async def _answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
     unheard = (OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError)
     with contextlib.closing(writer), contextlib.suppress(*unheard):
         head = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), _TIMEOUT_S)
-        is_liveness = head.startswith((b"GET /healthz ", b"HEAD /healthz "))
+        is_liveness = head.startswith((b"GET /healthz ", b"HEAD /healthz ", b"OPTIONS /healthz "))
         writer.write(
             b"HTTP/1.1 %s\r\nContent-Type: text/plain\r\nContent-Length: %d\r\n"
             b"Connection: close\r\n\r\n%s"

@@ -16,7 +16,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 from aiohttp import web
-from aiohttp.http_exceptions import HttpProcessingError
+from aiohttp.http_exceptions import HttpProcessingError, LineTooLong
 
 from quorepo.cluster.peer.sockets import host_to_bind
 from quorepo.rpc.config.config_types import split_address
@@ -27,7 +27,7 @@ from quorepo.rpc.edge.access.refused_logins import RefusedLogins, why_refused
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.health.process_metrics import ProcessMetrics
 from quorepo.rpc.edge.health.readiness import Readiness
-from quorepo.rpc.edge.http.ready_route import ready_route
+from quorepo.rpc.edge.http.ready_route import ready_routes
 from quorepo.rpc.edge.http.smart_http import RECORD, error_response
 from quorepo.rpc.edge.listening import BACKLOG, when_free
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -41,6 +41,7 @@ from quorepo.storage.logs import fields
 log = logging.getLogger(__name__)
 
 _ENDED_KEPT_MAX = 100
+_HEADER_BYTES_MAX = 32 * 1024  # a browser sends all cookies of a domain in one header
 _C_INT_MAX = 2**31 - 1
 
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -57,6 +58,8 @@ class _ClientMistakes(logging.Filter):
         is_gone = isinstance(error, ConnectionError) and type(error) is not ConnectionRefusedError
         if is_gone or isinstance(error, HttpProcessingError | web.RequestPayloadError):
             why = str(error).partition("\n\n")[0].replace("\n", " ")[:200]
+            if isinstance(error, LineTooLong):  # its text quotes the line, which may be a secret
+                why = "the URL or a header is too long"
             record.msg, record.args = "%s (%s)", (record.getMessage(), why)
             record.exc_info, record.exc_text = None, None
             record.levelno, record.levelname = logging.INFO, "INFO"
@@ -239,7 +242,7 @@ def metrics_application(
 
     application = web.Application(middlewares=[proxies.middleware()])
     # A probe has no client certificate, which the git port may ask for.
-    application.add_routes([web.get("/metrics", serve), ready_route(readiness)])
+    application.add_routes([web.get("/metrics", serve), *ready_routes(readiness)])
     return application
 
 
@@ -258,6 +261,7 @@ async def start_server(
         # A client that goes away ends the work for it: not aiohttp's default.
         handler_cancellation=True,
         access_log=None,
+        max_field_size=_HEADER_BYTES_MAX,
         shutdown_timeout=10.0,
         # Pushes of large repositories arrive for hours on one connection; idle ones end sooner.
         keepalive_timeout=75.0,

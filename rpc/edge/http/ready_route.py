@@ -1,4 +1,4 @@
-"""GET /readyz, which the git port and the metrics port serve."""
+"""/readyz, which the git port and the metrics port serve."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.http.no_cache import NO_CACHE
 
 
-def ready_route(readiness: Readiness) -> web.RouteDef:
-    """Returns the route that tells load balancers whether git clients are served here."""
+def ready_routes(readiness: Readiness) -> list[web.RouteDef]:
+    """Returns the routes that tell load balancers whether git clients are served here."""
 
     async def ready(request: web.Request) -> web.Response:
         why = await readiness.obstacle(request.query.get("service"))
@@ -17,4 +17,4 @@ def ready_route(readiness: Readiness) -> web.RouteDef:
             return web.Response(text="ready\n", headers=NO_CACHE)
         return web.Response(status=503, text=f"not ready: {why}\n", headers=NO_CACHE)
 
-    return web.get("/readyz", ready)
+    return [web.get("/readyz", ready), web.options("/readyz", ready)]  # HAProxy sends OPTIONS

@@ -30,7 +30,7 @@ from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.http.byte_ranges import asked_range, content_range
 from quorepo.rpc.edge.http.go_import import GoImports, asks_for_go_import
 from quorepo.rpc.edge.http.no_cache import NO_CACHE
-from quorepo.rpc.edge.http.ready_route import ready_route
+from quorepo.rpc.edge.http.ready_route import ready_routes
 from quorepo.rpc.edge.http.sendfile import send_cached
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.advertisement import (
@@ -132,10 +132,11 @@ class SmartHttp:
         """git's routes, then `others`; the last route catches the rest."""
         return [
             web.get("/healthz", self.health),
-            ready_route(self._readiness),
+            web.options("/healthz", self.health),
+            *ready_routes(self._readiness),
             *([] if self._pages is None else [web.get(self._pages.pattern, self.other)]),
             web.get(f"/{PATH}/info/refs", self.info_refs),
-            web.get(f"/{PATH}/bundles/{{name}}", self.bundle),
+            web.get(f"/{PATH}/bundles/{{name:[0-9a-f]{{64}}[.]bundle}}", self.bundle),
             *(
                 web.post(f"/{PATH}/{service}", handler, expect_handler=self._expect)
                 for service, handler in ((UPLOAD_PACK, self.fetch), (RECEIVE_PACK, self.push))

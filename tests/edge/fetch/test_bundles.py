@@ -190,7 +190,8 @@ def test_whether_there_is_a_repository_is_told_to_nobody(
 ) -> None:
     for query in ("", "?expires=9999999999", "?expires=9999999999&signature=x"):
         there, nothing = (
-            get(server, f"/bundles/{name}.git/bundles/x.bundle{query}") for name in ("app", "none")
+            get(server, f"/bundles/{name}.git/bundles/{'0' * 64}.bundle{query}")
+            for name in ("app", "none")
         )
         assert (there.status, there.body) == (nothing.status, nothing.body)
         assert there.status == 403

@@ -167,3 +167,9 @@ def test_a_page_keeps_its_protective_headers(nginx):
     with connect(nginx) as connection:
         connection.request("GET", "/")
         assert "default-src" in connection.getresponse().headers["Content-Security-Policy"]
+
+
+def test_large_cookies_pass(nginx):
+    with connect(nginx) as connection:
+        connection.request("GET", "/healthz", headers={"Cookie": "sso=" + "a" * 24_000})
+        assert connection.getresponse().status == 200

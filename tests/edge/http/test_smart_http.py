@@ -281,3 +281,24 @@ def test_what_is_no_http_is_one_line_of_the_log_and_no_error(
         assert record.exc_info is None
         assert "\n" not in record.getMessage()
         assert len(record.getMessage()) < 400
+
+
+def test_large_cookies_are_accepted_and_never_logged(server, caplog):
+    caplog.set_level("INFO")
+    for count, status in ((6_000, 200), (9_000, 400)):
+        cookie = {"Cookie": "sso=" + "hush" * count}
+        assert request(server, "GET", "/healthz", headers=cookie).status == status
+    assert "header is too long" in caplog.text
+    assert "hush" not in caplog.text
+
+
+@pytest.mark.parametrize("probe", ["/healthz", "/readyz", "/readyz?service=unknown"])
+def test_probes_answer_options_like_get(server, probe):
+    got, asked = (request(server, one, probe, authorized=False) for one in ("GET", "OPTIONS"))
+    assert (asked.status, asked.body) == (got.status, got.body)
+
+
+def test_a_folder_may_be_named_bundles(server, work, path):
+    work.commit("first")
+    work.git("push", server.url(f"{path}/bundles/shop.bundle"), "main")
+    assert b"go-import" in request(server, "GET", f"/{path}/bundles/shop.bundle?go-get=1").body
