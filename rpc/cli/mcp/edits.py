@@ -108,6 +108,11 @@ def new_contents(
 
 def _replaced(path: str, content: bytes, old_text: str, new_text: str) -> bytes:
     old, new = old_text.encode(), new_text.encode()
+    if not new.isascii() and old.isascii() and not _is_utf8(content):
+        raise ToolError(
+            f"{path!r} is not UTF-8, so new_text would mix two encodings; use only ASCII, such as "
+            "the escapes of the file's format, or convert the file in a clone"
+        )
     if b"\r" not in old + new and content.count(b"\r\n") == content.count(b"\n") > 0:
         old, new = old.replace(b"\n", b"\r\n"), new.replace(b"\n", b"\r\n")
     at = content.find(old)
@@ -123,3 +128,11 @@ def _replaced(path: str, content: bytes, old_text: str, new_text: str) -> bytes:
     if b"\r" not in old + new and content[at : content.find(b"\n", at) + 1].endswith(b"\r\n"):
         new = new.replace(b"\n", b"\r\n")  # in a file with mixed line ends
     return content[:at] + new + content[at + len(old) :]
+
+
+def _is_utf8(content: bytes) -> bool:
+    try:
+        content.decode()
+    except UnicodeDecodeError:
+        return False
+    return True

@@ -190,6 +190,7 @@ async def test_an_edit_matches_once_and_keeps_a_newer_change(client, app, monkey
         for old, new, cause in [
             ("a", "", "and at line 4"),
             ("x", "", "not have"),
+            ("b\na", "ü", "not UTF-8"),
             ("a", None, "one of"),
         ]:
             change = edit(old, new, "dos") | {"request_id": str(uuid.uuid4())}
