@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 import shlex
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
@@ -127,6 +128,9 @@ def add(
         change = client.mirrors.add(path, url, "pull" if pull else "push", **rest)
     if path.endswith("/") and not options["forge_decides"]:
         note(f"warning: whoever may read {path} reads all that the mirror can read below {url}")
+    for pattern in options["repositories"]:
+        if not set(pattern) & set("/*?["):
+            note(f"--only {pattern} matches one repository; for a folder, write '{pattern}/*'")
     emit_change(change, {"path": path, "url": url}, settings.output, f"added a mirror to {path}")
 
 
@@ -186,6 +190,7 @@ def sync(path: str, url: str, request_id: str | None, settings: Settings) -> Non
 @click.argument("path")
 @click.argument("url", default="")
 @_authorization_option
+@click.option("--no-authorization", is_flag=True, help="Remove the stored credential.")
 @click.option(
     "--overwrite/--no-overwrite", default=None, help="Whether it overwrites refs that diverge."
 )
@@ -197,7 +202,12 @@ def sync(path: str, url: str, request_id: str | None, settings: Settings) -> Non
 @request_id_option
 @common_options
 def resume(
-    path: str, url: str, authorization_file: str | None, settings: Settings, **rest: Any
+    path: str,
+    url: str,
+    authorization_file: str | None,
+    no_authorization: bool,
+    settings: Settings,
+    **rest: Any,
 ) -> None:
     """Resumes a mirror with you as its owner, or changes its credential or options.
 
@@ -207,7 +217,9 @@ def resume(
     Example:
       quorepo mirror resume team/app --authorization-file new.header
     """
-    value = _authorization(authorization_file)
+    if no_authorization and authorization_file is not None:
+        raise click.UsageError("give either --authorization-file or --no-authorization")
+    value = "" if no_authorization else _authorization(authorization_file)
     with api_client(settings) as client:
         change = client.mirrors.resume(path, url, authorization=value, **rest)
     emit_change(change, {"path": path}, settings.output, f"resumed the mirror of {path}")
@@ -251,7 +263,10 @@ def _is_partial(client: Client, path: str) -> bool:
 def _authorization(name: str | None) -> str | None:
     if name is None:
         return None
-    return read_secret(name, "--authorization-file", "give a file with the value of the header")
+    if name == os.devnull:  # empty on purpose; up to 0.8.0 the way to remove a credential
+        return ""
+    advice = "give a file with the value of the header"
+    return read_secret(name, "--authorization-file", advice)
 
 
 def _state(mirror: Mirror) -> str:

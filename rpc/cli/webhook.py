@@ -86,12 +86,8 @@ def add(path: str, url: str, secret_file: str | None, settings: Settings, **rest
     if not rest["replaces"] and not (url and secret_file):
         raise click.UsageError("a new webhook needs URL and --secret-file")
     secret = "" if secret_file is None else read_secret(secret_file)
-    is_empty = secret_file is not None and not secret
     if url.startswith("@"):
         url = read_secret(url[1:], "the file of the URL", "give the URL, or @ and a file with it")
-        is_empty |= not url
-    if is_empty:  # with --replace, the former value would silently stay
-        raise click.UsageError("the file of the secret or of the URL is empty")
     with api_client(settings) as client:
         added = client.webhooks.add(path, url, secret=secret, **rest)
     done = "replaced" if rest["replaces"] else "added"

@@ -132,10 +132,13 @@ def read_secret(
     what: str = "--secret-file",
     advice: str = 'make one: printf %s "$(openssl rand -hex 32)" > FILE',
 ) -> str:
-    """Reads a secret's file. The error omits the name, which may be the secret by mistake."""
+    """Reads a secret's file, which must not be empty.
+
+    Errors omit the file's name, which may be the secret by mistake.
+    """
     try:
         with click.open_file(name, "rb") as file:
-            return as_utf8(file.read(_FILE_BYTES_MAX)).decode().replace("\r\n", "\n").strip()
+            secret = as_utf8(file.read(_FILE_BYTES_MAX)).decode().replace("\r\n", "\n").strip()
     except (OSError, UnicodeDecodeError) as error:
         why = error.strerror if isinstance(error, OSError) else "it is not text"
         raise Failure(
@@ -143,3 +146,6 @@ def read_secret(
             next_step=advice,
             exit_code=EXIT_USAGE,
         ) from None
+    if not secret:  # probably the command that should have written it has failed
+        raise Failure(f"{what} is empty; nothing was tried", next_step=advice, exit_code=EXIT_USAGE)
+    return secret

@@ -74,7 +74,13 @@ def test_the_commands_and_a_new_credential(api, old, cli, tmp_path):
     assert cli("resume", old.path, "--authorization-file", str(header)).exit_code == 0
     assert stored(api, "hush-1") == 0
     assert cli("resume", old.path).exit_code == 0  # keeps the credential
+    (empty := tmp_path / "empty").write_text("\n")
+    assert "is empty" in cli("resume", old.path, "--authorization-file", str(empty)).stderr
     assert old.synced() == {}
+    for removal in ("--no-authorization", "--authorization-file=/dev/null"):
+        assert cli("resume", old.path, removal).exit_code == 0
+        assert stored(api, "hush-2") == 0
+        assert cli("resume", old.path, "--authorization-file", str(header)).exit_code == 0
     assert cli("remove", old.path).exit_code == 0
     assert stored(api, "hush-2") == 0
     old.work.commit("open again")
@@ -415,3 +421,10 @@ def test_a_busy_repository_is_pushed_at_a_pace(api, old, client, monkeypatch):
     assert (mirrors._due(turn), turn.counter) == (False, before)
     turn.paid_until -= 3600
     eventually(lambda: refs_in(copy) == {MAIN: old.first}, what="the push")
+
+
+def test_a_pattern_that_may_be_meant_as_a_folder_gets_a_note(old, cli, team):
+    source = old.url.rpartition("/")[0] + "/"
+    added = cli("add", f"{team}/cache/", source, "--pull", "--only=acme", "--only=other/*")
+    assert added.stderr.count("for a folder, write") == added.stderr.count("'acme/*'") == 1
+    assert cli("remove", f"{team}/cache/").exit_code == 0
