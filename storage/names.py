@@ -16,6 +16,8 @@ AT = ".git/at/"  # between a path and a moment; see moments.py
 
 # Controls, and the separators that break a line in logs and terminals.
 _REFUSED_CATEGORIES = frozenset({"Cc", "Zl", "Zp"})
+_NO_BREAK_SPACES = "\u00a0\u2007\u202f"
+_JOINERS = "\u200c\u200d"  # part of the spelling in Persian, Indic scripts and emoji
 
 
 @functools.lru_cache(maxsize=4096)  # every request names one; nearly always the same few
@@ -66,4 +68,16 @@ def _refusal(component: str) -> str:
         return "holds a control character"
     if len(component.encode()) > COMPONENT_BYTES_MAX:
         return f"has a component of more than {COMPONENT_BYTES_MAX} bytes"
+    return ""
+
+
+def invisible_part(component: str) -> str:
+    """Describes what readers cannot see in a component of a path; empty if there is nothing."""
+    if component != component.strip():
+        return "a space at the start or end of a component"
+    for before, character in zip(f"/{component}", component, strict=False):
+        if character in _JOINERS and not before.isascii():
+            continue
+        if character in _NO_BREAK_SPACES or unicodedata.category(character) == "Cf":
+            return f"the invisible character U+{ord(character):04X}"
     return ""

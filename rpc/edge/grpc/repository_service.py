@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from quorepo.cluster.state.lfs_lookups import lfs_totals
+from quorepo.cluster.state.path_schema import is_temporary
 from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
@@ -286,6 +287,8 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                 identity, "admin", Resource(path, view.repository_id)
             ):
                 raise RepositoryNotFound(path)
+            if not is_temporary(path):  # a restore ends with a rename to the former name
+                self._reads.check_new_path(new_path)
             await self._repository_rules.check_rename(origin, view, new_path)
             try:
                 result = await self._repositories.reservations.rename(
@@ -314,6 +317,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         origin = self._origins.new(identity.user, request_id.bytes)
         with telling_request_id(request_id):
             new_path = normalize_path(new_path)
+            self._reads.check_new_path(new_path)
             view = await self._views.open(context, request.path, common_pb2.Consistency())
             expiry = self._expiry_of(request.fork_target)
             minting = await self._minting(request, new_path, request.fork_target.token_refs)
@@ -416,6 +420,8 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                 raise NotDeleted(f"repository {wanted!r} is not deleted")
             path = normalize_path(request.path or row.deleted_path or "")
             await self._guard.authorize("create", path)
+            if path != row.deleted_path:
+                self._reads.check_new_path(path)
             reservation = Reservation(path, wanted, GROUP_STORAGE)
             self._repository_rules.check_undeletion(row, path)
             try:

@@ -13,6 +13,7 @@ import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from typing import Literal
 
+from quorepo.cluster.state.path_schema import is_temporary
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, RepositorySnapshot
 from quorepo.internal.v1 import core_pb2, log_pb2
@@ -31,13 +32,14 @@ from quorepo.rpc.edge.request.visits import current_visit, note_repository
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (
     AbsentPack,
+    InvalidArgument,
     NotFound,
     QuorepoError,
     RepositoryNotFound,
 )
 from quorepo.storage.git.small_fetch import open_graph
 from quorepo.storage.moments import Moment, split_address
-from quorepo.storage.names import AT
+from quorepo.storage.names import AT, invisible_part
 from quorepo.storage.packs.open_packs import open_newest
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, PackCache
 from quorepo.storage.packs.read_budget import TooMuchWork
@@ -361,6 +363,22 @@ class Reads:
             return ""
 
         return await self.states.in_thread(look)
+
+    def check_new_path(self, path: str) -> None:
+        """Raises InvalidArgument if a normalized path brings in a name with invisible characters.
+
+        Such a name prints like another, but that name's URL, grants and rules miss it. Existing
+        repositories and folders stay valid, and so do the names that a restore brings back.
+        """
+        prefix = ""
+        for component in path.split("/"):
+            prefix += f"{component}/"
+            if not (problem := invisible_part(component)) or is_temporary(path):
+                continue
+            if not (self._directory.paths(limit=1, prefix=prefix) or self.look(path)):
+                raise InvalidArgument(
+                    f"repository path {path!r} has {problem}", next_step="type the path without it"
+                )
 
     async def named_alike(self, path: str) -> list[str]:
         """The paths of other repositories that differ from this one in case alone, as far as this

@@ -148,6 +148,8 @@ class NewRepositories:
             made = await self.made(origin)  # an earlier attempt may have been applied just now
             if made is None:
                 raise _exists(path)
+        if made is None:
+            self._reads.check_new_path(path)
         return None if made is None else await self._repeated(made, origin)
 
     def check_room(self) -> None:

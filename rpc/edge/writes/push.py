@@ -240,7 +240,8 @@ class Pushes:
         """Raises RepositoryNotFound unless a push may create a repository at this free path. A push
         to the old path of a renamed repository is meant for that repository.
 
-        Raises PermissionDenied if a mirrored folder follows the path."""
+        Raises PermissionDenied if a mirrored folder follows the path, and InvalidArgument if it is
+        not valid for a new repository."""
         if folder := folder_of(self.directory, path):
             raise PermissionDenied(
                 f"{path!r} mirrors {folder.url_for(path)}", next_step="push there"
@@ -248,6 +249,7 @@ class Pushes:
         if not self.push_config.create_on_push or self.directory.renamed_from(path):
             next_step = f"create it with: quorepo repo create {shlex.quote(path)}"
             raise RepositoryNotFound(path, next_step=next_step)
+        self.reads.check_new_path(path)
 
 
 async def _is_probe(incoming: Incoming) -> bool:

@@ -65,6 +65,7 @@ class Repositories:
             OutcomeUnknown: repeat it with the same request id.
         """
         path = normalize_path(path)
+        self._reads.check_new_path(path)
         if default_branch:
             _check_default_branch(default_branch)
             require_usable_name(default_branch)
