@@ -263,7 +263,8 @@ def _pick(merger: _Merger, spec: Pick) -> _Made:
     return new, {"commit": new.hex(), "tree": made.hex()}
 
 
-def _rebase(merger: _Merger, spec: Rebase, *, skips_copies: bool = False) -> _Made:
+def _rebase(merger: _Merger, spec: Rebase, conflict: _Conflicted | None = None) -> _Made:
+    """Rebases a branch. After a first `conflict`, it skips the commits that the target took."""
     ours, onto, upstream = spec.ours, spec.onto, spec.upstream
     commits = merger.commits_behind(ours, upstream)
     if len(commits) > spec.commits_max:
@@ -280,20 +281,26 @@ def _rebase(merger: _Merger, spec: Rebase, *, skips_copies: bool = False) -> _Ma
     commits = [commit for commit in commits if parents[commit] <= 1]
     replay = Replay(merger.objects, merger.contents, commits, onto, ours, {})
     for index, commit in enumerate(commits):
-        is_copied = skips_copies and commit in replay.copies
-        made = None if is_copied else replay.apply(merger.trees, index, tree)
+        made = None
+        if conflict is None or commit not in replay.copies:
+            made = replay.apply(merger.trees, index, tree)
+        elif not replay.may_skip(commit, tree):
+            merger.trees.warnings[:] = conflict.conflicts.warnings
+            raise conflict
         if made is None:
             dropped += 1
             continue
         if not isinstance(made, bytes):
-            if skips_copies or not replay.copies:
-                raise _Conflicted(commit, made)
+            found = _Conflicted(commit, made)
+            if conflict or not replay.copies:
+                raise found
+            found.conflicts.warnings = merger.trees.warnings.copy()
             merger.trees.warnings[:] = [
                 f"skipped commit {one.hex()[:12]}: the target took it as {copy.hex()[:12]}, "
                 "and may have changed it since"
                 for one, copy in replay.copies.items()
             ]
-            return _rebase(merger, spec, skips_copies=True)
+            return _rebase(merger, spec, found)
         author, message, encoding = _author_and_message(merger.objects.get(commit)[1])
         copied = [commit] if replayed else [commit, *underlying]  # the others descend from it
         tip = merger.objects.add_commit(

@@ -3,7 +3,7 @@
 git skips a commit if the target ever had its patch, and so drops a change that is made again on
 purpose. Here only the target's present tree decides what is skipped; its history gives a warning,
 and shows where a new file has moved. Only a rebase that conflicts is tried again without
-the `copies`.
+the `copies`, and only if it `may_skip` each of them.
 """
 
 from __future__ import annotations
@@ -52,6 +52,7 @@ class Replay:
         self._growths = growths
         self._skipped_until = 0
         self._has_applied = False
+        self._replayed_paths: set[bytes] = set()
         self._total: Counter[bytes] = Counter()
         self._merges_left = _SEARCH_MERGES_MAX
 
@@ -62,6 +63,7 @@ class Replay:
         if before == after:
             return tree
         self._total.update(self._growth(commit))
+        self._follows_replayed(commit)
         if index < self._skipped_until:
             return None
         warned = len(trees.warnings)
@@ -85,9 +87,31 @@ class Replay:
             )
             return None
         self._has_applied = True
+        self._replayed_paths.update(self._growth(commit))
         if isinstance(made, bytes):
             self._warn_of_revert(commit)
         return made
+
+    def may_skip(self, commit: bytes, tree: bytes) -> bool:
+        """Returns whether one of the `copies` can be left out of `tree` without losing its change.
+
+        It can if `tree` has the change, or if the target itself has changed those lines again. A
+        change that still applies was undone, and only the author knows whether it is wanted.
+        """
+        follows_replayed = self._follows_replayed(commit)
+        before, at = self._before(commit), self._moves.at
+        made = self._merge(self._trials, before, tree, self._objects.tree_of(commit))
+        if isinstance(made, bytes) or follows_replayed:
+            return made == tree
+        # A conflict in one file must not hide that another file was reverted.
+        return all(at(tree, path) != at(before, path) for path in self._growth(commit))
+
+    def _follows_replayed(self, commit: bytes) -> bool:
+        """Returns whether a commit changes a file that a replayed commit has changed. Its other
+        paths then count as such too, because it may rename that file."""
+        if follows := not self._replayed_paths.isdisjoint(self._growth(commit)):
+            self._replayed_paths.update(self._growth(commit))
+        return follows
 
     @functools.cached_property
     def copies(self) -> dict[bytes, bytes]:
