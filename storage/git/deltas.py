@@ -14,6 +14,10 @@ import re
 
 from quorepo.storage.common_bytes import common_end, common_start
 
+# Larger objects get no new deltas. A merge stores a file's newest version whole, so a fetch must be
+# able to make every delta that a merge has reversed.
+DELTA_OBJECT_BYTES_MAX = 32 << 20
+
 _COPY_BYTES_MAX = 0xFFFF
 _INSERT_BYTES_MAX = 127
 _OFFSET_MAX = 0xFFFFFFFF

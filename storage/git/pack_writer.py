@@ -16,7 +16,7 @@ from itertools import islice
 from typing import BinaryIO
 
 from quorepo.storage.errors import DamagedPack
-from quorepo.storage.git.deltas import make_delta, may_be_similar
+from quorepo.storage.git.deltas import DELTA_OBJECT_BYTES_MAX, make_delta, may_be_similar
 from quorepo.storage.git.pack_entries import encode_distance, encode_header, split_ofs_delta
 from quorepo.storage.git.pack_heads import PackHead, begins_with, head_of
 from quorepo.storage.git.pack_output import HEADER_BYTES, PackOutput
@@ -49,7 +49,6 @@ _DELTA_COMPRESSION_LEVEL = 6
 _DELTA_ENTRY_BYTES_MIN = 512
 # What TCP sends at once (RFC 6928, ten segments) arrives no sooner for being smaller.
 _FIRST_FLIGHT_BYTES = 14_000
-_DELTA_OBJECT_BYTES_MAX = 8 << 20
 _DELTA_BUDGET_BYTES = 128 << 20
 _DELTA_BYTE_COST = 16  # a byte that differs takes far longer than a byte that is read
 _POOR_DELTA_BYTES_MIN = 8192  # git fast-import makes such deltas, of unrelated files
@@ -419,14 +418,17 @@ class _PackWriter:
             return False
         base_oid, base_position = base
         sizes = (self._objects.object_size(base_oid), self._objects.object_size(oid))
-        if max(sizes) > _DELTA_OBJECT_BYTES_MAX:
+        if max(sizes) > DELTA_OBJECT_BYTES_MAX:
             return False
         self._delta_budget -= sum(sizes)
-        type_num, content = self._objects.get_at(pack, offset)
-        base_type, base_content = self._objects.get(base_oid)
-        if base_type != type_num or not may_be_similar(base_content, content):
+        try:
+            type_num, content = self._objects.get_at(pack, offset)
+            base_type, base_content = self._objects.get(base_oid)
+            if base_type != type_num or not may_be_similar(base_content, content):
+                return False
+            delta = make_delta(base_content, content)
+        except MemoryError:  # a small worker can still copy the stored entry
             return False
-        delta = make_delta(base_content, content)
         self._delta_budget -= _DELTA_BYTE_COST * len(delta)
         compressed = zlib.compress(delta, _DELTA_COMPRESSION_LEVEL)
         limit = len(content) // 2 if whole_bytes is None else whole_bytes

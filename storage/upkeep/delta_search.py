@@ -17,11 +17,11 @@ from typing import Final
 
 from msgspec import Struct
 
+from quorepo.storage.git.deltas import DELTA_OBJECT_BYTES_MAX
 from quorepo.storage.git.entry_types import entry_types
 from quorepo.storage.packs.packfile import BLOB, COMMIT, PackFile
 from quorepo.storage.upkeep.merger import (
     CHAIN_DEPTH_MAX,
-    DELTA_OBJECT_BYTES_MAX,
     STORED_DEPTH_MAX,
     Merger,
     SourcePacks,

@@ -20,7 +20,7 @@ from collections.abc import Callable, Container, Iterable
 from itertools import compress
 from typing import IO, Final
 
-from quorepo.storage.git.deltas import make_delta, may_be_similar
+from quorepo.storage.git.deltas import DELTA_OBJECT_BYTES_MAX, make_delta, may_be_similar
 from quorepo.storage.git.entry_types import entry_types
 from quorepo.storage.git.pack_entries import deflate, encode_distance, encode_header
 from quorepo.storage.packs.pack_set import PackSet
@@ -29,7 +29,6 @@ from quorepo.storage.packs.packfile import OFS_DELTA, TYPE_NAMES, EntryHeader, P
 CHAIN_DEPTH_MAX: Final = 50  # git's pack.depth
 # A stored chain grows when its whole object becomes a delta, and cutting it costs bytes.
 STORED_DEPTH_MAX: Final = 2 * CHAIN_DEPTH_MAX
-DELTA_OBJECT_BYTES_MAX: Final = 32 << 20  # larger objects get no new deltas
 
 _SMALL_DELTA_BYTES: Final = 96  # no other base could save much
 _DELTA_PART_MAX: Final = 0.75  # of the entry that it replaces

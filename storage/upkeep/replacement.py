@@ -26,6 +26,7 @@ from typing import Final
 
 from quorepo.storage.disk.layout import GroupLayout, pack_copies
 from quorepo.storage.errors import CorruptPack, NotFound
+from quorepo.storage.git.deltas import DELTA_OBJECT_BYTES_MAX
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackCache, PackSet, PackSetDescription
@@ -175,6 +176,8 @@ def _without_push_limits(limits: StorageLimits) -> StorageLimits:
         push_objects_max=_UNLIMITED,
         push_inflated_bytes_max=_UNLIMITED,
         delta_depth_max=65_535,
+        # A merge makes deltas of objects that were pushed whole.
+        delta_result_bytes_max=max(limits.delta_result_bytes_max, DELTA_OBJECT_BYTES_MAX),
     )
 
 

@@ -55,7 +55,7 @@ class History:
         return len(git_bytes("pack-objects", *options, cwd=self.store.path, stdin=head))
 
 
-def consolidate(store, old=None, **options):
+def consolidate(store, old=None, limits=None, **options):
     """Builds, checks and switches, as the nodes do."""
     old = list(old or store.digests)
     job = Consolidate(frozenset(old), store.layout.new_upload(), SearchOptions(**options))
@@ -63,7 +63,7 @@ def consolidate(store, old=None, **options):
     if made and made.digest not in old:
         place = store.layout, store.repository_id, store.object_format
         new = [NewPack(made.digest, made.index_digest)]
-        check_replacement(*place, old, new, StorageLimits(), nothing)
+        check_replacement(*place, old, new, limits or StorageLimits(), nothing)
         switch(store, made, old)
     return made
 
@@ -210,3 +210,23 @@ def test_a_later_search_turns_round_the_deltas_of_a_merge_that_had_no_time(tmp_p
     assert depths(history.store)[object_id(BLOB, history.content)] == 49
     consolidate(history.store, head=history.head)
     assert depths(history.store)[object_id(BLOB, history.content)] == 0
+
+
+def test_an_edit_of_a_large_file_is_fetched_as_a_delta_after_a_merge(tmp_path):
+    history = History(tmp_path)
+    history.content += bytes(9 << 20)
+    history.edit()
+    had = (history.head,)
+    history.edit(thin=True)
+    consolidate(history.store, head=history.head)
+    request = FetchRequest(version=2, wants=(history.head,), done=True, thin_pack=True)
+    sent = tmp_path / "fetch.pack"
+    build_pack(CommitReader(history.store.packs), request, Negotiation(had), [], sent)
+    assert sent.stat().st_size < 2000
+
+
+def test_a_low_limit_for_pushed_deltas_stops_no_merge(tmp_path):
+    history = History(tmp_path)
+    history.edit(2)
+    limits = StorageLimits(delta_result_bytes_max=SIZE // 2)
+    assert consolidate(history.store, limits=limits, head=history.head).pack_bytes < 1.2 * SIZE
