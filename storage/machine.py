@@ -50,6 +50,8 @@ class MemoryLimits:
     def __init__(self, worker_bytes_max: int, root: Path = _ROOT) -> None:
         """Reads the memory limits, except those below `worker_bytes_max`: that implies swap."""
         self._limits = [each for each in _memory_limits(root) if each[2] >= worker_bytes_max]
+        own = _text(root / "proc/self/cgroup").partition("0::/")[2].partition("\n")[0]
+        self._own_folder = root / "sys/fs/cgroup" / own
 
     def __bool__(self) -> bool:
         return bool(self._limits)
@@ -57,8 +59,12 @@ class MemoryLimits:
     def free_bytes(self) -> int:
         """Returns how much more the node may allocate. It is negative within the safety margin."""
         free = sys.maxsize
-        for controller, folder, limit in self._limits:
-            words = _text(folder / "memory.stat").split()
+        for controller, file, _ in self._limits:
+            if not (text := _text(file).strip()).isdigit():  # a limit may change at any time
+                continue
+            # Neighbours that exceed a shared memory.high are no reason to kill our jobs.
+            folder = self._own_folder if file.name == "memory.high" else file.parent
+            limit, words = int(text), _text(folder / "memory.stat").split()
             stat = dict(zip(words[::2], words[1::2], strict=True))
             used = sum(int(stat.get(name, 0)) for name in _UNRECLAIMABLE[controller])
             free = min(free, limit - max(_MARGIN_BYTES_MIN, limit // 32) - used)
@@ -81,7 +87,7 @@ def _cpu_quotas(root: Path) -> list[int]:
 
 def _memory_limits(root: Path) -> list[tuple[str, Path, int]]:
     return [
-        (controller, folder, limit)
+        (controller, folder / name, limit)
         for controller, name in _MEMORY_LIMITS
         for folder, (limit,) in _limits(root, controller, name)
         if limit < _physical_bytes()

@@ -54,3 +54,18 @@ def test_the_page_cache_counts_as_free(tmp_path, membership, limit, stat):
         path.write_text(str(text))
     assert MemoryLimits(2**28, tmp_path).free_bytes() == (512 - 48) * 2**20 - 1000
     assert not MemoryLimits(2**30, tmp_path)  # an explicit setting wins
+
+
+def test_a_changed_limit_counts_at_once_and_throttled_neighbours_do_not(tmp_path):
+    own, shared = tmp_path / "proc/self/cgroup", tmp_path / "sys/fs/cgroup/slice"
+    files = {own: "0::/slice/node\n", shared / "node/memory.stat": "anon 7"}
+    files |= {shared / "memory.high": f"{2**29}\n", shared / "memory.stat": f"anon {2**29}"}
+    for path, text in files.items():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+    limits = MemoryLimits(2**28, tmp_path)
+    assert limits.free_bytes() == (512 - 48) * 2**20 - 7
+    (shared / "memory.high").write_text(f"{2**30}\n")
+    assert limits.free_bytes() == (1024 - 48) * 2**20 - 7
+    (shared / "memory.high").write_text("max\n")
+    assert limits.free_bytes() > 2**40
