@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TypeVar
@@ -35,8 +36,9 @@ _T = TypeVar("_T")
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 _JSON_BYTES_MAX = 1024 * 1024  # 10,000 files of a batch
-_RETRY_AFTER_S = "2"
+RETRY_AFTER_S = 2
 _KEEPALIVE_S = 20.0  # git-lfs hangs up after 30 s of silence
+_OLD_MIRROR = re.compile(r"git-lfs/quorepo-0\.[0-8]\.")  # it takes an early 409 for a failure
 _STORED = b'{"message":"the file is stored now; ask again"}'
 
 
@@ -74,7 +76,9 @@ class LfsDoor:
                 return _error_answer(error)
 
         async def serve_patiently(request: web.Request) -> web.StreamResponse:
-            if early_status and request.headers.get("User-Agent", "").startswith("git-lfs/"):
+            agent = request.headers.get("User-Agent", "")
+            is_understood = early_status == 200 or not _OLD_MIRROR.match(agent)
+            if early_status and agent.startswith("git-lfs/") and is_understood:
                 return await _with_keepalives(request, serve, early_status)
             return await serve(request)
 
@@ -182,7 +186,7 @@ def _error_answer(error: QuorepoError) -> web.Response:
     may_pass = isinstance(error, Unavailable)
     response = answer({"message": message}, 429 if may_pass else error.http_status)
     if may_pass:
-        response.headers["Retry-After"] = _RETRY_AFTER_S
+        response.headers["Retry-After"] = str(RETRY_AFTER_S)
     if isinstance(error, Unauthenticated):
         response.headers["WWW-Authenticate"] = response.headers["LFS-Authenticate"] = REALM
     return response

@@ -6,6 +6,7 @@ not know how files are stored.
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import re
 from typing import Any
@@ -16,7 +17,7 @@ from aiohttp import web
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.http.base_urls import base_url
 from quorepo.rpc.edge.http.byte_ranges import asked_range, content_range
-from quorepo.rpc.edge.http.lfs_door import LfsDoor, answer
+from quorepo.rpc.edge.http.lfs_door import RETRY_AFTER_S, LfsDoor, answer
 from quorepo.rpc.edge.http.no_cache import NO_CACHE
 from quorepo.rpc.edge.http.sendfile import send_file
 from quorepo.rpc.edge.http.smart_http import RECORD
@@ -37,6 +38,7 @@ from quorepo.storage.errors import (
 )
 
 _FILES_MAX = 10_000  # of one batch; git-lfs sends 100
+_RETRIES_MAX = 8  # the default of git-lfs's lfs.transfer.maxretries
 _SIZE = re.compile(r"[0-9]{1,19}")
 _FILE_HEADERS = {
     **NO_CACHE,
@@ -85,7 +87,7 @@ class LfsTransfers:
         """POST objects/batch: a link for each file that must be transferred."""
         batch = await self.door.json_of(request, _Batch)
         try:
-            objects = await self._entries(request, batch)
+            objects = await self._retried(request, batch)
         except QuorepoError as error:
             if not request.writer.output_size:
                 raise
@@ -93,6 +95,17 @@ class LfsTransfers:
             self.metrics.errors.labels(error.reason).inc()
             objects = [_batch_entry(one, error, batch.operation, "", None) for one in batch.objects]
         return answer({"transfer": "basic", "objects": objects, "hash_algo": "sha256"})
+
+    async def _retried(self, request: web.Request, batch: _Batch) -> list[dict[str, Any]]:
+        """Returns a batch's entries. After a keepalive no 429 can be sent, so it retries here."""
+        for _ in range(_RETRIES_MAX):
+            try:
+                return await self._entries(request, batch)
+            except Unavailable:
+                if not request.writer.output_size:
+                    raise
+            await asyncio.sleep(RETRY_AFTER_S)
+        return await self._entries(request, batch)
 
     async def _entries(self, request: web.Request, batch: _Batch) -> list[dict[str, Any]]:
         operation, is_upload = batch.operation, batch.operation == "upload"

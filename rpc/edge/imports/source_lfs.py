@@ -92,7 +92,7 @@ def download_files(
     threading.stack_size(_STACK_BYTES)
     threads = ThreadPoolExecutor(_THREADS)
     try:
-        found = batch.ask()
+        found = batch.ask([{"oid": oid, "size": size} for oid, size, _ in request["files"]])
         move = batch.put if request.get("upload") else batch.get
         moved = threads.map(lambda file: move(found.get(file[0]), *file[1:]), request["files"])
         reasons = list(map(list, moved))
@@ -118,8 +118,7 @@ class _Batch:
         self.host = str(parse_url(request["url"]).host)
         self.pause: tuple[str, float] | None = None  # the words and the seconds
 
-    def ask(self) -> dict[str, _Object]:
-        objects = [{"oid": oid, "size": size} for oid, size, _path in self._request["files"]]
+    def ask(self, objects: list[dict[str, Any]]) -> dict[str, _Object]:
         operation = "upload" if self._request.get("upload") else "download"
         body = {"operation": operation, "transfers": ["basic"], "objects": objects}
         headers = {"Accept": TYPE, "Content-Type": TYPE}
@@ -168,10 +167,14 @@ class _Batch:
             raise Failed("SourceFailed", f"{self.host} refuses an LFS file {cause}")
         actions = found.actions or _Actions()
         if actions.upload:
+            asked = {"oid": found.oid, "size": size}
             with open(path, "rb") as file:
-                self._deliver("PUT", actions.upload, "application/octet-stream", file, size)
+                if not self._deliver("PUT", actions.upload, "application/octet-stream", file, size):
+                    now = self.ask([asked]).get(found.oid)
+                    if now is None or now.error or (now.actions and now.actions.upload):
+                        raise Failed("SourceFailed", f"{self.host} did not store an LFS file (409)")
             if actions.verify:
-                body = msgspec.json.encode({"oid": found.oid, "size": size})
+                body = msgspec.json.encode(asked)
                 self._deliver("POST", actions.verify, TYPE, body, len(body))
         return _Reason()
 
@@ -181,14 +184,19 @@ class _Batch:
 
     def _deliver(
         self, method: str, link: _Link, kind: str, body: bytes | BinaryIO, size: int
-    ) -> None:
+    ) -> bool:
+        """Sends a body. Returns False if only another batch can tell whether it was stored."""
         headers = {"content-type": kind, "accept": TYPE}
         headers |= {name.lower(): value for name, value in (link.header or {}).items()}
         headers.pop("transfer-encoding", None)  # Gitea asks for chunks, and takes a length too
         headers["content-length"] = str(size)
         with self._open(method, link.href, headers, body) as response:
+            if (method, response.status) == ("PUT", 409):  # a slow quorepo begins its answer so
+                response.read(_ANSWER_BYTES_MAX)  # keepalives, until the upload has ended
+                return False
             if response.status // 100 != 2:
                 raise self._link_refusal(response, "an LFS upload failed")
+        return True
 
     def _link_refusal(self, response: urllib3.BaseHTTPResponse, words: str) -> Failed:
         """The failure without the server's words, which may quote the link."""

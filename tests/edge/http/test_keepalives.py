@@ -15,7 +15,7 @@ from support.nginx import running_nginx, shipped_server
 from support.other_clients import CLIENTS, Program
 
 from quorepo.internal.v1 import core_pb2
-from quorepo.rpc.edge.http import lfs_door
+from quorepo.rpc.edge.http import lfs_door, lfs_transfers
 from quorepo.rpc.edge.reads import confirmations
 from quorepo.storage.errors import Unavailable
 
@@ -27,6 +27,7 @@ def lag(server, monkeypatch):
     """`lag(seconds)` makes every wait for this node last so long, and then raise any `error`."""
     monkeypatch.setattr(confirmations, "_KEEPALIVE_S", 0)
     monkeypatch.setattr(lfs_door, "_KEEPALIVE_S", 0.02)
+    monkeypatch.setattr(lfs_transfers, "RETRY_AFTER_S", 0)
     raise_level(server)
     catch_up = confirmations.Confirmations.catch_up
 
@@ -135,6 +136,20 @@ class TestGitLfs:
         done = tree.git("push", "origin", "main:lfs", environment={"GIT_TRACE": "1"})
         assert "the file is stored now" in done.stderr
         assert len(copies) == 1
+        assert Lfs(server.address, path).download(b"content") == b"content"
+
+    def test_a_batch_outlasts_an_outage_after_keepalives(self, server, tree, path, monkeypatch):
+        confirm, errors = server.edge.states.confirm, [Unavailable("the link broke")] * 2
+
+        async def after_outage(*arguments):
+            if errors:
+                await asyncio.sleep(0.1)
+                raise errors.pop()
+            await confirm(*arguments)
+
+        monkeypatch.setattr(server.edge.states, "confirm", after_outage)
+        tree.git("-c", "lfs.locksverify=false", "lfs", "push", "origin", "main")
+        assert not errors
         assert Lfs(server.address, path).download(b"content") == b"content"
 
     def test_a_late_refusal_fails_a_batch_and_a_lock(self, tree, lag):

@@ -1,5 +1,6 @@
 """The transfer of a push mirror, against git's own server and against quorepo."""
 
+import asyncio
 import base64
 import json
 import random
@@ -15,8 +16,10 @@ from support.importing import answer, imported
 from support.lfs_http import Lfs, named
 from support.lfs_pointers import pointer
 
+from quorepo.rpc.edge.http import lfs_door
 from quorepo.rpc.edge.imports.fetching import Source, SourceFailed
 from quorepo.rpc.edge.mirrors import steps
+from quorepo.storage.errors import Unavailable
 
 SECRET = "Basic c2VjcmV0"
 
@@ -143,6 +146,31 @@ def test_lfs_files_go_before_the_refs(pair, client, path):
     client.repositories.create(f"{path}-2")
     assert pair.send(f"http://{address}/{path}-2", f"Bearer {TOKEN}") == (1, {})
     assert Lfs(address, f"{path}-2").download(content) == content
+
+
+def test_a_slow_lfs_upload_succeeds_only_if_it_is_stored(pair, client, path, monkeypatch):
+    node, errors = pair.node, [Unavailable("the link broke")]
+    Lfs(node.address, path).upload(b"slow")
+    pair.work.commit("large", {"a.bin": pointer(b"slow")})
+    pair.push("main")
+    client.repositories.create(f"{path}-2")
+    replicate, there = node.core.replicate_lfs, Lfs(node.address, f"{path}-2")
+
+    async def slowly(*arguments):
+        await asyncio.sleep(0.2)
+        if errors:
+            raise errors.pop()
+        return await replicate(*arguments)
+
+    monkeypatch.setattr(lfs_door, "_KEEPALIVE_S", 0.02)
+    monkeypatch.setattr(node.core, "replicate_lfs", slowly)
+    target = f"http://{node.address}/{path}-2", f"Bearer {TOKEN}"
+    with pytest.raises(SourceFailed, match="did not store an LFS file"):
+        pair.send(*target)
+    assert pair.send(*target) == (1, {})
+    assert there.download(b"slow") == b"slow"
+    old_mirror = {"User-Agent": "git-lfs/quorepo-0.8.0"}
+    assert there.follow(there.link("upload", b"other"), b"other", **old_mirror).status == 200
 
 
 def test_a_mirror_to_itself_undoes_nothing(pair):
