@@ -45,6 +45,18 @@ def first_change(connection: Connection, repository_id: str) -> PathChange | Non
     return next(iter(_changes(connection, "repository_id = ?", (repository_id,), 1)), None)
 
 
+def counter_at_rename(connection: Connection, repository_id: str) -> int:
+    """Returns the revision counter that a repository had at its last rename; 0 without one."""
+    if not has_format(connection, PATH_FORMAT):
+        return 0
+    found = connection.execute(
+        "SELECT tombstone - 1 FROM path_changes WHERE repository_id = ? AND new_path != ''"
+        " ORDER BY log_index DESC LIMIT 1",
+        (repository_id,),
+    ).fetchone()
+    return found[0] if found else 0
+
+
 def path_at(connection: Connection, repository_id: str, index: int) -> str:
     """Returns the path that a repository had at an entry of the storage group.
 

@@ -120,6 +120,8 @@ class Guard:
                 raise (
                     self._absent(path) if identity.user else self._for_stranger(identity, resource)
                 )
+        if action != "read":
+            visit.needs.append((action, resource))
         if action != "create":
             visit.allowed.setdefault(path, {})[action] = resource.repository_id
 

@@ -11,6 +11,7 @@ possible.
 from __future__ import annotations
 
 import contextlib
+import re
 import time
 import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -68,6 +69,7 @@ _LAST_BYTES_MAX = 512 * 1024
 # What aiohttp inflates, and gzip by its old name (RFC 9110, 8.4.1.3), which `Body` does.
 _OLD_GZIP = "x-gzip"
 _EMPTY_BLOCK = b"\0\0\0\xff\xff"  # of deflate (RFC 1951, 3.2.4)
+_GIT_ITSELF = re.compile(r"git/\d+\.\d+\.\d")  # libraries say "git/1.0" or "git/2.0 (...)"
 _PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Proto")
 _ENCODINGS = ("identity", "gzip", "deflate", _OLD_GZIP)
 _INFLATED_BYTES_MAX = 256 * 1024  # at once
@@ -334,7 +336,7 @@ class SmartHttp:
                 change.identity, change.path = identity, asked
             with self._auditor.visit(identity, service, "http", client, change) as visit:
                 visit.phases.arrived(arrived, request.headers.get("traceparent"))
-                if not any(name in request.headers for name in _PROXY_HEADERS):
+                if _may_share_read_index(request, service):
                     visit.conversation = self._conversations.setdefault(
                         request.task, Conversation()
                     )
@@ -590,3 +592,13 @@ class Body(AsyncIterator[bytes]):
 
 def _unreadable(error: web.RequestPayloadError) -> InvalidArgument:
     return InvalidArgument(f"the request body can't be read: {error}")
+
+
+def _may_share_read_index(request: web.Request, service: str) -> bool:
+    """Returns whether a request may share a read index with its neighbour on the connection.
+
+    A library may send a push over a pooled connection that another push has opened earlier.
+    """
+    is_git = _GIT_ITSELF.match(request.headers.get("User-Agent", "")) is not None
+    is_proxied = any(name in request.headers for name in _PROXY_HEADERS)
+    return (is_git or service == UPLOAD_PACK) and not is_proxied

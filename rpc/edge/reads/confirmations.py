@@ -106,6 +106,8 @@ class Confirmations:
         now, applied_index, pause_s = first, 0, _PAUSE_S_MIN
         keepalive_at = clock() + _KEEPALIVE_S
         while now.lag and now.lag.applied_index < first.index and lacks(now, repository_id):
+            if visit is not None:
+                visit.has_waited = True
             if now.lag.is_copying or now.lag.applied_index > applied_index:
                 deadline, applied_index = clock() + timeout_s, now.lag.applied_index
                 if visit and visit.keep_alive and clock() > keepalive_at:

@@ -13,6 +13,7 @@ import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from typing import Literal
 
+from quorepo.cluster.state.path_lookups import counter_at_rename
 from quorepo.cluster.state.path_schema import is_temporary
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, RepositorySnapshot
@@ -208,6 +209,8 @@ class Reads:
         """Returns a view of the repository at a path; None if it does not exist or is deleted.
 
         If the path names a moment (`storage/moments.py`), it raises what `Past` raises.
+        A rename can reach this node before the pushes that preceded it. Even a local read then
+        waits for those, or raises Unavailable, because the path never had the older state.
         """
         if AT in path:
             path, moment = split_address(path)
@@ -216,6 +219,20 @@ class Reads:
             return present and await self.at_moment(present, moment)
         if consistency == "linearizable":
             await self.states.confirm()
+        confirmations, caught_up = self.states.confirmations, ""
+        while (view := await self._find_here(path)) and not view.fits_path:
+            renamed = functools.partial(counter_at_rename, repository_id=view.repository_id)
+            view.fits_path = (
+                view.repository_id == caught_up  # a recovery may have lost those pushes
+                or view.row.counter >= await self.states.quickly(GROUP_DIRECTORY, renamed)
+            )
+            if view.fits_path:
+                break
+            position, caught_up = await confirmations.ask(READ_INDEX_TIMEOUT_S), view.repository_id
+            await confirmations.catch_up(position, caught_up, READ_INDEX_TIMEOUT_S)
+        return view
+
+    async def _find_here(self, path: str) -> RepositoryView | None:
         view, under_way = self.at_hand(path), self._finding.get(path)
         if view is None and under_way is not None:
             # The shared read may have begun too early for this caller, but it is usually current.
@@ -251,9 +268,12 @@ class Reads:
         position = await confirmations.ask(timeout_s)
         while True:  # a rename may put another repository at the path during a wait
             view = await self.find(path, consistency="local")
-            if position.lag is None or (found := view or await self.path_row(path)) is None:
+            found = position.lag and (view or await self.path_row(path))
+            if found is None or found.repository_id == caught_up:
                 return view
-            if found.repository_id == caught_up or not lacks(position, found.repository_id):
+            if caught_up:  # the old position lacks what that repository got during the wait
+                position = await confirmations.ask(timeout_s)
+            elif not lacks(position, found.repository_id):
                 return view
             caught_up = found.repository_id
             await confirmations.catch_up(position, caught_up, timeout_s)

@@ -121,6 +121,7 @@ class RepositoryView:
         self.is_preview = False  # of a change that a callback is asked about
         self.refs_before: Mapping[bytes, bytes] = {}  # of a preview; with HEAD if it is detached
         self.is_being_opened = False  # a thread opens its packs; see `Reads.are_open`
+        self.fits_path = False  # it is known to be no older than its rename; see `Reads.find`
         self.hides_refs = False  # from a caller of the API
         self.is_apart = False  # a preview, which the state does not have
         self.history_id = self.row.repository_id  # of the repository whose past refs count

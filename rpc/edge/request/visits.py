@@ -186,10 +186,10 @@ class Visit:
     """
 
     __slots__ = (
-        *("_close", "_guard", "_last_words", "_reset", "_task", "deadline"),
+        *("_close", "_guard", "_last_words", "_reset", "_task", "deadline", "has_waited"),
         *("allowed", "ended_by", "identity", "lacked", "messages", "request_digest", "used"),
         *("action", "client", "has_proposed", "number", "repository", "usage", "via"),
-        *("may_tell_cancel", "moment", "pasts", "counters", "keep_alive", "fills_cache"),
+        *("may_tell_cancel", "moment", "pasts", "counters", "keep_alive", "fills_cache", "needs"),
         *("_reset_phases", "failure", "phases", "conversation", "relies_on_advertisement"),
     )
 
@@ -203,6 +203,8 @@ class Visit:
         self._task: asyncio.Task[Any] | None = None
         self._last_words: asyncio.TimerHandle | None = None
         self.has_proposed = False
+        self.has_waited = False  # for this node to catch up, which may outlast a grant
+        self.needs: list[tuple[Action, Resource]] = []  # the rights to change that it was given
         self.conversation: Conversation | None = None
         self.keep_alive: Callable[[], Awaitable[None]] | None = None  # sends one keepalive
         self.relies_on_advertisement = False  # a push that got no read index of its own
@@ -316,10 +318,13 @@ class Visit:
         """Makes the visit uninterruptible, since a refusal would claim that nothing happened.
 
         Also puts the request's digest into the command, once all members would keep it. If the
-        visit was ended already, raises the error that ended it.
+        visit was ended already, raises the error that ended it. After a wait, raises as `require`.
         """
         if self.ended_by is not None:
             raise self.ended_by
+        if self.has_waited and not self.has_proposed:
+            for action, resource in self.needs:
+                self.require(action, resource)
         self.has_proposed = True
         with contextlib.suppress(Unavailable):  # a node without state knows no level
             if self._guard.cluster_level() >= _DIGEST_LEVEL:

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
-from support.access import add_user, create, reading, rename
+from support.access import add_user, create, delete, grant, outcome, reading, rename
 from support.edge import TOKEN
 from support.git import git
 from support.grpc_api import serving_api
@@ -103,6 +103,11 @@ def test_requests_that_may_be_of_different_clients_share_none(server, count, wor
         assert [count(capabilities), count(capabilities)] == [0, 1]
 
 
+@pytest.mark.parametrize("agent", ["JGit/6.10.0", "go-git/5.x", "git/1.0", "git/dulwich/0.22.1"])
+def test_a_push_of_a_client_with_a_connection_pool_confirms_again(server, count, work, path, agent):
+    assert count(work.git, "-c", f"http.userAgent={agent}", "push", server.url(path), "main:b") == 2
+
+
 def test_a_push_that_comes_late_or_has_lfs_confirms_again(server, count, work, path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(conversation, "_PUSH_FOLLOWS_S", 0)
@@ -154,6 +159,69 @@ def test_access_can_be_changed_while_a_node_copies_a_pack(api, server, endpoint,
             assert client.rules.set(scope, "refs/heads/main", no_force=True).may_match_more
             assert client.access.mint_token(scope).token
         assert client.users.get(user).name == user
+
+
+def poll_again(core, waiting):
+    """Lets a waiting request see the core's present lag, unless it ends."""
+    wanted = core.read_indexes + 4
+    eventually(lambda: core.read_indexes >= wanted or waiting.done())
+
+
+@pytest.mark.parametrize("read", ["git", "linearizable", "local"])
+def test_a_rename_that_overtakes_a_push_shows_no_older_state(api, server, work, path, read):
+    core, new = server.core, f"{path}-new"
+    old_id, new_id = create(api, path), create(api, new)
+    work.commit("first")
+    core.transactions_lost = 1  # this node gets the push later
+    work.git("push", server.url(new), "main", check=False)
+    push, counter = core.commands[-1], server.do(server.edge.reads.open(new)).row.counter
+
+    async def swap():
+        for key, before, after in ((old_id, path, f"{path}-old"), (new_id, new, path)):
+            command = server.edge.origins.new("admin", None).command()
+            change = command.rename_path
+            change.repository_id, change.path, change.new_path = key, before, after
+            change.tombstone = counter + 2
+            core.apply(0, command)
+        core.lag = core_pb2.GroupLag(repository_ids=[new_id], applied_index=index, is_copying=True)
+        core.apply(1, earlier)  # so that the read index is ahead of `index`
+
+    async def catch_up():
+        core.apply(1, push)
+        core.lag = None
+
+    def refs():
+        if read == "git":
+            return git("-c", "protocol.version=0", "ls-remote", server.url(path)).stdout
+        return str(list(server.do(server.edge.reads.open(path, consistency=read)).refs))
+
+    earlier = next(one for one in reversed(core.commands) if one.HasField("create_repository"))
+    index = server.do(server.edge.states.applied())[1]
+    core.lag = core_pb2.GroupLag(repository_ids=[old_id], is_copying=True)
+    with ThreadPoolExecutor() as pool:
+        try:
+            if read != "local":
+                poll_again(core, waiting := pool.submit(refs))
+            server.do(swap())
+            if read == "local":
+                waiting = pool.submit(refs)
+            poll_again(core, waiting)
+        finally:
+            server.do(catch_up())
+    assert "refs/heads/main" in waiting.result()
+
+
+def test_a_deletion_that_waited_needs_its_grant_still(api, server, path):
+    lacked, user = [create(api, path)], add_user(api, "admin", path)
+    server.core.lag = core_pb2.GroupLag(repository_ids=lacked, is_copying=True)
+    with ThreadPoolExecutor() as pool:
+        try:
+            waiting = pool.submit(outcome, delete, api, path, user.token)
+            poll_again(server.core, waiting)
+            grant(api, user.user, "read", path)
+        finally:
+            server.core.lag = None
+    assert (waiting.result(), reading(api, path, TOKEN)) == ("PERMISSION_DENIED", "OK")
 
 
 @pytest.mark.slow
