@@ -76,6 +76,7 @@ from quorepo.cluster.tier.tier_state import TierState
 from quorepo.cluster.wrong_disk import read_wrong_disk
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve, keep_spare
+from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import FatalError, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.process import report_io_error, report_listening
@@ -405,7 +406,7 @@ class _Core:
             watch_divergence(
                 self._members.own_divergence,
                 upkeep.compare_now,
-                settings.retention.scrub_interval_s,
+                Schedule(settings.data_dir, "comparison", settings.retention.scrub_interval_s),
                 handshake.diverged,
             ),
             "compare states",

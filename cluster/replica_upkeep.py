@@ -26,6 +26,7 @@ from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.cluster.snapshot.receiver import SnapshotReceiver
 from quorepo.cluster.snapshot.sender import SnapshotSource
 from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.logs import fields
 
@@ -153,6 +154,7 @@ class ReplicaUpkeep:
             retention=self._retention,
             metrics=self._metrics,
         )
+        data_dir = self._layouts[min(self._layouts)].data_dir
         self.scrub = Scrubber(
             node=self._node,
             host=host,
@@ -161,7 +163,7 @@ class ReplicaUpkeep:
             packs=self._packs,
             repair=self._repair,
             sources=self._sources,
-            interval_s=self._retention.scrub_interval_s,
+            schedule=Schedule(data_dir, "scrub", self._retention.scrub_interval_s),
             bytes_per_s=self._retention.scrub_bytes_per_s,
             metrics=self._metrics,
         )
@@ -169,7 +171,7 @@ class ReplicaUpkeep:
             "scrub": self.scrub.run(),
             "compact": compactor.run(),
             "watch the disk": watch.run(),
-            "sweep": sweeper.run(),
+            "sweep": sweeper.run(Schedule(data_dir, "sweep", self._retention.interval_s)),
             "repair packs": self._repair.run(),
             "measure what is stored": StoredSizes(self._layouts, self._metrics).run(),
         }

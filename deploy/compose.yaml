@@ -21,6 +21,10 @@ x-node: &node
   security_opt: ["no-new-privileges:true"]
   ulimits:
     nofile: 65536
+  # By default Docker keeps a container's whole log.
+  logging:
+    driver: json-file
+    options: {max-size: 50m, max-file: "5"}
 
 services:
   n1:

@@ -24,6 +24,7 @@ from quorepo.cluster.state.lock_lookups import locks_fingerprint
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import NotFound, Unavailable
 
 FINGERPRINTS_MAX = 50_000  # for a node of the version before, which asks for all at once
@@ -155,29 +156,33 @@ class Doubts(asyncio.Event):
 async def watch_divergence(
     compare: Callable[[Collection[RepositoryKey]], Awaitable[Sequence[core_pb2.CorePackFault]]],
     now: Doubts,
-    interval_s: float,
+    schedule: Schedule,
     on_found: Callable[[str], None],
 ) -> None:
     """Compares repositories with the peers, for ever: those in `now` whenever it is set, and all of
-    them every `interval_s`, unless that is 0.
+    them when the schedule says so.
 
     `on_found` is called with a difference that a second comparison confirms.
     """
-    loop, due = asyncio.get_running_loop(), None
+    wait_s = schedule.start_delay_s
     while True:
-        if interval_s and due is None:
-            due = loop.time() + interval_s
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(due):
+            async with asyncio.timeout(wait_s):
                 await now.wait()
+        wait_s = schedule.poll_s
+        if is_due := await asyncio.to_thread(schedule.is_due):
+            await asyncio.to_thread(schedule.start)
+            now.name()
+        elif not now.is_set():
+            continue
         keys = now.take()
-        if not keys or (due is not None and loop.time() >= due):
-            keys, due = (), None
         try:
             faults = await compare(keys)
             faults = faults and await compare({(f.group, f.repository_id) for f in faults})
         except Unavailable:
             continue  # the next round
+        if is_due and not faults:
+            await asyncio.to_thread(schedule.finish)
         if faults:
             where = f"repository {faults[0].repository_id} of group {faults[0].group}"
             on_found(f"this node's state differs from the majority's: {where}: {faults[0].problem}")

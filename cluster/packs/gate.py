@@ -71,7 +71,7 @@ def pack_needs(command: log_pb2.Command) -> list[PackNeed]:
 
 def read_scope(command: log_pb2.Command) -> str:
     """The repository whose readers must see the command; see `PackGate.scope`."""
-    if command_kind(command) in ("stored", "release", "cut_history"):
+    if command_kind(command) in ("stored", "release", "cut_history", "empty_tombstones"):
         return ""  # they change how long and where data is kept, and no ref, object or setting
     return command_scope(command) or EVERY_SCOPE
 

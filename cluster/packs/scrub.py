@@ -44,10 +44,12 @@ from quorepo.storage.disk.inventory import is_stored
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, write_durably
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.disk.links import CopyFailed, share
+from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.disk.unreadable_packs import take_unreadable
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
+from quorepo.storage.objectformat import ObjectFormat
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +57,7 @@ _READ_BYTES = 4 * 1024 * 1024
 _FAULTS_MAX = 1000  # in a report
 _SUSPECTS_INTERVAL_S = 5.0  # between two looks for packs that could not be read
 _SUSPECT_AGAIN_S = 600.0  # before a pack is checked again
+_SAVE_INTERVAL_S = 2.0  # of the position of a pass
 _HEALED = ".healed.tmp"
 _HEALING = "healing"  # in damaged/: a pack is known to be damaged and was not healed yet
 
@@ -75,12 +78,11 @@ class Scrubber:
         packs: PackExchange,
         repair: PackRepair,
         sources: Callable[[int, str], Sequence[PeerAddress]],
-        interval_s: float,
+        schedule: Schedule,
         bytes_per_s: int,
         metrics: ClusterMetrics,
     ) -> None:
-        """Sets up the scrub. A pass begins `interval_s` after the last one, or only on request if
-        that is 0. A `bytes_per_s` of 0 means no rate limit."""
+        """Sets up the scrub. A `bytes_per_s` of 0 means no rate limit."""
         self._host = host
         self._layouts = dict(layouts)
         self._readers = {group: StateReader(layout) for group, layout in layouts.items()}
@@ -88,7 +90,8 @@ class Scrubber:
         self._packs = packs
         self._repair = repair
         self._sources = sources
-        self._interval_s = interval_s
+        self._schedule = schedule
+        self._is_resumed = False  # the running pass skips what it checked before a restart
         self._pace = RateLimit(bytes_per_s)
         self._metrics = metrics
         for group, kind in itertools.product(layouts, ("missing", "damaged")):
@@ -103,11 +106,11 @@ class Scrubber:
         self.from_store: Callable[[bytes], Awaitable[bool]] | None = None
 
     async def verify(self, request: core_pb2.CoreVerifyRequest) -> core_pb2.CoreNodeVerification:
-        """Reports the progress of the scrub; with `start`, begins a pass unless one is running.
+        """Reports the progress of the scrub; with `start`, begins a pass unless a full one runs.
 
         Returns a copy, so that the caller's additions do not appear in the next answer.
         """
-        if request.start and not self._report.running:
+        if request.start and (self._is_resumed or not self._report.running):
             self._begin()
             self._asked.set()
         answer = core_pb2.CoreNodeVerification()
@@ -119,19 +122,23 @@ class Scrubber:
         if await self._in_thread(self._was_interrupted):
             self._asked.set()
         try:
-            due_s = time.monotonic() + (self._interval_s or math.inf)
+            schedule = self._schedule
+            finished_s = await self._in_thread(lambda: schedule.record.finished_s)
+            self._metrics.scrub_finished.set(finished_s)
+            not_before = time.monotonic() + schedule.start_delay_s
             while True:
-                while not self._asked.is_set() and (left_s := due_s - time.monotonic()) > 0:
+                is_due = time.monotonic() >= not_before and await self._in_thread(schedule.is_due)
+                if not is_due and not self._asked.is_set():
                     await self._check_suspects()
                     with contextlib.suppress(TimeoutError):
-                        await asyncio.wait_for(
-                            self._asked.wait(), min(left_s, _SUSPECTS_INTERVAL_S)
-                        )
+                        async with asyncio.timeout(min(schedule.poll_s, _SUSPECTS_INTERVAL_S)):
+                            await self._asked.wait()
+                    continue
+                position = "" if self._asked.is_set() else schedule.record.position
                 self._asked.clear()
                 if not self._report.running:
                     self._begin()
-                await self._pass()
-                due_s = time.monotonic() + (self._interval_s or math.inf)
+                await self._pass(position)
         finally:
             for reader in self._readers.values():
                 reader.close()
@@ -143,24 +150,31 @@ class Scrubber:
     # ---- one pass
 
     def _begin(self) -> None:
-        last = self._report
+        last, self._is_resumed = self._report, False
         self._report = core_pb2.CoreNodeVerification(
             node=last.node, running=True, passes=last.passes, finished_ms=last.finished_ms
         )
 
-    async def _pass(self) -> None:
-        report = self._report
+    async def _pass(self, position: str) -> None:
+        """Checks the files after `position`, or all if that is empty."""
+        report, self._is_resumed = self._report, bool(position)
+        first_group, after = _parse_position(position)
+        await self._in_thread(self._schedule.start)
         self._shared_digests.clear()
         totals: dict[int, tuple[int, int]] = {}
-        for group in sorted(self._layouts):
+        for group in sorted(one for one in self._layouts if one >= first_group):
             with _skipping("the scrub could not verify a group's packs", group):
                 totals[group] = await self._in_thread(self._readers[group].read, stored_totals)
                 report.packs_total += totals[group][0]
                 report.bytes_total += totals[group][1]
         for group, (packs_left, bytes_left) in totals.items():
             with _skipping("the scrub could not verify a group's packs", group):
-                await self._check_group(group, packs_left, bytes_left)
+                start = after if group == first_group else None
+                await self._check_group(report, group, start, packs_left, bytes_left)
+        if report is not self._report:
+            return
         left = await self._repair_missing(report)
+        await self._in_thread(self._schedule.finish)
         self._metrics.scrub_finished.set(time.time())
         report.passes += 1
         report.finished_ms = time.time_ns() // 1_000_000
@@ -172,10 +186,19 @@ class Scrubber:
             extra=fields(packs=report.packs_checked, faults=len(report.faults), left=left),
         )
 
-    async def _check_group(self, group: int, packs_left: int, bytes_left: int) -> None:
+    async def _check_group(
+        self,
+        report: core_pb2.CoreNodeVerification,
+        group: int,
+        after: PackLocation | None,
+        packs_left: int,
+        bytes_left: int,
+    ) -> None:
         """Checks a group's packs. Corrects the totals if they differ from the expected counts."""
-        report = self._report
-        async for location in self._locations(group):
+        save_at = 0.0
+        async for location in self._locations(group, after=after):
+            if report is not self._report:
+                return  # a request for a full pass has replaced this resumed one
             await self._check_suspects()
             await self._check(group, location, report)
             size = location.pack_bytes + location.index_bytes
@@ -183,6 +206,10 @@ class Scrubber:
             report.bytes_checked += size
             packs_left -= 1
             bytes_left -= size
+            if time.monotonic() >= save_at:
+                position = f"{group} {location.repository_id} {location.digest.hex()}"
+                await self._in_thread(self._schedule.advance, position)
+                save_at = time.monotonic() + _SAVE_INTERVAL_S
         # Packs came and went during the pass.
         report.packs_total -= packs_left
         report.bytes_total -= bytes_left
@@ -348,13 +375,13 @@ class Scrubber:
                 raise
 
     async def _locations(
-        self, group: int, digest: bytes | None = None
+        self, group: int, digest: bytes | None = None, after: PackLocation | None = None
     ) -> AsyncIterator[PackLocation]:
         """Yields the live packs that are not evicted; with `digest`, only that pack's locations.
 
         It reads page by page, and keeps no transaction open in between.
         """
-        after, read = None, self._readers[group].read
+        read = self._readers[group].read
         while page := await self._in_thread(
             read, functools.partial(stored_page, after=after, digest=digest)
         ):
@@ -374,6 +401,16 @@ def _skipping(message: str, group: int) -> Iterator[None]:
         yield
     except QuorepoError as error:
         log.info(message, extra=fields(group=group, error=str(error)))
+
+
+def _parse_position(position: str) -> tuple[int, PackLocation | None]:
+    """Returns the group and the key of the last checked file; the start if there is none."""
+    try:
+        group, repository_id, digest = position.split()
+        key = PackLocation(repository_id, ObjectFormat.SHA1, bytes.fromhex(digest), b"", 0, 0)
+        return int(group), key
+    except ValueError:
+        return 0, None
 
 
 def _paths(layout: GroupLayout, repository_id: str, digest: bytes) -> Sequence[Path]:

@@ -17,14 +17,15 @@ The search starts from the files that may go, and asks the state about each. So 
 rows nor the folders of the other repositories, and a file that a listing misses merely stays.
 Any LFS file may go, so the sweep asks about all of them, one folder at a time.
 
-A purged repository has no retention. The sweep first has the log cut up to the purge, because the
-log of a quiet cluster would name its packs for months. The same holds for the packs that a
-repository had lost before an `EndRetention`.
+The log of a quiet cluster would name its packs for months. So when files wait, the sweep drops
+the log entries that are older than the retention. A purged repository has no retention, and the log
+is compacted up to the purge. The same holds for an `EndRetention`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import bisect
 import contextlib
 import dataclasses
 import functools
@@ -41,7 +42,7 @@ from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.deletion_pause import DeletionPause
 from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.gate import pack_needs, packs_inside
-from quorepo.cluster.raft.entries import is_command, payload_of
+from quorepo.cluster.raft.entries import decode_entry, is_command, payload_of
 from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.journal import LogEntry
@@ -63,12 +64,14 @@ from quorepo.storage.disk.inventory import names_in, retired_packs
 from quorepo.storage.disk.layout import DERIVED_KINDS, FORMER_KINDS, GroupLayout, fsync_dir
 from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in
 from quorepo.storage.disk.links import sweep_copies
+from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
 
 _INTERVAL_S = 600.0
 _UPLOAD_AGE_S_MIN = 3600.0
+_ENTRY_AGE_S_MIN = 60.0  # or one interval, if that is shorter
 _READ_BYTES = 256 * 1024  # of the log, per errand on the Raft thread
 _PAGE_ITEMS = 1000  # per query, and per errand on the Raft thread
 _SWEPT = ".swept.tmp"
@@ -136,12 +139,16 @@ class Sweeper:
         self._clock = clock
         self.pause: DeletionPause | None = None
 
-    async def run(self) -> None:
+    async def run(self, schedule: Schedule) -> None:
         """Sweeps every group at each interval, for ever."""
+        await asyncio.sleep(schedule.start_delay_s)
         while True:
-            await asyncio.sleep(self._retention.interval_s)
-            for group in sorted(self._layouts):
-                await self.sweep(group)
+            if await asyncio.to_thread(schedule.is_due):
+                await asyncio.to_thread(schedule.start)
+                for group in sorted(self._layouts):
+                    await self.sweep(group)
+                await asyncio.to_thread(schedule.finish)
+            await asyncio.sleep(schedule.poll_s)
 
     async def sweep(self, group: int, replaced_s_max: float | None = None) -> int:
         """Removes a group's unneeded files and folders, and returns their number. `replaced_s_max`
@@ -167,14 +174,21 @@ class Sweeper:
             await self._cut_log(group, cut_at)
         if erased_at and self._wipe_log:
             await self._wipe_log(group, erased_at)
-        async with self._locks[group]:
-            extent = (await asyncio.wrap_future(self._host.extents()))[group]
-            found = await asyncio.to_thread(
-                self._find, group, extent.first_index, replaced_ms, *self._times(group)
-            )
-            if not found:
-                return 0
-            removed = await self._sweep_found(group, found)
+        # First search as if the log were compacted. If that finds files, compact it and search
+        # again, because a snapshot or the backup may keep entries.
+        for retained_index in (await self._first_retained_index(group), 0):
+            async with self._locks[group]:
+                extent = (await asyncio.wrap_future(self._host.extents()))[group]
+                first_index = max(extent.first_index, retained_index)
+                found = await asyncio.to_thread(
+                    self._find, group, first_index, replaced_ms, *self._times(group)
+                )
+                if not found:
+                    return 0
+                if first_index == extent.first_index:
+                    removed = await self._sweep_found(group, found)
+                    break
+            await self._cut_log(group, first_index)
         if removed:
             log.info(
                 "files removed after their retention", extra=fields(group=group, files=removed)
@@ -186,6 +200,25 @@ class Sweeper:
         during a pause, so that only purged and erased files go."""
         times = self._stores[group].log_time_ms, self._clock()
         return (0, 0.0) if self.pause and self.pause.left_s() else times
+
+    async def _first_retained_index(self, group: int) -> int:
+        """Returns the index of the first log entry whose retention is not over; 0 in a pause."""
+        last_index, settings = self._stores[group].applied_index, self._retention
+        log_ms, now_s = self._times(group)
+        # Even without a retention, a follower that lags for a moment should need no snapshot.
+        age_ms = 1000 * min(settings.interval_s, _ENTRY_AGE_S_MIN)
+        horizon_ms = min(log_ms - 1000 * settings.retired_s, max(log_ms, 1000 * now_s) - age_ms)
+
+        def search(raft: RaftGroup) -> int:
+            def is_retained(index: int) -> bool:
+                ((data, _, term),) = raft.log.read(index, index + 1, 0)
+                # A later time is from a wrong clock, and must not keep the log until then.
+                return horizon_ms < decode_entry(group, index, term, data).time_ms <= log_ms
+
+            indexes = range(raft.log.first_index, min(last_index, raft.log.last_index))
+            return indexes.start + bisect.bisect_left(indexes, True, key=is_retained)
+
+        return log_ms and await asyncio.wrap_future(self._host.run_on(group, search))
 
     async def sweep_merged(
         self, group: int, index_max: int, read_counters: Mapping[str, int]
@@ -250,7 +283,7 @@ class Sweeper:
         """Removes the files that neither the log nor a snapshot needs, page by page."""
         layout, store = self._layouts[group], self._stores[group]
         named, scanned = await self.named_by_log(group)
-        kept = named.keys() | self._wanted(group)
+        kept = named.keys() | self._wanted(group) | self._sent(group)
         found = await asyncio.to_thread(_without, found, kept)
         elsewhere = await asyncio.to_thread(
             store.read, "looking for other copies in", functools.partial(_staying, layout, found)

@@ -62,9 +62,10 @@ CommandKind = Literal[
     "stored",
     "release",
     "end_retention",
+    "empty_tombstones",
 ]
 _EVERY_GROUP_KINDS = ("begin_timeline", "cut_history")
-_TIER_KINDS = ("enable_tier", "stored", "release")
+_UNSCOPED_KINDS = ("enable_tier", "stored", "release", "empty_tombstones")
 _JOIN_KINDS = ("add_join_token", "use_join_token", "revoke_join_token")
 _MEMBERSHIP_KINDS = ("begin_membership_change", "end_membership_change", "set_node_draining")
 _DIRECTORY_KINDS = (
@@ -161,7 +162,7 @@ def malformed(command: log_pb2.Command, group: int) -> str | None:
         return f"{kind} does not belong to group {group}"
     if kind == "shared_entry" and (problem := _members_problem(command)):
         return problem
-    if kind not in _DIRECTORY_KINDS and kind not in _TIER_KINDS:
+    if kind not in _DIRECTORY_KINDS and kind not in _UNSCOPED_KINDS:
         return _repository_id_problem(command_scope(command))
     return None
 

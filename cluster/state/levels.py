@@ -32,6 +32,7 @@ SINCE: Mapping[str, int] = {
     "stored": 10,
     "release": 10,
     "end_retention": 13,
+    "empty_tombstones": 14,
 }
 
 # Why a member keeps the cluster from rising to its level.

@@ -52,6 +52,7 @@ from quorepo.cluster.state import (
     machine_settings,
     machine_tier,
     machine_timelines,
+    machine_tombstones,
 )
 from quorepo.cluster.state.commands import (
     FIRST_SEEN_AHEAD_MS_MAX,
@@ -347,6 +348,8 @@ def _dispatch(context: Context, kind: CommandKind, command: log_pb2.Command) -> 
             return machine_erasure.end_retention(context, command.end_retention)
         case "purge_repository":
             return machine_erasure.purge(context, command.purge_repository)
+        case "empty_tombstones":
+            return machine_tombstones.empty(context, command.empty_tombstones)
         case "enable_tier":
             return machine_tier.enable(context, command.enable_tier)
         case "stored":

@@ -25,6 +25,7 @@ from quorepo.cluster.tier.uploader import Uploader
 from quorepo.internal.v1 import archiver_pb2
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir
 from quorepo.storage.disk.lfs_files import described
+from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import QuorepoError
 
 _TICK_S = 1.0
@@ -66,7 +67,8 @@ class TierTasks:
         self._answer_due_at = -math.inf
         self._has_copied_cluster: bool | None = None  # None: the positions were not compared yet
         self._outdated = layout.data_dir / OUTDATED
-        self._id_due_at = self._peers_due_at = self._check_due_at = -math.inf
+        self._id_due_at = self._peers_due_at = -math.inf
+        self._schedule = Schedule(layout.data_dir, "tier-check", _CHECK_INTERVAL_S)
         self._check: Check | None = None  # under way
         self._checked_in = (0, 0)  # the term and the epoch
         self._checked: archiver_pb2.TierCheck | None = None
@@ -172,17 +174,19 @@ class TierTasks:
             self._lost.clear()
         if not role or not role.leading_term:
             self._check, self._checked, self._checked_in = None, None, (0, 0)
+            self._schedule.suspend()
             return False
         period = role.leading_term, role.tier.epoch
-        is_due = self._check is None and time.monotonic() >= self._check_due_at
+        is_due = self._check is None and self._schedule.is_due()
         if is_due or period != self._checked_in:
             self._check, self._checked_in = self._new_check(role), period
+            self._schedule.start()
         if self._check is None:
             return False
         if self._check.step():
             return True
         self._checked, self._check = self._check.result, None
-        self._check_due_at = time.monotonic() + _CHECK_INTERVAL_S
+        self._schedule.finish()
         return False
 
     def _new_check(self, role: _Role) -> Check:

@@ -402,6 +402,7 @@ class NodeStatus(_message.Message):
     STUCK_WEBHOOKS_FIELD_NUMBER: _builtins.int
     FAILING_ISSUERS_FIELD_NUMBER: _builtins.int
     FAILING_JOBS_FIELD_NUMBER: _builtins.int
+    OVERDUE_JOBS_FIELD_NUMBER: _builtins.int
     STOPPED_CALLBACKS_FIELD_NUMBER: _builtins.int
     BEHIND_S_FIELD_NUMBER: _builtins.int
     OF_OTHER_SITE_FIELD_NUMBER: _builtins.int
@@ -494,6 +495,10 @@ class NodeStatus(_message.Message):
         """the names of the background jobs that keep failing"""
 
     @_builtins.property
+    def overdue_jobs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the names of the periodic jobs that have not finished in time"""
+
+    @_builtins.property
     def differing_settings(self) -> _containers.RepeatedCompositeFieldContainer[Global___SettingVariant]:
         """The configuration keys that must agree and do not. Empty if the node did not tell its values."""
 
@@ -531,6 +536,7 @@ class NodeStatus(_message.Message):
         stuck_webhooks: _abc.Iterable[_builtins.str] | None = ...,
         failing_issuers: _abc.Iterable[_builtins.str] | None = ...,
         failing_jobs: _abc.Iterable[_builtins.str] | None = ...,
+        overdue_jobs: _abc.Iterable[_builtins.str] | None = ...,
         stopped_callbacks: _builtins.int = ...,
         behind_s: _builtins.float | None = ...,
         of_other_site: _builtins.bool = ...,
@@ -538,7 +544,7 @@ class NodeStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "condition", b"condition", "serving", b"serving"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "condition", b"condition", "differing_settings", b"differing_settings", "draining", b"draining", "failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "grpc_address", b"grpc_address", "http_url", b"http_url", "level", b"level", "level_wait", b"level_wait", "member", b"member", "metrics_url", b"metrics_url", "missing_bytes", b"missing_bytes", "name", b"name", "of_other_site", b"of_other_site", "other_cluster_id", b"other_cluster_id", "other_cluster_removed_us", b"other_cluster_removed_us", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "reachable", b"reachable", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "serving", b"serving", "ssh_address", b"ssh_address", "stopped_callbacks", b"stopped_callbacks", "stuck_webhooks", b"stuck_webhooks", "users_file_unusable", b"users_file_unusable", "users_file_variant", b"users_file_variant", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "condition", b"condition", "differing_settings", b"differing_settings", "draining", b"draining", "failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "grpc_address", b"grpc_address", "http_url", b"http_url", "level", b"level", "level_wait", b"level_wait", "member", b"member", "metrics_url", b"metrics_url", "missing_bytes", b"missing_bytes", "name", b"name", "of_other_site", b"of_other_site", "other_cluster_id", b"other_cluster_id", "other_cluster_removed_us", b"other_cluster_removed_us", "overdue_jobs", b"overdue_jobs", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "reachable", b"reachable", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "serving", b"serving", "ssh_address", b"ssh_address", "stopped_callbacks", b"stopped_callbacks", "stuck_webhooks", b"stuck_webhooks", "users_file_unusable", b"users_file_unusable", "users_file_variant", b"users_file_variant", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__behind_s: _TypeAlias = _typing.Literal["behind_s"]  # noqa: Y015
     _WhichOneofArgType__behind_s: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s"]  # noqa: Y015

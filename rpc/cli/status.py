@@ -121,6 +121,7 @@ def status_document(answer: Any) -> dict[str, Any]:
                 "users_file_unusable": node.users_file_unusable,
                 "file_users_only": node.file_users_only,
                 "failing_jobs": list(node.failing_jobs),
+                "overdue_jobs": list(node.overdue_jobs),
                 "differing_settings": {one.key: one.variant for one in node.differing_settings},
             }
             for node in answer.nodes

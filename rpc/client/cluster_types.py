@@ -176,6 +176,7 @@ class NodeStatus:
     stopped_callbacks: int = added(0)  # only of the node that answers
     differing_settings: tuple[SettingVariant, ...] = added(())  # keys that must agree, and do not
     level_wait: str = added("")  # held or starting: it keeps the cluster below its own level
+    overdue_jobs: tuple[str, ...] = added(())  # periodic jobs that have not finished in time
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

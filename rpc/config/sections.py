@@ -88,7 +88,10 @@ class AuthSection(Section):
         "that it last knew. After that it lets in only the users of `tokens_file`.",
     )
     credentials_per_user_max: int = Field(
-        default=1000, ge=1, description="Tokens and SSH keys that one user may have."
+        default=1000,
+        ge=1,
+        description="Tokens and SSH keys that one user may have. At this limit, a new one replaces "
+        "the token that expired first.",
     )
 
 

@@ -31,6 +31,7 @@ if TYPE_CHECKING:  # the supervisor reads the file of users, and must not load g
     from quorepo.cluster.state.changes import Changes
     from quorepo.rpc.edge.core_client.client import Core
     from quorepo.rpc.edge.metrics import EdgeMetrics
+    from quorepo.storage.disk.schedules import Schedule
 
 log = logging.getLogger(__name__)
 
@@ -73,6 +74,7 @@ class BackgroundJob:
     _: dataclasses.KW_ONLY
     starts_at_once: bool = False  # else after one interval
     leader_of: int | None = None  # only the leader of this group takes the step
+    schedule: Schedule | None = None  # then `interval_s` only says how often to ask it
     expected: tuple[type[Exception], ...] = ()  # they cause a backoff, but are no failures
     is_vital: bool = False  # the edge must not serve without it, so a failure ends the process
     stops_first: bool = False  # it writes or starts processes, so it ends before the last reads
@@ -195,8 +197,7 @@ class JobRunner:
     async def _attempt(self, job: BackgroundJob) -> bool:
         """Takes one step, and returns whether the job is idle."""
         try:
-            is_mine = job.leader_of is None or await leads(self.core, job.leader_of)
-            is_idle = is_mine and await job.step() is IDLE
+            is_idle = await self._step_if_due(job) is IDLE
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is not None and task.cancelling():
                 raise
@@ -207,6 +208,18 @@ class JobRunner:
             job.note_success()
             return is_idle
         return False
+
+    async def _step_if_due(self, job: BackgroundJob) -> object:
+        is_mine = job.leader_of is None or await leads(self.core, job.leader_of)
+        if job.schedule is None:
+            return is_mine and await job.step()
+        if not is_mine:
+            await asyncio.to_thread(job.schedule.suspend)
+        elif await asyncio.to_thread(job.schedule.is_due):
+            await asyncio.to_thread(job.schedule.start)
+            await job.step()
+            await asyncio.to_thread(job.schedule.finish)
+        return None
 
     def _note_error(self, job: BackgroundJob, error: BaseException) -> None:
         is_failure = not _is_wait(error, job.expected)

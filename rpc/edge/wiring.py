@@ -158,6 +158,7 @@ from quorepo.rpc.edge.upkeep.history_cuts import HistoryCuts
 from quorepo.rpc.edge.upkeep.pack_switch import PackSwitch
 from quorepo.rpc.edge.upkeep.pruning import Pruning
 from quorepo.rpc.edge.upkeep.repacks import Repacks
+from quorepo.rpc.edge.upkeep.retentions import Retentions
 from quorepo.rpc.edge.web.cluster_page import ClusterPage
 from quorepo.rpc.edge.web.downloads import Downloads
 from quorepo.rpc.edge.web.file_pages import FilePages
@@ -499,6 +500,9 @@ class Edge:
             self.core, self.directory, self.states, self.repositories, self.clock, self.metrics,
             config.node,
         )
+        self.retentions = Retentions(
+            self.core, self.directory, self.states, self.clock, config.node, config.storage
+        )
         self.history_cuts = HistoryCuts(
             self.core, self.states, self.origins, self.clock, config.node, config.storage
         )
@@ -646,8 +650,8 @@ class Edge:
                 self.states, self.users_file,
             ),
             UserService(
-                access_calls, self.directory, self.guard, integrations, self.node_reports,
-                self.states, self.users_file, config.auth,
+                access_calls, self.access_changes, self.directory, self.guard, integrations,
+                self.node_reports, self.states, self.users_file, config.auth,
             ),
             RuleService(
                 access_calls, self.directory, self.guard, integrations,
@@ -706,6 +710,7 @@ class Edge:
             self.stale_reads.job(), self.access_changes.job(), self.issuer_keys.job(),
             *self.upkeep.jobs(), self.derivation.job(), *self.history_cuts.jobs(),
             self.dispatch.job(), self.mirror_runner.job(), self.expiry.job(), self.quotas.job(),
+            self.retentions.job(), self.node_reports.job(),
             self.owners.job(), readers_job(self.core, self.states, self.guard.visits),
         ]
 

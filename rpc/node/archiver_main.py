@@ -62,7 +62,7 @@ def _run() -> int:
         threading.Thread(target=tier.run, name="tier", daemon=True).start()
     archiver = Archiver(config.backup, node, (lambda: stores.tier) if config.tier.url else None)
     trial = TrialProcess(arguments.config, data_dir)
-    schedule = TrialSchedule(config.backup.verify_interval_s, trial.run)
+    schedule = TrialSchedule(data_dir, config.backup.verify_interval_s, trial.run)
 
     def verify() -> None:
         if archiver.leads_directory():

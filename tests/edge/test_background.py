@@ -26,6 +26,7 @@ from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.config_watch import ConfigWatch
 from quorepo.rpc.edge.core_client.rejections import NotDue
 from quorepo.rpc.edge.upkeep import derivation
+from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import FatalError, Unavailable, WorkerBug
 
 FAILURES = "quorepo_background_job_failures_total"
@@ -67,7 +68,7 @@ def failing_first(job, *errors):
             raise error
         return await job.step()
 
-    return dataclasses.replace(job, step=step, interval_s=0.01), left
+    return dataclasses.replace(job, step=step, interval_s=0.01, schedule=None), left
 
 
 async def nothing():
@@ -298,3 +299,24 @@ def test_an_idle_job_reads_no_state_until_the_next_change(node, part, monkeypatc
         looks.clear()
         changes.count()
         eventually(lambda: looks, what="a look after the change")
+
+
+def test_health_names_an_overdue_job_until_it_has_run(node, client):
+    data_dir, runs = node.edge.config.node.data_dir, []
+    Schedule(data_dir, "weekly", 7 * 86400, clock=lambda: time.time() - 8 * 86400).start()
+
+    def problems():
+        node.do(node.edge.node_reports.job().step())
+        found = node.do(node.edge.health_watch.look()).judgement.problems
+        return [problem.what for problem in found if problem.kind == "job_overdue"]
+
+    async def step():
+        runs.append(1)
+
+    assert problems() == ["periodic jobs are overdue on n1: weekly"]
+    assert client.cluster.status().nodes[0].overdue_jobs == ("weekly",)
+    for _start in range(2):
+        job = BackgroundJob("weekly", step, 0.01, schedule=Schedule(data_dir, "weekly", 7 * 86400))
+        with node.running(job):
+            eventually(lambda job=job: job.succeeded_at)
+    assert (runs, problems()) == ([1], [])

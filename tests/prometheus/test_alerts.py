@@ -257,3 +257,26 @@ def test_a_held_level_is_told(tmp_path, monkeypatch, level, fires):
     sooner.write_text(RULES.read_text().replace("for: 14d", "for: 1m"))
     monkeypatch.setattr("prometheus.tools.RULES", sooner)
     check_alerts(tmp_path, node("n1", quorepo_level_known=13, quorepo_level_cluster=level), fires)
+
+
+def test_an_overdue_job_fires_an_alert(tmp_path):
+    series = node("n1") | problem("n1", "job_overdue")
+    check_alerts(tmp_path, series, {"QuorepoJobOverdue": (15 * MINUTE, None)})
+
+
+@pytest.mark.parametrize(
+    ("values", "alerts"),
+    [  # a day has 5,760 scrapes
+        ({"disk_free_bytes": "17000-1"}, ["QuorepoDiskFillsUp"]),
+        ({"disk_free_inodes": "17000-1"}, ["QuorepoDiskFillsUp"]),
+        ({"disk_free_bytes": "30000-1", "disk_free_inodes": "0", "state_bytes": "9000"}, []),
+        ({"disk_free_bytes": "17000-1", "tier_stored_bytes": "1"}, []),
+        ({"disk_free_bytes": "26000", "state_bytes": "9000"}, ["QuorepoStateOutgrowsDisk"]),
+    ],
+)
+def test_growth_fires_an_alert_before_the_disk_is_full(tmp_path, values, alerts):
+    series = dict.fromkeys(node("n1"), "1x400")
+    for name, value in values.items():
+        group = ',group="1"' * (name == "state_bytes")
+        series[f'quorepo_{name}{{instance="n1",job="quorepo"{group}}}'] = f"{value}x400"
+    check_alerts(tmp_path, series, dict.fromkeys(alerts, (0, None)), begins_s=61 * MINUTE)

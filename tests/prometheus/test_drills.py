@@ -60,4 +60,7 @@ def test_a_drill_has_what_the_rules_ask_for(drill):
     asked = {name for name in metrics_in(RULES.read_text()) if not name.endswith(GROWING)}
     asked.remove("quorepo_end_overdue_seconds")  # no drill gives a repository an end
     asked -= {"quorepo_level_known", "quorepo_level_cluster"}  # no drill lasts for two weeks
+    # The alerts on growth wait for an hour.
+    asked -= {f"quorepo_{name}_bytes" for name in ("disk_free", "state", "tier_stored")}
+    asked.remove("quorepo_disk_free_inodes")
     assert asked - written <= {"quorepo_health_problems", *NOT_IN_A_DEMO}

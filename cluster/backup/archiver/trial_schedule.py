@@ -6,6 +6,7 @@ The records are in the archive, so neither a restart nor a new leader repeats or
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import shutil
 import subprocess
@@ -18,10 +19,11 @@ from quorepo.cluster.backup.archive.timelines import timeline_numbers
 from quorepo.cluster.backup.archive.upkeep.base_intervals import logs_of
 from quorepo.cluster.backup.archive.upkeep.trial_report import verification_times
 from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.process import PARENT_VARIABLE
 
-_FIRST_S = 600.0  # a node that has just started has other work
+_FIRST_S = 600.0  # a new node has other work
 _LOOK_S = 60.0
 _RETRY_S = 3600.0
 
@@ -62,36 +64,47 @@ class TrialSchedule:
     """Starts a trial restore whenever the backup is due for verification. Not thread-safe."""
 
     def __init__(
-        self, interval_s: float, trial: Callable[[], None], clock: Callable[[], float] = time.time
+        self,
+        data_dir: Path,
+        interval_s: float,
+        trial: Callable[[], None],
+        clock: Callable[[], float] = time.time,
     ) -> None:
         self._interval_s, self._trial, self._clock = interval_s, trial, clock
-        self._look_at = clock() + min(interval_s, _FIRST_S)
-        self._failure, self._retry_at = "", 0.0
+        first_s = min(interval_s, _FIRST_S)
+        # It is never started, because health reports a late trial as `backup_unverified`.
+        self._schedule = Schedule(data_dir, "trial", interval_s, first_s=first_s, clock=clock)
+        self._looked_at = clock()
+        self._failure, self._failed_at = "", -math.inf
 
     def step(self, archive: Archive) -> None:
         """Runs a trial if one is due. After one without a verdict, raises NoVerdict until a trial
         has a verdict."""
-        if self._interval_s and self._clock() >= self._look_at:
+        if self._schedule.is_due() and self._has_passed(_LOOK_S, self._looked_at):
             self._look(archive)
         if self._failure:
             raise NoVerdict(self._failure)
 
+    def _has_passed(self, pause_s: float, since: float) -> bool:
+        """Returns whether a pause is over. A clock that was set back ends it too."""
+        return abs(self._clock() - since) >= min(self._interval_s, pause_s)
+
     def _look(self, archive: Archive) -> None:
-        now = self._clock()
-        self._look_at = now + min(self._interval_s, _LOOK_S)
+        now = self._looked_at = self._clock()
         # A record from a clock that is far ahead must not stop the trials.
         times = (time_ms / 1000 for time_ms, _ in verification_times(archive))
-        due = max((one + self._interval_s for one in times if one < now + _FIRST_S), default=0.0)
-        if now < due:
-            self._look_at, self._failure = due, ""
-        elif now >= self._retry_at and _has_bases(archive):
+        last = max((one for one in times if one < now + _FIRST_S), default=-math.inf)
+        if now >= last + self._interval_s:
+            if not self._has_passed(_RETRY_S, self._failed_at) or not _has_bases(archive):
+                return
             try:
                 self._trial()
             except NoVerdict as error:
-                self._failure = str(error)
-                self._retry_at = self._clock() + min(self._interval_s, _RETRY_S)
-            else:
-                self._look_at, self._failure = self._clock() + self._interval_s, ""
+                self._failure, self._failed_at = str(error), self._clock()
+                return
+            last = self._clock()
+        self._schedule.finish(last)
+        self._failure = ""
 
 
 def _has_bases(archive: Archive) -> bool:

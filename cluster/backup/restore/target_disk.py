@@ -30,7 +30,7 @@ from quorepo.storage.errors import Rejected, Unavailable
 from quorepo.storage.failpoints import failpoint
 
 _WAIT_S = 0.5
-_OLD_FOLDERS = ("groups", "journal", "votes")
+_OLD_FOLDERS = ("groups", "journal", "votes", "schedules")
 _OLD_FILES = (
     "node.json",
     "boots.json",

@@ -822,6 +822,7 @@ class CoreAccess(_message.Message):
     FRESH_MS_FIELD_NUMBER: _builtins.int
     FAILING_ISSUERS_FIELD_NUMBER: _builtins.int
     FAILING_JOBS_FIELD_NUMBER: _builtins.int
+    OVERDUE_JOBS_FIELD_NUMBER: _builtins.int
     STOPPING_FIELD_NUMBER: _builtins.int
     SETTING_DIGESTS_FIELD_NUMBER: _builtins.int
     users_digest: _builtins.bytes
@@ -841,6 +842,8 @@ class CoreAccess(_message.Message):
     @_builtins.property
     def failing_jobs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
+    def overdue_jobs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
     def setting_digests(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """by key (rpc/config/shared_keys.py); never shown to a client"""
 
@@ -855,12 +858,13 @@ class CoreAccess(_message.Message):
         fresh_ms: _builtins.int = ...,
         failing_issuers: _abc.Iterable[_builtins.str] | None = ...,
         failing_jobs: _abc.Iterable[_builtins.str] | None = ...,
+        overdue_jobs: _abc.Iterable[_builtins.str] | None = ...,
         stopping: _builtins.bool = ...,
         setting_digests: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "fresh_ms", b"fresh_ms", "has_file_user", b"has_file_user", "has_served", b"has_served", "setting_digests", b"setting_digests", "stopping", b"stopping", "users_digest", b"users_digest", "users_file_unusable", b"users_file_unusable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "fresh_ms", b"fresh_ms", "has_file_user", b"has_file_user", "has_served", b"has_served", "overdue_jobs", b"overdue_jobs", "setting_digests", b"setting_digests", "stopping", b"stopping", "users_digest", b"users_digest", "users_file_unusable", b"users_file_unusable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -301,6 +301,7 @@ class Command(_message.Message):
     STORED_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
     END_RETENTION_FIELD_NUMBER: _builtins.int
+    EMPTY_TOMBSTONES_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """format of this message, now 1"""
     request_id: _builtins.bytes
@@ -411,6 +412,10 @@ class Command(_message.Message):
     def end_retention(self) -> Global___EndRetention:
         """level 13"""
 
+    @_builtins.property
+    def empty_tombstones(self) -> Global___EmptyTombstones:
+        """level 14"""
+
     def __init__(
         self,
         *,
@@ -455,12 +460,13 @@ class Command(_message.Message):
         stored: Global___Stored | None = ...,
         release: Global___Release | None = ...,
         end_retention: Global___EndRetention | None = ...,
+        empty_tombstones: Global___EmptyTombstones | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "end_retention", b"end_retention", "fork_repository", b"fork_repository", "kind", b"kind", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "empty_tombstones", b"empty_tombstones", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "end_retention", b"end_retention", "fork_repository", b"fork_repository", "kind", b"kind", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "end_retention", b"end_retention", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_digest", b"request_digest", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "empty_tombstones", b"empty_tombstones", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "end_retention", b"end_retention", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_digest", b"request_digest", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["create_repository", "delete_repository", "transaction", "replace_packs", "prune", "set_head", "update_repository", "undelete_repository", "fork_repository", "bury_repository", "reserve_path", "release_path", "register_node", "add_join_token", "use_join_token", "revoke_join_token", "rename_path", "begin_membership_change", "end_membership_change", "set_node_draining", "raise_level", "change_access", "begin_timeline", "purge_repository", "cut_history", "shared_entry", "add_lfs_files", "lock_lfs_path", "unlock_lfs_path", "set_end", "enable_tier", "stored", "release", "end_retention"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["create_repository", "delete_repository", "transaction", "replace_packs", "prune", "set_head", "update_repository", "undelete_repository", "fork_repository", "bury_repository", "reserve_path", "release_path", "register_node", "add_join_token", "use_join_token", "revoke_join_token", "rename_path", "begin_membership_change", "end_membership_change", "set_node_draining", "raise_level", "change_access", "begin_timeline", "purge_repository", "cut_history", "shared_entry", "add_lfs_files", "lock_lfs_path", "unlock_lfs_path", "set_end", "enable_tier", "stored", "release", "end_retention", "empty_tombstones"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -1693,6 +1699,34 @@ class EndRetention(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___EndRetention: _TypeAlias = EndRetention  # noqa: Y015
+
+@_typing.final
+class EmptyTombstones(_message.Message):
+    """Removes some refs, packs and LFS files of deleted repositories whose retentions are over. Their history stays.
+    The proposer repeats it while the result says `more`.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORY_IDS_FIELD_NUMBER: _builtins.int
+    KEPT_MS_FIELD_NUMBER: _builtins.int
+    kept_ms: _builtins.int
+    """storage.retired_retention_s"""
+    @_builtins.property
+    def repository_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        repository_ids: _abc.Iterable[_builtins.str] | None = ...,
+        kept_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kept_ms", b"kept_ms", "repository_ids", b"repository_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EmptyTombstones: _TypeAlias = EmptyTombstones  # noqa: Y015
 
 @_typing.final
 class CutHistory(_message.Message):

@@ -14,10 +14,12 @@ import os
 import time
 
 from quorepo.cluster.state import access_lookups, caller_lookups
+from quorepo.cluster.state.access_lookups import CredentialRow
 from quorepo.cluster.state.access_schema import (
     BINDING,
     CACHE_LEVEL,
     FORGE_LEVEL,
+    ID_BYTES,
     KEY_UPDATE_LEVEL,
     MIRROR,
     MIRROR_STATE,
@@ -31,6 +33,7 @@ from quorepo.internal.v1.access_pb2 import (
     AccessResult,
     ChangeAccess,
     NoteUse,
+    RemoveCredential,
     SetGrant,
     SetSigningKey,
 )
@@ -41,7 +44,7 @@ from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.mirror_records import decoded
 from quorepo.rpc.edge.access.path_limits import has_ban
 from quorepo.rpc.edge.access.ref_rules import RULE, has_quota, is_about_signatures
-from quorepo.rpc.edge.background import BackgroundJob
+from quorepo.rpc.edge.background import BackgroundJob, is_deletion_paused
 from quorepo.rpc.edge.callbacks.records import KIND
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result, foreign_request
@@ -106,6 +109,21 @@ class AccessChanges:
                 if any(each.actor not in ("", origin.actor) for each in kept):
                     raise foreign_request()
         return result.access
+
+    async def remove_expired_token(self, among: list[CredentialRow]) -> bool:
+        """Removes the token that expired first; returns whether there was one. Raises as
+        `propose`."""
+        now_ms = self._clock.now_ms()
+        expired = [row for row in among if row.kind == "token" and 0 < row.expires_ms <= now_ms]
+        if not expired or await is_deletion_paused(self._core):
+            return False
+        for row in sorted(expired, key=lambda row: row.expires_ms):
+            removal = RemoveCredential(user=row.user, kind=row.kind, id=row.digest[:ID_BYTES])
+            origin = Origin.new(f"node:{self._node.name}", clock_ms=self._clock.now_ms)
+            with contextlib.suppress(NotFound):  # a concurrent request has removed it
+                await self.propose(ChangeAccess(remove_credential=removal), origin)
+                return True
+        return False
 
     async def nodes_behind(self, log_index: int) -> list[str]:
         """Waits until the nodes that answer have applied a change. Returns the nodes that have

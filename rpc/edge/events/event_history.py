@@ -64,6 +64,9 @@ def filled_with(rename: PathChange, storage: Connection) -> tuple[list[tuple[byt
     """
     key, counter = rename.repository_id, rename.tombstone - 1
     refs = dict(storage.execute("SELECT name, oid FROM refs WHERE repository_id = ?", (key,)))
+    # A deleted repository loses its refs after the retention, but keeps its history.
+    query = "SELECT name, new_oid FROM ref_changes WHERE repository_id = ? AND counter <= ?"
+    refs.update(storage.execute(f"{query} ORDER BY counter", (key, counter)))
     refs.update(former_values(storage, key, counter, _COUNTER_MAX))
     query = "SELECT request_id FROM transactions WHERE repository_id = ? AND counter = ?"
     (request_id,) = storage.execute(query, (key, counter)).fetchone() or (rename.request_id,)

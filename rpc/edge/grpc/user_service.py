@@ -16,6 +16,7 @@ from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.rpc.common.public_keys import openpgp_block, openssh_line
 from quorepo.rpc.common.tokens import new_token, token_digest
 from quorepo.rpc.config.sections import AuthSection
+from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.grants import role_on
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.minting import checked_ttl_s
@@ -64,6 +65,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     def __init__(
         self,
         access_calls: AccessCalls,
+        access_changes: AccessChanges,
         directory: Directory,
         guard: Guard,
         integrations: Integrations,
@@ -73,6 +75,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         auth: AuthSection,
     ) -> None:
         self._access_calls = access_calls
+        self._access_changes = access_changes
         self._directory = directory
         self._guard = guard
         self._integrations = integrations
@@ -341,7 +344,8 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     ) -> user_pb2.NewCredential:
         held = await self._directory.many_rows(access_lookups.credentials_of, request.user)
         count_max = self._auth.credentials_per_user_max
-        if sum(row.digest != credential.digest for row in held) >= count_max:
+        others = [row for row in held if row.digest != credential.digest]
+        if len(others) >= count_max and not await self._access_changes.remove_expired_token(others):
             raise LimitExceeded(
                 f"user {request.user!r} has {len(held)} tokens and keys; "
                 f"auth.credentials_per_user_max is {count_max}",

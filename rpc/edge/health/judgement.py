@@ -54,7 +54,7 @@ KINDS = (
     *("users_files_differ", "users_file_unusable", "file_users_only", "issuer_keys_old"),
     *("callback_stopped", "webhook_stuck", "mirror_stuck", "job_failing", "settings_differ"),
     *("backup_behind", "backup_backlog", "backup_gap", "backup_failing", "backup_differs"),
-    *("backup_unsound", "backup_unverified"),
+    *("backup_unsound", "backup_unverified", "job_overdue"),
     *("tier_failing", "tier_differs", "tier_backlog", "tier_full", "tier_behind"),
     *("tier_no_room", "tier_loads_fail", "tier_lost", "tier_shared", "tier_one_copy"),
     *("removed_member", "drained", "learner"),
@@ -527,6 +527,13 @@ def _of_node(
             f"{', '.join(node.failing_jobs)}",
             f'the log of {node.name} has the cause, in "background job failed"; the node tries '
             "again by itself",
+        )
+    if node.overdue_jobs and _member(node):
+        yield Problem(
+            "job_overdue",
+            "info",
+            f"periodic jobs are overdue on {node.name}: {', '.join(node.overdue_jobs)}",
+            "check its log for errors and restarts; for the scrub, raise storage.scrub_bytes_per_s",
         )
     if node.other_cluster_id:
         yield _second_cluster(node, status)

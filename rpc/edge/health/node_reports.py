@@ -16,16 +16,18 @@ from quorepo.rpc.config.shared_keys import shared_digests
 from quorepo.rpc.edge.access.issuer_keys import IssuerKeys
 from quorepo.rpc.edge.access.owners import Owners
 from quorepo.rpc.edge.access.users_file import UsersFile
-from quorepo.rpc.edge.background import JobRunner
+from quorepo.rpc.edge.background import BackgroundJob, JobRunner
 from quorepo.rpc.edge.config_watch import FsckRules
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.webhooks.dispatch import Dispatch
+from quorepo.storage.disk.schedules import overdue_jobs
 from quorepo.v1 import cluster_pb2
 
 _EDIT_KNOWN_S = 2.0  # by then a node has read its edited file and told its core
 _POLL_S = 0.2
+_OVERDUE_INTERVAL_S = 10.0
 
 
 class NodeReports:
@@ -61,6 +63,15 @@ class NodeReports:
         self._node = config.node
         self._setting_digests = shared_digests(config)
         self.has_served = False  # the level rises only after all nodes have
+        self._overdue: list[str] = []
+
+    def job(self) -> BackgroundJob:
+        """Returns the job that finds the overdue jobs of all processes of this node."""
+
+        async def step() -> None:
+            self._overdue = await asyncio.to_thread(overdue_jobs, self._node.data_dir, time.time())
+
+        return BackgroundJob("overdue jobs", step, _OVERDUE_INTERVAL_S)
 
     async def report_to_core(self, status: core_pb2.CoreStatus, *, stopping: bool) -> None:
         """Sends this edge's report to the core, unless `status` has it. Raises Unavailable."""
@@ -91,6 +102,7 @@ class NodeReports:
                 node.file_users_only = report.file_users_only
                 node.failing_issuers[:] = report.failing_issuers
                 node.failing_jobs[:] = report.failing_jobs
+                node.overdue_jobs[:] = report.overdue_jobs
                 for key, digests in settings.items():
                     if digest := report.setting_digests.get(key):
                         node.differing_settings.add(key=key, variant=digests.index(digest) + 1)
@@ -125,6 +137,7 @@ class NodeReports:
             file_users_only=directory.is_stale and directory.is_in_use,
             failing_issuers=self._issuer_keys.failing(),
             failing_jobs=self._jobs.failing(),
+            overdue_jobs=self._overdue,
             setting_digests={**self._setting_digests, "git.fsck": self._fsck.digest},
             fresh_ms=self._stale_reads.learner_fresh_ms,
         )

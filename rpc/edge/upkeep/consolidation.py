@@ -33,7 +33,7 @@ from typing import Literal
 
 from quorepo.cluster.state.rows import PackRow, PackUse
 from quorepo.rpc.config.sections import NodeSection, StorageSection
-from quorepo.rpc.edge.background import BackgroundJob, leads
+from quorepo.rpc.edge.background import BackgroundJob, is_deletion_paused, leads
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import PacksChanged, check_result
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -48,6 +48,7 @@ from quorepo.rpc.edge.upkeep.pruning import Pruning
 from quorepo.rpc.edge.upkeep.repacks import Repacks
 from quorepo.rpc.edge.writes.repository_paths import object_format_message
 from quorepo.rpc.edge.writes.verification import pack_addition
+from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import describe
@@ -115,7 +116,12 @@ class Upkeep:
         self._storage_config = storage_config
         self._storage = reads.states.reader(GROUP_STORAGE)
         self._directory = reads.states.reader(GROUP_DIRECTORY)
-        self._leads_since_s: float | None = None  # Unix time
+        # A run is one round over all repositories, and covers the turns since the previous round.
+        interval_s = storage_config.prune_interval_s
+        self._rounds = Schedule(
+            node.data_dir, "prune", interval_s, first_s=interval_s, clock=self._now_s
+        )
+        self._turns_since_s: float | None = None  # Unix time; None while another node leads
         # Of repositories whose last automatic run of a kind failed: when to try again, and the
         # pause then.
         self._failed: dict[tuple[str, _Kind], tuple[float, float]] = {}
@@ -311,17 +317,31 @@ class Upkeep:
         settings, due = self._storage_config, self._due
         await due.count_again(due.to_merge)
         if not (settings.consolidate or settings.prune) or not await self._leads():
+            await asyncio.to_thread(self._rounds.suspend)
             return
-        async for use in due.search(self._pruning.forget, self._clock.now_ms() / 1000):
+        is_paused = await is_deletion_paused(self._core)  # the turns stay due meanwhile
+        run = await asyncio.to_thread(self._rounds.start)
+        if self._turns_since_s is None:
+            self._turns_since_s = run.since_s
+            due.restart(run.since_s)
+        since_s = self._turns_since_s = min(self._turns_since_s, self._now_s())
+        async for use in due.search(self._pruning.forget, self._now_s()):
             if self._stopping.is_set():
                 return
-            if not self._pruning.is_due(use, self._leads_since_s or 0.0):
+            is_done = use.repository_id <= run.position
+            if is_paused or is_done or not self._pruning.is_due(use, since_s):
                 continue
             if not await self._pack_switch.is_here(use.repository_id):
                 self._pruning.leave_out(use)
             elif await self._leads():
                 prune = functools.partial(self._pruning.prune_if_worthwhile, use)
                 await self._run_with_backoff(use.repository_id, "prune", prune)
+                await asyncio.to_thread(self._rounds.advance, use.repository_id)
+            else:
+                return
+        if due.is_between_rounds:
+            covered_s = run.since_s if is_paused else run.started_s
+            await asyncio.to_thread(self._rounds.finish, covered_s)
         for repository_id in list(due.to_merge):
             if (found := due.to_merge.get(repository_id)) is None:
                 continue
@@ -393,11 +413,12 @@ class Upkeep:
         return plan
 
     async def _leads(self) -> bool:
-        if not await leads(self._core, GROUP_STORAGE):
-            self._leads_since_s = None
-        elif self._leads_since_s is None:
-            self._leads_since_s = self._clock.now_ms() / 1000
-        return self._leads_since_s is not None
+        if not (is_leader := await leads(self._core, GROUP_STORAGE)):
+            self._turns_since_s = None
+        return is_leader
+
+    def _now_s(self) -> float:
+        return self._clock.now_ms() / 1000
 
     # ---- the steps
 

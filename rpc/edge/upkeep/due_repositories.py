@@ -84,6 +84,15 @@ class DueRepositories:
                 if use.pack_count >= PACKS_MIN and self._may_repack(use):
                     self.to_repack.setdefault(use.repository_id, False)
 
+    @property
+    def is_between_rounds(self) -> bool:
+        """Whether the next search starts a round."""
+        return not self._after
+
+    def restart(self, since_s: float) -> None:
+        """Makes the next search start a round that covers all turns since a Unix time."""
+        self._after, self._turns_s = "", (since_s, since_s)
+
     async def search(
         self, forget: Callable[[Container[str]], None], now_s: float
     ) -> AsyncIterator[PackUse]:
@@ -128,8 +137,7 @@ class DueRepositories:
     def _has_turn(self, use: PackUse) -> bool:
         """Whether the repository's turn for a repack falls into this round.
 
-        Turns are spread over the interval, so that neither an upgrade nor a new leader starts with
-        all repositories.
+        Turns are spread over the interval, so that an upgrade does not start with all repositories.
         """
         interval_s = self._storage_config.prune_interval_s
         first, last = (turn_of(use.repository_id, time_s, interval_s) for time_s in self._turns_s)

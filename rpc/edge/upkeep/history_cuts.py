@@ -13,6 +13,7 @@ from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
 from quorepo.rpc.edge.request.origin import Clock, Origin, Origins
 from quorepo.rpc.edge.webhooks.records import waiting_since
+from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import OutcomeUnknown, Rejected, Unavailable
 from quorepo.storage.logs import fields
 
@@ -86,13 +87,15 @@ class HistoryCuts:
         return rows, before_ms
 
     def jobs(self) -> list[BackgroundJob]:
-        """Returns the job that cuts regularly, or none if no retention is set."""
+        """Returns the job that cuts regularly. It is never due if no retention is set."""
         settings = self._storage_config
+        interval_s = settings.sweep_interval_s if settings.history_retention_s else 0
+        schedule = Schedule(self._node.data_dir, "history", interval_s)
         job = BackgroundJob(
-            "history", self._cut_old, settings.sweep_interval_s,
+            "history", self._cut_old, schedule.poll_s, schedule=schedule,
             leader_of=GROUP_DIRECTORY, stops_first=True, hangs_after_s=math.inf,
         )  # fmt: skip
-        return [job] if settings.history_retention_s else []
+        return [job]
 
     async def _cut_old(self) -> None:
         # Log time, so that one clock that jumps ahead ends no retention.

@@ -151,16 +151,16 @@ class Pruning:
         options = _Options(grace_s, goes_unnamed=lambda oid: unnamed_lfs_files)
         return await self._prune(path, origin, options, progress)
 
-    def is_due(self, use: PackUse, leads_since_s: float) -> bool:
+    def is_due(self, use: PackUse, since_s: float) -> bool:
         """Whether a repository is due for an automatic check: once per storage.prune_interval_s, at
-        a time of its own, so that a start or a new leader does not trigger a check of all of them.
+        a time of its own. Turns before `since_s` are done. A check from the future does not count.
         """
         settings = self._storage_config
         if not settings.prune or self._clean.get(use.repository_id) == use.counter:
             return False
-        last_s = max(leads_since_s, self._looked_s.get(use.repository_id, 0.0))
+        last_s = max(since_s, self._looked_s.get(use.repository_id, 0.0))
         interval_s = settings.prune_interval_s
-        return turn_of(use.repository_id, self._now_s(), interval_s) > turn_of(
+        return turn_of(use.repository_id, self._now_s(), interval_s) != turn_of(
             use.repository_id, last_s, interval_s
         )
 

@@ -171,3 +171,15 @@ def test_a_token_revoked_during_a_cut_makes_no_token_when_the_cut_ends(api, monk
     assert outcome(call, api, "CreateToken", user.token, user=user.user) == "UNAUTHENTICATED"
     assert not call(api, "GetUser", user=user.user).tokens
     eventually(lambda: not edge.directory.is_cut_off, what="the majority is heard")
+
+
+def test_at_the_limit_a_new_token_replaces_the_one_that_expired_first(api, monkeypatch):
+    user = add_user(api).user
+    for ttl_s in (400, 300):
+        call(api, "CreateToken", user=user, token={"ttl_s": ttl_s, "label": str(ttl_s)})
+    later(api, monkeypatch, 500)
+    for left in ({"400"}, set()):
+        call(api, "CreateToken", user=user)
+        tokens = call(api, "GetUser", user=user).tokens
+        assert (len(tokens), {one.label for one in tokens} & {"300", "400"}) == (3, left)
+    assert outcome(call, api, "CreateToken", user=user) != "OK"

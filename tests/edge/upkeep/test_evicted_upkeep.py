@@ -30,7 +30,7 @@ def evict(server, path):
 
 
 def search(server):
-    server.edge.upkeep._leads_since_s = 1.0  # every prune is due
+    server.edge.upkeep._turns_since_s = 1.0  # every prune is due
     server.do(server.edge.upkeep._search())
 
 

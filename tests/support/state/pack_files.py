@@ -200,6 +200,8 @@ class _Replica(SweptReplica):
             return log_pb2.ForkRepository(
                 repository_id=self.repositories[-1], source_id=repository_id
             )
+        if kind > 0.93:
+            return log_pb2.EmptyTombstones(repository_ids=self.repositories)
         counter, epoch, packs = self._seen(repository_id)
         if kind < 0.5 and packs:
             added = [ahead(self._new_pack(number))]

@@ -126,6 +126,7 @@ Body = (
     | log_pb2.ReplacePacks
     | log_pb2.Prune
     | log_pb2.EndRetention
+    | log_pb2.EmptyTombstones
     | log_pb2.ReservePath
     | log_pb2.ReleasePath
     | log_pb2.RegisterNode

@@ -95,6 +95,7 @@ class SweptReplica:
 
     async def _cut_log(self, group: int, index: int) -> None:
         if not self.is_pinned and index > self.replica_log.first_index:
+            self.store.sync()
             self.replica_log.drop_prefix(index, index)
 
     def sweep(self, *, on: bool = True, merged: tuple[int, dict[str, int]] | None = None) -> int:

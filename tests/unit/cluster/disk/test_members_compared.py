@@ -26,6 +26,7 @@ from quorepo.cluster.replica_upkeep import ReplicaUpkeep
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.schedules import Schedule
 
 GROUP = 1
 PAGE = 2
@@ -236,7 +237,7 @@ async def test_a_node_tells_of_a_page_and_compares_what_differed_when_it_applied
 
 async def watched(
     now: Doubts,
-    interval_s: float,
+    schedule: Schedule,
     done: Callable[[list[Collection[RepositoryKey]]], bool],
     *faults: core_pb2.CorePackFault,
 ) -> list[Collection[RepositoryKey]]:
@@ -251,7 +252,7 @@ async def watched(
             await asyncio.Event().wait()
         return list(faults)
 
-    task = asyncio.create_task(watch_divergence(compare, now, interval_s, lambda found: None))
+    task = asyncio.create_task(watch_divergence(compare, now, schedule, lambda found: None))
     async with asyncio.timeout(60):
         await ended.wait()
     task.cancel()
@@ -259,28 +260,30 @@ async def watched(
     return compared
 
 
-async def test_a_difference_has_only_its_repository_compared_and_confirmed() -> None:
+async def test_a_difference_has_only_its_repository_compared_and_confirmed(tmp_path):
     now = Doubts()
     now.name((GROUP, IDS[0]))
     now.name((GROUP, IDS[1]))
     now.set()
     fault = core_pb2.CorePackFault(group=GROUP, repository_id=IDS[1])
-    compared = await watched(now, 0, lambda compared: len(compared) == 2, fault)
+    compared = await watched(
+        now, Schedule(tmp_path, "comparison", 0), lambda compared: len(compared) == 2, fault
+    )
     assert [sorted(places) for places in compared] == [
         [(GROUP, IDS[0]), (GROUP, IDS[1])],
         [(GROUP, IDS[1])],
     ]
 
 
-async def test_everything_is_compared_when_that_was_asked_for_beside_a_difference() -> None:
+async def test_everything_is_compared_when_that_was_asked_for_beside_a_difference(tmp_path):
     now = Doubts()
     now.name()
     now.name((GROUP, IDS[0]))
     now.set()
-    assert await watched(now, 0, lambda compared: True) == [()]
+    assert await watched(now, Schedule(tmp_path, "comparison", 0), lambda compared: True) == [()]
 
 
-async def test_differences_do_not_put_off_the_comparison_of_everything() -> None:
+async def test_differences_do_not_put_off_the_comparison_of_everything(tmp_path):
     now = Doubts()
 
     def again(compared: list[Collection[RepositoryKey]]) -> bool:
@@ -289,4 +292,4 @@ async def test_differences_do_not_put_off_the_comparison_of_everything() -> None
         return not compared[-1]
 
     assert again([[(GROUP, IDS[0])]]) is False
-    assert not (await watched(now, 0.01, again))[-1]
+    assert not (await watched(now, Schedule(tmp_path, "comparison", 0.01), again))[-1]

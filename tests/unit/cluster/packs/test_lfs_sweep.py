@@ -100,3 +100,16 @@ def test_a_purge_waits_only_for_a_later_upload(replica: Replica, uploaded_again:
         log_pb2.PurgeRepository(repository_id=REPOSITORY),
     )
     assert replica.keeps() == uploaded_again
+
+
+def test_emptying_a_tombstone_starts_no_second_retention_and_spares_a_fork(replica):
+    replica.upload(b"later")
+    replica.commit(
+        adding(FILE),
+        log_pb2.ForkRepository(repository_id=FORK, source_id=REPOSITORY),
+        adding(b"later"),
+        log_pb2.DeleteRepository(repository_id=REPOSITORY),
+    )
+    replica.wait(2 * RETIRED_S)
+    replica.commit(log_pb2.EmptyTombstones(repository_ids=[REPOSITORY, FORK]))
+    assert (replica.keeps(), replica.keeps(b"later")) == (True, False)

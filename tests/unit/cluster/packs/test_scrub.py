@@ -34,6 +34,7 @@ from quorepo.rpc.config import node_config
 from quorepo.rpc.node import core_main
 from quorepo.storage import garbage, logs
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository, retire_repository
+from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.disk.unreadable_packs import take_unreadable
 from quorepo.storage.errors import DamagedPack, Unavailable
 from quorepo.storage.objectformat import ObjectFormat
@@ -104,13 +105,15 @@ class Node:
         )  # fmt: skip
         self.scrubber = self.another_start(metrics)
 
-    def another_start(self, metrics: ClusterMetrics, bytes_per_s: int = 0) -> Scrubber:
+    def another_start(
+        self, metrics: ClusterMetrics, bytes_per_s: int = 0, interval_s: float = 0
+    ) -> Scrubber:
         """What a start of the node makes of the same disk."""
         return Scrubber(
             node="n1", host=Host(), layouts={GROUP: self.layout},  # type: ignore[arg-type]
             held=self.held, packs=self.others, repair=self.repair,  # type: ignore[arg-type]
-            sources=lambda group, replica: [], interval_s=0, bytes_per_s=bytes_per_s,
-            metrics=metrics,
+            sources=lambda group, replica: [], bytes_per_s=bytes_per_s, metrics=metrics,
+            schedule=Schedule(self.layout.data_dir, "scrub", interval_s),
         )  # fmt: skip
 
     def _addition(self, content: bytes) -> log_pb2.PackAddition:
@@ -429,3 +432,41 @@ def test_forks_that_share_damage_share_the_good_copy(node: Node, monkeypatch) ->
     assert {pack.read_bytes() for pack in packs} == {CONTENTS[0]}
     assert len({pack.stat().st_ino for pack in packs}) == 2
     assert {path.read_bytes() for path in node.layout.damaged.glob("*.pack")} == {damaged}
+
+
+async def stuck_at_second_pack(node, monkeypatch):
+    """Starts a scheduled pass; returns its scrubber, its task and the event that releases it."""
+    scrubber = node.another_start(ClusterMetrics(CollectorRegistry()), interval_s=0.2)
+    check, reached, released = scrubber._check, asyncio.Event(), asyncio.Event()
+
+    async def slow_check(group, location, report):
+        if location.digest == max(node.digests):
+            reached.set()
+            await released.wait()
+        await check(group, location, report)
+
+    monkeypatch.setattr(scrubber, "_check", slow_check)
+    task = asyncio.create_task(scrubber.run())
+    await asyncio.wait_for(reached.wait(), 60)
+    return scrubber, task, released
+
+
+@pytest.mark.parametrize(("asked", "checked"), [(False, 1), (True, 2)])
+async def test_a_pass_resumes_after_a_restart_but_a_requested_one_checks_all(
+    tmp_path, monkeypatch, asked, checked
+):
+    node = Node(tmp_path)
+    _, task, _ = await stuck_at_second_pack(node, monkeypatch)
+    task.cancel()
+    await asyncio.wait([task])
+    scrubber, task, released = await stuck_at_second_pack(node, monkeypatch)
+    monkeypatch.setattr(scrubber._schedule, "is_due", lambda: False)
+    await scrubber.verify(core_pb2.CoreVerifyRequest(start=asked))
+    released.set()
+    async with asyncio.timeout(60):
+        while (report := await scrubber.verify(core_pb2.CoreVerifyRequest())).running:
+            await asyncio.sleep(0.01)
+    task.cancel()
+    await asyncio.wait([task])
+    node.repair.close()
+    assert (report.passes, report.packs_checked, report.packs_total) == (1, checked, checked)

@@ -232,15 +232,28 @@ def test_a_replaced_pack_goes_after_retention_and_once_its_entry_is_cut(replica:
     assert replica.stored(pack(3).digest)
 
 
-def test_a_replaced_pack_stays_while_the_journal_has_the_entry(replica: Replica) -> None:
+def test_a_replaced_pack_goes_with_the_old_log_unless_that_is_pinned(replica: Replica) -> None:
     push(replica, 1)
     push(replica, 2, old=1)
     replica.stage(3)
     replica.commit(replacement([1, 2], [3]))
     replica.wait(2 * RETIRED_S)
     replica.commit(transaction(update("refs/heads/b", 1)))
+    recent = replica.replica_log.last_index
+    replica.commit(transaction(update("refs/heads/c", 1)))
+    replica.is_pinned = True
     assert replica.sweep() == 0
     assert replica.kept_aside(pack(1).digest)
+    replica.is_pinned = False
+    assert (replica.sweep(on=False), replica.replica_log.first_index) == (0, 1)
+    assert (replica.sweep(), replica.replica_log.first_index) == (4, recent)
+
+
+def test_an_old_log_stays_if_it_keeps_no_file(replica: Replica) -> None:
+    push(replica, 1)
+    replica.wait(2 * RETIRED_S)
+    push(replica, 2, old=1)
+    assert (replica.sweep(), replica.replica_log.first_index) == (0, 1)
 
 
 def test_a_replaced_pack_that_another_repository_has_stays_there(replica: Replica) -> None:
@@ -268,8 +281,9 @@ def test_a_deleted_repository_goes_after_retention_and_once_its_entry_is_cut(
     assert folder.is_dir()
     replica.wait(2 * RETIRED_S)
     replica.commit(transaction(update("refs/heads/main", 5), repository_id="t" * 32))
+    replica.is_pinned = True
     assert replica.sweep() == 0, "the journal still has the deletion"
-    replica.cut()
+    replica.is_pinned = False
     assert replica.sweep() == 1
     assert not folder.exists()
     assert not replica.held.has(GROUP, digest)

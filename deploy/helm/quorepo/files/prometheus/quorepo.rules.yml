@@ -163,6 +163,24 @@ groups:
         annotations:
           summary: "the disk of {{ $labels.instance }} has too few free bytes or inodes: the node takes no pushes"
           action: "df and df -i on it say which of the two; make room below its data directory or enlarge the disk; writes begin again by themselves"
+      - alert: QuorepoDiskFillsUp
+        # The short range ends the alert soon after one large import. With a tier, the disk is a cache and is meant to fill.
+        expr: >-
+          (predict_linear(quorepo_disk_free_bytes[1d], 4 * 86400) < 0 and predict_linear(quorepo_disk_free_bytes[6h], 4 * 86400) < 0
+          or predict_linear(quorepo_disk_free_inodes[1d], 4 * 86400) < 0 and predict_linear(quorepo_disk_free_inodes[6h], 4 * 86400) < 0)
+          unless on (job) quorepo_tier_stored_bytes > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "at the current rate, the disk of {{ $labels.instance }} runs out of bytes or inodes within four days"
+          action: "df, df -i and du on it show what grows; enlarge the disk, or see Disk in docs/sizing.md"
+      - alert: QuorepoStateOutgrowsDisk
+        expr: 3 * sum without (group) (quorepo_state_bytes) > quorepo_disk_free_bytes
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has less free disk space than three times its state: snapshots and backups need copies of it"
+          action: "enlarge the disk; storage.history_retention_s limits further growth, but deletes older ref logs and audit entries"
       - alert: QuorepoDiskStalled
         expr: quorepo_disk_stalled_seconds > 0
         for: 1m
@@ -325,6 +343,13 @@ groups:
         annotations:
           summary: "A background job keeps failing on a node of {{ $labels.job }}: its work, such as reading the file of users, is not done there"
           action: "quorepo cluster health names the node and the job; the log of that node has the cause (background job failed)"
+      - alert: QuorepoJobOverdue
+        expr: max by (job) (quorepo_health_problems{kind="job_overdue"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A periodic job, such as the scrub, has not finished in time on a node of {{ $labels.job }}"
+          action: "quorepo cluster health names the node and the job; for the scrub, raise storage.scrub_bytes_per_s"
       - alert: QuorepoMirrorStuck
         expr: max by (job) (quorepo_health_problems{kind="mirror_stuck"}) > 0
         for: 15m

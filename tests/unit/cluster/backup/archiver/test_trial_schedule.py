@@ -8,9 +8,10 @@ DAY_S = 86_400
 
 
 class Node:
-    def __init__(self, archive, now=0, interval_s=DAY_S):
+    def __init__(self, archive, data_dir, now=0, interval_s=DAY_S):
+        data_dir.mkdir(exist_ok=True)
         self.archive, self.now, self.trials, self.failure = archive, now, [], ""
-        self.schedule = TrialSchedule(interval_s, self.trial, lambda: self.now)
+        self.schedule = TrialSchedule(data_dir, interval_s, self.trial, lambda: self.now)
 
     def trial(self):
         self.trials.append(self.now)
@@ -24,18 +25,26 @@ class Node:
         return self.trials
 
 
-def test_the_interval_counts_from_the_last_record_of_any_node(site, archive):
-    assert not Node(archive).at(1000)  # there is no base yet
+def test_the_interval_counts_from_the_last_record_of_any_node(site, archive, tmp_path):
+    assert not Node(archive, tmp_path / "n1").at(0, 1000)  # there is no base yet
     site.base()
     archive.create(f"verifications/{10**13}-passed")
-    assert not Node(archive, interval_s=0).at(1000)
-    assert Node(archive).at(0, 599, 600, 700) == [600]
-    assert Node(archive, now=5000).at(6000, DAY_S, DAY_S + 600) == [DAY_S + 600]
+    assert not Node(archive, tmp_path / "n1", interval_s=0).at(1000)
+    assert Node(archive, tmp_path / "n2").at(0, 599, 600, 700) == [600]
+    assert Node(archive, tmp_path / "n3", now=5000).at(6000, DAY_S, DAY_S + 600) == [DAY_S + 600]
 
 
-def test_a_trial_without_a_verdict_is_reported_and_repeated_after_an_hour(site, archive):
+def test_neither_restarts_nor_a_clock_that_was_ahead_put_trials_off(site, archive, tmp_path):
     site.base()
-    node = Node(archive)
+    assert not Node(archive, tmp_path).at(0, 400)
+    times = [700, 400 * DAY_S, 2 * DAY_S]
+    assert Node(archive, tmp_path, now=400).at(*times) == times
+
+
+def test_a_trial_without_a_verdict_is_reported_and_repeated_after_an_hour(site, archive, tmp_path):
+    site.base()
+    node = Node(archive, tmp_path)
+    node.at(0)
     node.failure = "no room"
     for now in (600, 601, 4000):
         with pytest.raises(NoVerdict, match="no room"):

@@ -1,0 +1,117 @@
+"""Ends retentions on time: advances an idle cluster's log time, and empties expired tombstones.
+
+Only the storage group's leader does so. Its clock tells when to try; apply decides by log time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+import math
+import time
+from sqlite3 import Connection
+
+from quorepo.cluster.state.levels import SINCE
+from quorepo.cluster.state.machine_tombstones import last_change_ms, tombstones_after
+from quorepo.cluster.state.undo_lookups import log_time_ms
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.config.sections import NodeSection, StorageSection
+from quorepo.rpc.edge.background import BackgroundJob, is_deletion_paused
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.core_client.rejections import check_result
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
+from quorepo.rpc.edge.request.origin import Clock, Origin
+from quorepo.storage.disk.schedules import Schedule
+from quorepo.storage.errors import NotFound, OutcomeUnknown
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_LAG_S_MAX = 3600.0  # of log time, while a retention runs
+_PAGE = 1000  # tombstones in one query
+_NAMED_MAX = 20  # tombstones in one entry
+# Tombstones stay forever, so the search may use only 1% of the time. Pushes wait behind a deletion.
+_SEARCH_PAUSE_FACTOR, _DELETE_PAUSE_FACTOR = 99, 3
+_PAUSE_S_MAX = 2.0
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class Retentions:
+    """Proposes the log entries that let deleted data leave the disk and the state."""
+
+    core: Core
+    directory: Directory
+    states: States
+    clock: Clock
+    node: NodeSection
+    settings: StorageSection
+
+    def __post_init__(self) -> None:
+        interval_s = self.settings.sweep_interval_s if self.settings.sweep else 0
+        self._schedule = Schedule(self.node.data_dir, "retentions", interval_s)
+        self._kept_ms = int(min(self.settings.retired_retention_s * 1000, 2**62))
+
+    def job(self) -> BackgroundJob:
+        """Returns the job, which is never due if the sweep is disabled."""
+        return BackgroundJob(
+            "retentions", self._step, self._schedule.poll_s, schedule=self._schedule,
+            leader_of=GROUP_STORAGE, stops_first=True, hangs_after_s=math.inf,
+        )  # fmt: skip
+
+    async def _step(self) -> None:
+        lags = await self.states.in_group(GROUP_STORAGE, self._log_time_lags)
+        if lags and not await is_deletion_paused(self.core):
+            # Every release knows this entry. Apply rejects it, and only log time changes.
+            command = self._command()
+            command.update_repository.repository_id = "0"
+            with contextlib.suppress(NotFound, OutcomeUnknown):  # the next run checks log time
+                await self.core.propose(GROUP_STORAGE, command, PROPOSE_TIMEOUT_S)
+        while self.directory.level >= SINCE["empty_tombstones"]:
+            began = time.monotonic()
+            page = await self.states.in_group(GROUP_STORAGE, self._next_page)
+            pause_s = _pause_s(began, _SEARCH_PAUSE_FACTOR)
+            if await is_deletion_paused(self.core):
+                return
+            expired = [repository_id for repository_id, is_due in page if is_due]
+            for start in range(0, len(expired), _NAMED_MAX):
+                await self._empty(expired[start : start + _NAMED_MAX])
+            if len(page) < _PAGE:
+                return
+            await asyncio.to_thread(self._schedule.advance, page[-1][0])
+            await asyncio.sleep(pause_s)
+
+    def _log_time_lags(self, state: Connection) -> bool:
+        """Returns whether a retention may be running while no entry advances log time."""
+        settings, log_s = self.settings, log_time_ms(state) / 1000
+        idle_s, lag_s = log_s - last_change_ms(state) / 1000, self.clock.now_ms() / 1000 - log_s
+        kept = settings.retired_retention_s, settings.undelete_retention_s, settings.prune_grace_s
+        return any(idle_s <= kept_s and lag_s > min(kept_s / 10, _LAG_S_MAX) for kept_s in kept)
+
+    def _next_page(self, state: Connection) -> list[tuple[str, int]]:
+        after = self._schedule.record.position
+        return tombstones_after(state, after, _PAGE, log_time_ms(state), self._kept_ms)
+
+    async def _empty(self, repository_ids: list[str]) -> None:
+        rows, more = 0, True
+        while more:
+            began, command = time.monotonic(), self._command()
+            command.empty_tombstones.repository_ids[:] = repository_ids
+            command.empty_tombstones.kept_ms = self._kept_ms
+            result = await self.core.propose(GROUP_STORAGE, command, PROPOSE_TIMEOUT_S)
+            cut = check_result(result).cut
+            rows, more = rows + cut.rows, cut.more
+            await asyncio.sleep(_pause_s(began, _DELETE_PAUSE_FACTOR))
+        log.info(
+            "deleted repositories removed from the state",
+            extra=fields(repositories=len(repository_ids), rows=rows),
+        )
+
+    def _command(self) -> log_pb2.Command:
+        return Origin.new(f"node:{self.node.name}", clock_ms=self.clock.now_ms).command()
+
+
+def _pause_s(began: float, factor: int) -> float:
+    return min(factor * (time.monotonic() - began), _PAUSE_S_MAX)
