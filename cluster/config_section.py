@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Annotated
 
@@ -9,18 +10,23 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, ValidationInfo
 
 
 def _absolute(path: Path, info: ValidationInfo) -> Path:
-    """Makes a path absolute, starting from the folder of the configuration file.
-
-    Links are resolved, except those of a Secret or ConfigMap of Kubernetes: they lead into a folder
-    `..TIME`, which the next update removes.
-    """
+    """Makes a path absolute, starting from the folder of the configuration file. Links stay."""
     base = (info.context or {}).get("base", Path.cwd())
     named = Path(base / path.expanduser()).absolute()
-    resolved = named.resolve()
-    return named if any(part.startswith("..") for part in resolved.parts) else resolved
+    short = Path(os.path.normpath(named))  # differs in meaning if `..` follows a link
+    return short if short.resolve() == named.resolve() else named
 
 
-AbsolutePath = Annotated[Path, AfterValidator(_absolute)]
+def resolve_links(path: Path) -> Path:
+    """Resolves links, except those of a Secret or ConfigMap of Kubernetes: they lead into a folder
+    `..TIME`, which the next update removes."""
+    resolved = path.resolve()
+    return path if any(part.startswith("..") for part in resolved.parts) else resolved
+
+
+# For a file that a running node reads again: tools such as certbot replace it by moving a link.
+ReloadedPath = Annotated[Path, AfterValidator(_absolute)]
+AbsolutePath = Annotated[ReloadedPath, AfterValidator(resolve_links)]
 
 
 class Section(BaseModel):

@@ -42,6 +42,7 @@ from quorepo.cluster.members.addresses import (
     move_replica,
 )
 from quorepo.cluster.members.admission import Admission
+from quorepo.cluster.members.certificate_watch import CertificateWatch
 from quorepo.cluster.members.cluster_record import keep_filled
 from quorepo.cluster.members.committed_members import CommittedMembers
 from quorepo.cluster.members.formation import Formation, voter
@@ -57,7 +58,6 @@ from quorepo.cluster.packs.gate import StagedPackGate
 from quorepo.cluster.packs.merged_packs import MergedPacks
 from quorepo.cluster.packs.replacements import ReplacementChecks
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients
-from quorepo.cluster.peer.expiry import watch_certificate
 from quorepo.cluster.peer.peer_server import PeerServer
 from quorepo.cluster.peer.raft_transport import PeerTransport
 from quorepo.cluster.peer.roster import Roster, node_of_replica
@@ -167,6 +167,9 @@ class _Core:
         self._metrics = ClusterMetrics(self._registry)
         self._levels = Levels(settings.formation.level)
         self._clients = PeerClients(settings.credentials)
+        expiry, record = self._metrics.peer_certificate_expiry, settings.formation.record
+        self._tls = CertificateWatch(settings.tls_files, settings.credentials, expiry, record)
+        self._tls.subscribers.append(self._clients.use_credentials)
         self._formation = Formation(
             NodeIdentity.open(settings.data_dir, settings.node),
             settings.data_dir,
@@ -188,6 +191,8 @@ class _Core:
             formation=self._formation,
             space=self._space,
             probe=self._probe,
+            certificates=self._tls.reports,
+            failed_handshakes=self._clients.failed_handshakes,
             wrong_disk=read_wrong_disk(settings.data_dir),
             serve_without_majority=settings.serve_without_majority,
             preferred_leaders=settings.preferred_leaders,
@@ -212,13 +217,13 @@ class _Core:
         settings = self._settings
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(self._clients.close)
-            watch = watch_certificate(settings.credentials, self._metrics.peer_certificate_expiry)
-            self._background.spawn(watch, "watch certificate")
+            self._background.spawn(self._tls.run(), "watch certificate")
             self._background.spawn(self._probe.run(), "probe the disk")
             stack.push_async_callback(self._background.cancel)
             settings.socket_path.unlink(missing_ok=True)
             await serve_edge(self._service, settings.socket_path, stack)
-            peers = PeerServer(credentials=settings.credentials, node=self)
+            peers = PeerServer(credentials=self._tls.credentials, node=self)
+            self._tls.subscribers.append(peers.use_credentials)
             await peers.start(settings.peer_listen)
             stack.push_async_callback(peers.stop, _STOP_GRACE_S)
             report_listening()
@@ -499,13 +504,14 @@ class _Core:
             node=identity.node,
             cluster_id=identity.cluster_id,
             address=settings.formation.peer_address,
-            credentials=settings.credentials,
+            credentials=self._tls.credentials,
             roster=roster,
             metrics=self._metrics,
             disks=handshake.disks,
             on_wrong_disk=handshake.refused,
             on_connected=self._clients.revive,
         )
+        self._tls.subscribers.append(transport.use_credentials)
         transport.listen(*settings.raft_listen)
         return transport
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from quorepo.cluster.backup.archive.core_feed import FeedSettings
 from quorepo.cluster.backup.site.fence import FenceSettings
 from quorepo.cluster.members.admission import AuthorityFiles
+from quorepo.cluster.members.enrolment import TlsFiles
 from quorepo.cluster.members.formation import FormationPlan
 from quorepo.cluster.packs.sweep import Retention
 from quorepo.cluster.peer.certificates import Credentials
@@ -27,7 +28,8 @@ class CoreSettings:
     socket_path: Path
     peers: Mapping[str, str]  # of the configuration; members are those of the groups
     formation: FormationPlan
-    credentials: Credentials
+    credentials: Credentials  # at the start
+    tls_files: TlsFiles
     authority: AuthorityFiles
     peer_listen: str
     raft_listen: tuple[str, int]

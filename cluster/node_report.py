@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from prometheus_client import CollectorRegistry, generate_latest
 
@@ -58,6 +58,8 @@ class NodeReport:
     upkeep: ReplicaUpkeep | None = None
     fence: Fence | None = None
     pause: DeletionPause | None = None
+    certificates: Callable[[], Iterable[core_pb2.CoreCertificate]] = tuple
+    failed_handshakes: Mapping[str, str] = dataclasses.field(default_factory=dict)
     registered: bool = False
     unheard: Callable[[], Collection[str]] = tuple  # living members that do not reach this node
     _awaits_members_until: float | None = None
@@ -111,6 +113,8 @@ class NodeReport:
             write_stalled_ms=int(self.probe.stalled_s() * 1000),
             clock_ms=time.time_ns() // 1_000_000,
             preferred_leaders=self.preferred_leaders,
+            certificates=self.certificates(),
+            failed_handshakes={peer: why for peer, why in self.failed_handshakes.items() if why},
         )
         if self.members is not None:
             condition.lag_ms = int(self.members.lag_s() * 1000)

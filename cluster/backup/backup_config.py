@@ -5,7 +5,7 @@ from __future__ import annotations
 from pydantic import Field, field_validator
 
 from quorepo.cluster.backup.archive.store_url import StoreUrl
-from quorepo.cluster.config_section import AbsolutePath, Section
+from quorepo.cluster.config_section import ReloadedPath, Section
 from quorepo.storage.errors import InvalidArgument
 
 
@@ -13,7 +13,7 @@ class StoreSection(Section):
     """The base of configuration sections that name an object store and its encryption key."""
 
     url: str = ""
-    key_file: AbsolutePath | None = None
+    key_file: ReloadedPath | None = None
 
     def check_key(self) -> None:
         """Raises ConfigError if the key_file cannot be used."""
@@ -41,7 +41,7 @@ class BackupSection(StoreSection):
         description="The archive: `s3://BUCKET/PREFIX`, `gs://…`, `az://…`, or `file:///FOLDER` "
         "that all nodes share. Credentials come from the environment. Empty: no backup.",
     )
-    key_file: AbsolutePath | None = Field(
+    key_file: ReloadedPath | None = Field(
         None,
         description="File with a key of 32 bytes in hex or base64, outside data_dir. It encrypts "
         "everything before it leaves the node. Further lines hold older keys, for reading.",

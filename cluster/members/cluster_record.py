@@ -51,6 +51,8 @@ class ClusterRecord(Protocol):
     Unavailable if the record's storage, such as a ConfigMap, is unreachable or does not exist.
     """
 
+    ca_pem: bytes  # the record's copy of the CA for clients, as last read; may be empty
+
     async def read(self) -> Founding | None:
         """Returns what the record holds, or None if it is empty."""
 

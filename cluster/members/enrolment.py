@@ -18,6 +18,7 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPrivateKeyTypes
 
 from quorepo.cluster.peer.authority import (
     authority_of_secret,
@@ -26,15 +27,19 @@ from quorepo.cluster.peer.authority import (
 )
 from quorepo.cluster.peer.certificates import (
     EXPIRY_WARNING,
+    NODE_LIFETIME,
     Issued,
+    certificate_pem,
+    extended_authority,
     key_pem,
     make_authority,
     read_certificates,
+    refuse_expired_authority,
     sign_node,
 )
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.storage.disk.layout import write_durably
-from quorepo.storage.errors import ConfigError, Unavailable
+from quorepo.storage.errors import ConfigError, FatalError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
@@ -45,7 +50,10 @@ _LOCK_WAIT_S = 5.0
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """The paths of a node's certificate, key and CA, as set in [cluster.tls]."""
+    """The paths of a node's certificate, key and CA, as set in [cluster.tls].
+
+    They may be symbolic links. A writer resolves them, so that the link stays.
+    """
 
     node: str
     ca: Path
@@ -58,9 +66,9 @@ class TlsFiles:
         """Locks the certificate files. Raises ConfigError if another process holds the lock."""
         for path in (self.ca, self.certificate, self.key, self.ca_key):
             if path is not None:
-                path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                path.resolve().parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         try:
-            lock = DirectoryLock(self.certificate.with_suffix(".lock"), _LOCK_WAIT_S)
+            lock = DirectoryLock(self.certificate.resolve().with_suffix(".lock"), _LOCK_WAIT_S)
         except Unavailable as error:
             raise ConfigError(
                 f"{error}; nothing was changed", next_step="stop the other process of this node"
@@ -74,27 +82,32 @@ class TlsFiles:
         """Writes the TLS files durably. The certificate comes last: it shows that all are there."""
         if self.ca_key is not None:
             failpoint("enrolment.before_ca_key")
-            write_durably(self.ca_key, authority.key_pem)
+            write_durably(self.ca_key.resolve(), authority.key_pem)
         failpoint("enrolment.before_ca")
-        write_durably(self.ca, authority.certificate_pem, 0o644)
+        write_durably(self.ca.resolve(), authority.certificate_pem, 0o644)
         failpoint("enrolment.before_key")
-        write_durably(self.key, key)
+        write_durably(self.key.resolve(), key)
         failpoint("enrolment.before_certificate")
-        write_durably(self.certificate, certificate_pem, 0o644)
+        write_durably(self.certificate.resolve(), certificate_pem, 0o644)
         failpoint("enrolment.done")
+
+
+def _stored_key(files: TlsFiles) -> CertificateIssuerPrivateKeyTypes | None:
+    with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
+        key = serialization.load_pem_private_key(files.key.read_bytes(), password=None)
+        if isinstance(key, CertificateIssuerPrivateKeyTypes):
+            return key
+    return None
 
 
 def own_key(files: TlsFiles) -> tuple[ec.EllipticCurvePrivateKey, bytes]:
     """Returns the node's private key and its PEM, creating the key file if there is no usable one.
     The key never leaves the node."""
-    with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
-        pem = files.key.read_bytes()
-        key = serialization.load_pem_private_key(pem, password=None)
-        if isinstance(key, ec.EllipticCurvePrivateKey):
-            return key, pem
+    if isinstance(key := _stored_key(files), ec.EllipticCurvePrivateKey):
+        return key, files.key.read_bytes()
     key = ec.generate_private_key(ec.SECP256R1())
     pem = key_pem(key)
-    write_durably(files.key, pem)
+    write_durably(files.key.resolve(), pem)
     return key, pem
 
 
@@ -155,30 +168,85 @@ def _issue(files: TlsFiles, authority: Issued, now: datetime.datetime) -> None:
 
 
 def renewal_is_due(files: TlsFiles, now: datetime.datetime) -> bool:
-    """Whether the certificate expires soon or has expired, and this node can sign a new
-    certificate."""
+    """Whether the certificate is in its last third or not valid now, and this node can sign a
+    better one. Raises ConfigError."""
     if files.ca_key is None or not files.ca_key.exists():
         return False
     certificate = read_certificates(files.certificate, "certificate_file")[0]
-    return certificate.not_valid_after_utc - now < EXPIRY_WARNING
+    begins, ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    if begins <= now < ends - max(EXPIRY_WARNING, min(ends - begins, NODE_LIFETIME) / 3):
+        return False
+    ca = x509.load_pem_x509_certificate(load_authority(files.ca, files.ca_key).certificate_pem)
+    helps = now < begins or ends < ca.not_valid_after_utc
+    return helps and ca.not_valid_before_utc <= now < ca.not_valid_after_utc
+
+
+def renew_if_due(files: TlsFiles, now: datetime.datetime, logged_error: str = "") -> str:
+    """Renews the certificate if that is due. Returns the error, or ""; logs it if it is new."""
+    try:
+        if renewal_is_due(files, now):
+            renew(files, now)
+    except (Exception, FatalError) as error:  # noqa: BLE001 - the old one may last for months
+        reason = error.__cause__ if isinstance(error, FatalError) else error
+        # An OSError's full text names a temporary file, which differs in each attempt.
+        cause = (isinstance(reason, OSError) and reason.strerror) or str(error)
+        if cause != logged_error:
+            log.warning(
+                "certificate not renewed", extra=fields(file=str(files.certificate), error=cause)
+            )
+        return cause
+    return ""
 
 
 def renew(files: TlsFiles, now: datetime.datetime) -> None:
     """Signs another certificate for the same key.
 
     Raises:
-        ConfigError: this node has no CA key, or files do not fit.
+        ConfigError: this node has no CA key, the CA has expired, or files do not fit.
     """
+    with _signing(files, "issue --node NAME", "the files") as (authority, ca):
+        refuse_expired_authority(ca, files.ca, now)
+        # Another issuer's key stays, whatever its kind: the present certificate needs it.
+        key = _stored_key(files) or own_key(files)[0]
+        signed = sign_node(authority, files.node, key.public_key(), now)
+        write_durably(files.certificate.resolve(), signed, 0o644)
+    log.info("certificate renewed", extra=fields(node=files.node))
+
+
+def extend_authority(
+    files: TlsFiles, now: datetime.datetime
+) -> tuple[datetime.datetime, datetime.datetime]:
+    """Extends the CA in its file, and returns its old and its new expiry. Other CAs there stay.
+
+    Raises:
+        ConfigError: this node has no CA key, or cannot sign this CA.
+    """
+    with _signing(files, "extend-ca", "its ca.pem") as (authority, ca):
+        extended = extended_authority(authority, now)
+        others = [
+            certificate_pem(one)
+            for one in read_certificates(files.ca, "ca_file")
+            if (one.subject, one.public_key()) != (ca.subject, ca.public_key())
+        ]
+        write_durably(files.ca.resolve(), b"".join([extended, *others]), 0o644)
+    return ca.not_valid_after_utc, x509.load_pem_x509_certificate(extended).not_valid_after_utc
+
+
+@contextlib.contextmanager
+def _signing(
+    files: TlsFiles, command: str, result: str
+) -> Iterator[tuple[Issued, x509.Certificate]]:
+    """Locks the files, and yields the CA and its certificate. `command` and `result` go into the
+    advice for a node without the CA's key."""
     if files.ca_key is None:
         raise ConfigError(
             "this node has no cluster.tls.ca_key_file; nothing was changed",
-            next_step="run `quorepo certificate issue --node NAME` where the CA's key is, and "
-            "bring the files here",
+            next_step=f"run `quorepo certificate {command}` where the CA's key is, and "
+            f"bring {result} here",
         )
     with files.locked():
         authority = load_authority(files.ca, files.ca_key)
-        key, _pem = own_key(files)
-        write_durably(
-            files.certificate, sign_node(authority, files.node, key.public_key(), now), 0o644
-        )
-    log.info("certificate renewed", extra=fields(node=files.node))
+        try:
+            yield authority, x509.load_pem_x509_certificate(authority.certificate_pem)
+        except ValueError as error:
+            raise ConfigError(f"cannot sign with {str(files.ca_key)!r}: {error}") from error

@@ -96,8 +96,8 @@ async def _enrol(plan: JoinPlan, token: Credentials) -> None:
     answer = await _ask_until_answered(plan, token, message)
     failpoint("joining.after_answer")
     if answer.user_tokens and not plan.user_tokens.exists():
-        plan.user_tokens.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_durably(plan.user_tokens, answer.user_tokens)
+        plan.user_tokens.resolve().parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_durably(plan.user_tokens.resolve(), answer.user_tokens)
     authority = Issued(answer.ca_pem, answer.ca_key_pem)
     plan.files.write(authority, pem, answer.certificate_pem)
     log.info("admitted to the cluster", extra=fields(cluster=answer.cluster_id))

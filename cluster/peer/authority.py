@@ -68,7 +68,8 @@ def load_authority(ca_file: Path, ca_key_file: Path) -> Issued:
             f"cluster.tls.ca_key_file {str(ca_key_file)!r} holds no private key in PEM: {error}"
         ) from error
     public = _public_der(key.public_key())
-    for certificate in read_certificates(ca_file, "ca_file"):
+    authorities = read_certificates(ca_file, "ca_file")
+    for certificate in sorted(authorities, key=lambda one: one.not_valid_after_utc, reverse=True):
         if _public_der(certificate.public_key()) == public:
             return Issued(certificate_pem(certificate), pem)
     raise ConfigError(

@@ -13,20 +13,24 @@ import dataclasses
 import datetime
 import hashlib
 import os
+import ssl
 import stat
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from quorepo.storage.errors import ConfigError
 
 EXPIRY_WARNING = datetime.timedelta(days=30)
+AUTHORITY_WARNING = datetime.timedelta(days=365)
+EXTEND_CA = "if the clock is right, extend the CA: quorepo certificate extend-ca"
 
 _DOMAIN = ".node.quorepo"
 # Every node's certificate also has this name. A caller that accepts any member verifies it.
@@ -73,6 +77,11 @@ class Credentials:
     # When the first of the node's certificate and its CA ends.
     expires_at: datetime.datetime
 
+    @property
+    def pems(self) -> tuple[bytes, bytes, bytes]:
+        """The CAs, the key and the certificate, in the order of gRPC's arguments."""
+        return self.ca_pem, self.key_pem, self.certificate_pem
+
 
 # ---- making
 
@@ -93,12 +102,42 @@ def authority_of_key(key: ec.EllipticCurvePrivateKey, now: datetime.datetime) ->
     # The name is unique, so that a certificate of another cluster is recognised by its issuer.
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"quorepo cluster {fingerprint}")])
     certificate = (
-        _builder(name, name, key.public_key(), now, now + _AUTHORITY_LIFETIME)
+        _builder(name, name, key.public_key(), now - _BACKDATED, now + _AUTHORITY_LIFETIME)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_key_usage(signs_certificates=True), critical=True)
         .sign(key, hashes.SHA256())
     )
     return Issued(certificate_pem(certificate), key_pem(key))
+
+
+def extended_authority(authority: Issued, now: datetime.datetime) -> bytes:
+    """Signs a CA again for ten years from `now`, and returns it as PEM.
+
+    Name and key stay, so the old and the new certificate verify the same signatures. The validity
+    only grows, whatever the clock says. Raises ValueError unless it is a self-signed ECDSA CA.
+    """
+    old = x509.load_pem_x509_certificate(authority.certificate_pem)
+    if not _signed_by(old, old):
+        raise ValueError("another CA signed the cluster's CA, and only that one can extend it")
+    # Other tools' certificates may refer to the CA's serial number. Browsers refuse a reused one.
+    is_foreign = any(isinstance(one.value, x509.AuthorityKeyIdentifier) for one in old.extensions)
+    builder = (
+        x509.CertificateBuilder(extensions=list(old.extensions))
+        .subject_name(old.subject)
+        .issuer_name(old.issuer)
+        .public_key(old.public_key())
+        .serial_number(old.serial_number if is_foreign else x509.random_serial_number())
+        .not_valid_before(min(old.not_valid_before_utc, now - _BACKDATED))
+        .not_valid_after(max(old.not_valid_after_utc, now + _AUTHORITY_LIFETIME))
+    )
+    return certificate_pem(builder.sign(_signing_key(authority), hashes.SHA256()))
+
+
+def _signing_key(authority: Issued) -> ec.EllipticCurvePrivateKey:
+    key = serialization.load_pem_private_key(authority.key_pem, password=None)
+    if not isinstance(key, ec.EllipticCurvePrivateKey):
+        raise ValueError("the CA's key is not an ECDSA key")
+    return key
 
 
 def issue_certificate(
@@ -118,7 +157,7 @@ def issue_certificate(
 def sign_node(
     authority: Issued,
     node: str,
-    public_key: ec.EllipticCurvePublicKey,
+    public_key: CertificatePublicKeyTypes,
     now: datetime.datetime,
     lifetime: datetime.timedelta = NODE_LIFETIME,
 ) -> bytes:
@@ -131,31 +170,34 @@ def sign_node(
         uses=_USES,
         now=now,
         lifetime=lifetime,
+        begins_with_ca=True,  # peers accept it even if this node's clock is far ahead
     )
 
 
 def sign_certificate(
     authority: Issued,
-    public_key: ec.EllipticCurvePublicKey,
+    public_key: CertificatePublicKeyTypes,
     *,
     common_name: str,
     names: Sequence[x509.GeneralName],
     uses: Sequence[x509.ObjectIdentifier],
     now: datetime.datetime,
     lifetime: datetime.timedelta,
+    begins_with_ca: bool = False,
 ) -> bytes:
     """Signs a leaf certificate that expires no later than its CA, and returns it as PEM.
 
     Raises ValueError when `authority` is not what `make_authority` makes.
     """
     issuer = x509.load_pem_x509_certificate(authority.certificate_pem)
-    issuer_key = serialization.load_pem_private_key(authority.key_pem, password=None)
-    if not isinstance(issuer_key, ec.EllipticCurvePrivateKey):
-        raise ValueError("the CA's key is not an ECDSA key")
+    issuer_key = _signing_key(authority)
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
     ends = min(now + lifetime, issuer.not_valid_after_utc)
+    begins = min(now, ends) - _BACKDATED
+    if begins_with_ca:
+        begins = min(begins, issuer.not_valid_before_utc)
     certificate = (
-        _builder(subject, issuer.subject, public_key, now, ends)
+        _builder(subject, issuer.subject, public_key, begins, ends)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
@@ -172,8 +214,8 @@ def sign_certificate(
 def _builder(
     subject: x509.Name,
     issuer: x509.Name,
-    public_key: ec.EllipticCurvePublicKey,
-    now: datetime.datetime,
+    public_key: CertificatePublicKeyTypes,
+    not_before: datetime.datetime,
     not_after: datetime.datetime,
 ) -> x509.CertificateBuilder:
     return (
@@ -182,7 +224,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(public_key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(min(now, not_after) - _BACKDATED)
+        .not_valid_before(not_before)
         .not_valid_after(not_after)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
     )
@@ -256,15 +298,16 @@ def load_credentials(
     checked_key_pem = checked_key(certificate, key_file, what, "cluster.tls")
     _check_name(certificate, node, what)
     _check_uses(certificate, what)
-    signers = [authority for authority in authorities if _signed_by(certificate, authority)]
-    if not signers:
+    if (signer := signer_of(certificate, authorities)) is None:
         raise ConfigError(
             f"{what} was not signed by a CA in cluster.tls.ca_file {str(ca_file)!r}",
             next_step="all nodes of a cluster need certificates of one CA",
         )
+    _check_authority_dates(signer, ca_file, now)
     check_dates(certificate, what, now)
-    signer = max(signers, key=lambda authority: authority.not_valid_after_utc)  # it may be renewed
-    check_dates(signer, f"the CA in cluster.tls.ca_file {str(ca_file)!r}", now)
+    load_pair(
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), certificate_pem(certificate), checked_key_pem
+    )
     return Credentials(
         node=node,
         ca_pem=b"".join(certificate_pem(authority) for authority in authorities),
@@ -272,6 +315,27 @@ def load_credentials(
         key_pem=checked_key_pem,
         expires_at=min(certificate.not_valid_after_utc, signer.not_valid_after_utc),
     )
+
+
+def load_pair(
+    context: ssl.SSLContext, chain: bytes, key: bytes, section: str = "cluster.tls"
+) -> None:
+    """Loads a certificate and its key (PEM) into a context. Raises ConfigError."""
+    with as_file(chain) as chain_path, as_file(key) as key_path:
+        try:
+            context.load_cert_chain(chain_path, key_path)
+        except ssl.SSLError as error:
+            raise ConfigError(
+                f"[{section}]: the certificate and its key are not usable: {error}"
+            ) from error
+
+
+def signer_of(
+    certificate: x509.Certificate, authorities: Iterable[x509.Certificate]
+) -> x509.Certificate | None:
+    """Returns the CA that signed a certificate; of an extended CA, the latest version."""
+    signers = (authority for authority in authorities if _signed_by(certificate, authority))
+    return max(signers, key=lambda authority: authority.not_valid_after_utc, default=None)
 
 
 def _read(path: Path, key: str, section: str = "cluster.tls") -> bytes:
@@ -322,7 +386,7 @@ def _is_opened_by_volume(path: Path, status: os.stat_result) -> bool:
     2770 to its folders. The owner is the node, or root after a restore of the volume."""
     if stat.S_IMODE(status.st_mode) != _OF_VOLUME or status.st_uid not in (0, os.geteuid()):
         return False
-    folder = path.parent.stat()
+    folder = path.resolve().parent.stat()
     is_shared = folder.st_mode & _FOLDER_OF_VOLUME == _FOLDER_OF_VOLUME
     is_our_group = status.st_gid in (os.getegid(), *os.getgroups())
     return is_shared and is_our_group and folder.st_gid == status.st_gid
@@ -351,7 +415,7 @@ def checked_key(
         key = serialization.load_pem_private_key(pem, password=None)
     except TypeError as error:  # the library's word for a missing password
         raise ConfigError(f"{what} is encrypted; a node cannot prompt for a passphrase") from error
-    except ValueError as error:
+    except (ValueError, UnsupportedAlgorithm) as error:
         raise ConfigError(f"{what} holds no private key in PEM: {error}") from error
     if _public_bytes(key.public_key()) != _public_bytes(certificate.public_key()):
         raise ConfigError(f"{what} is not the key of {certificate_name}")
@@ -390,6 +454,20 @@ def check_dates(certificate: x509.Certificate, what: str, now: datetime.datetime
             f"{what} is valid from {certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC on, and "
             f"this node's clock says {now:%Y-%m-%d %H:%M} UTC"
         )
+
+
+def refuse_expired_authority(ca: x509.Certificate, ca_file: Path, now: datetime.datetime) -> None:
+    """Raises ConfigError if the CA has expired, because all that it signs would be expired too."""
+    _check_authority_dates(ca, ca_file, max(now, ca.not_valid_before_utc))
+
+
+def _check_authority_dates(
+    authority: x509.Certificate, ca_file: Path, now: datetime.datetime
+) -> None:
+    try:
+        check_dates(authority, f"the CA in cluster.tls.ca_file {str(ca_file)!r}", now)
+    except ConfigError as error:
+        raise ConfigError(error.message, next_step=EXTEND_CA) from None
 
 
 def _signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:

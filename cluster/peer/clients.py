@@ -9,7 +9,7 @@ import asyncio
 import dataclasses
 import logging
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import grpc
@@ -76,11 +76,7 @@ def open_channel(
 
     `more` options win over the usual ones.
     """
-    tls = grpc.ssl_channel_credentials(
-        root_certificates=credentials.ca_pem,
-        private_key=credentials.key_pem,
-        certificate_chain=credentials.certificate_pem,
-    )
+    tls = grpc.ssl_channel_credentials(*credentials.pems)
     # Certificates name nodes, not hosts: addresses and ports may change.
     verified = node_dns_name(peer.node) if peer.node else MEMBER_DNS_NAME
     name = ("grpc.ssl_target_name_override", verified)
@@ -119,6 +115,30 @@ def server_options(keepalive: Keepalive) -> Options:
     ]
 
 
+def reloading_server_credentials(
+    current: Callable[[], tuple[bytes | None, bytes, bytes]],
+) -> grpc.ServerCredentials:
+    """Returns credentials that ask `current` for the clients' CAs, the key and the certificate.
+
+    gRPC calls it from any thread, at each handshake. With CAs, every client needs a certificate.
+    """
+    served = current()
+
+    def configuration() -> grpc.ServerCertificateConfiguration:
+        return grpc.ssl_server_certificate_configuration([served[1:]], served[0])
+
+    def changed() -> grpc.ServerCertificateConfiguration | None:
+        nonlocal served
+        before, served = served, current()
+        return None if served == before else configuration()
+
+    return grpc.dynamic_ssl_server_credentials(
+        configuration(),
+        changed,  # type: ignore[arg-type] # None is how it says "as before"
+        require_client_authentication=served[0] is not None,
+    )
+
+
 _BY_STATUS: dict[grpc.StatusCode, type[errors.QuorepoError]] = {
     grpc.StatusCode.INVALID_ARGUMENT: errors.InvalidArgument,
     grpc.StatusCode.NOT_FOUND: errors.NotFound,
@@ -137,13 +157,24 @@ def from_rpc_error(peer: PeerAddress, error: aio.AioRpcError) -> errors.QuorepoE
 _HANDSHAKE = re.compile(r"(?:Tls|Ssl) handshake failed.*?(\w+)(?::\s*([^:]+))?(?::\s*OK)?\s*$")
 
 
+_WRONG_NAME = "the certificate is for another name"
+
+
+def handshake_failure(details: str) -> str:
+    """Returns why a TLS handshake failed, which gRPC tells only in a call's `details`; else ""."""
+    if "Hostname Verification Check failed" in details:
+        return _WRONG_NAME
+    found = _HANDSHAKE.search(details)
+    return "" if found is None else (found.group(2) or found.group(1)).strip()
+
+
 def tls_problem(peer: PeerAddress, details: str) -> str:
     """Describes the certificate problem that gRPC's `details` show; empty if they show none.
 
     gRPC reports only this side's verdict. A peer that does not accept our certificate closes the
     connection without a word and writes why into its own log.
     """
-    if "Hostname Verification Check failed" in details:
+    if (cause := handshake_failure(details)) == _WRONG_NAME:
         if not peer.node:
             return (
                 f"the listener at {peer.address} has a certificate of no member, or of an old "
@@ -153,10 +184,9 @@ def tls_problem(peer: PeerAddress, details: str) -> str:
             f"the listener at {peer.address} has no certificate of node {peer.node!r}; "
             "correct cluster.peers or the certificate there"
         )
-    if (found := _HANDSHAKE.search(details)) is not None:
-        cause = found.group(2) or found.group(1)
+    if cause:
         return (
-            f"the certificate at {peer.address} is not accepted ({cause.strip()}); "
+            f"the certificate at {peer.address} is not accepted ({cause}); "
             "all nodes of a cluster need certificates of one CA"
         )
     return ""
@@ -175,10 +205,20 @@ class PeerClients:
         self._channels: dict[tuple[PeerAddress, bool], aio.Channel] = {}
         self._closing: dict[asyncio.Task[None], aio.Channel] = {}
         self._last_logged: dict[PeerAddress, str] = {}
+        self._outdated: set[aio.Channel] = set()  # they would reconnect with former credentials
+        self.failed_handshakes: dict[str, str] = {}  # the cause by node; "": another failure
+
+    def use_credentials(self, credentials: Credentials) -> None:
+        """Sets the credentials of new connections. A channel stays while it is connected."""
+        self._credentials = credentials
+        self._outdated = set(self._channels.values())
 
     def stub(self, peer: PeerAddress, *, bulk: bool = False) -> peer_pb2_grpc.PeerAsyncStub:
         """The peer API of `peer`. `bulk` takes a second connection, where files delay no call."""
         channel = self._channels.get((peer, bulk))
+        if channel in self._outdated and channel.get_state() is not grpc.ChannelConnectivity.READY:
+            self._drop(peer, bulk)
+            channel = None
         if channel is None:
             keepalive = self._bulk_keepalive if bulk else self._keepalive
             channel = self._channels[peer, bulk] = open_channel(peer, self._credentials, keepalive)
@@ -191,12 +231,14 @@ class PeerClients:
         for (peer, bulk), channel in list(self._channels.items()):
             given_up = channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
             if peer.node == node and (given_up or bulk):
-                del self._channels[peer, bulk]
-                # Without the grace, a task that waits for a call is cancelled, and its work ends
-                # unnoticed.
-                closing = asyncio.get_running_loop().create_task(channel.close(TRANSFER_S_MAX))
-                self._closing[closing] = channel
-                closing.add_done_callback(self._closing.pop)
+                self._drop(peer, bulk)
+
+    def _drop(self, peer: PeerAddress, bulk: bool) -> None:
+        channel = self._channels.pop((peer, bulk))
+        # Without the grace, a task that waits for a call is cancelled, and its work ends unnoticed.
+        closing = asyncio.get_running_loop().create_task(channel.close(TRANSFER_S_MAX))
+        self._closing[closing] = channel
+        closing.add_done_callback(self._closing.pop)
 
     async def identify(
         self, peer: PeerAddress, request: peer_pb2.IdentifyRequest, timeout_s: float
@@ -223,7 +265,12 @@ class PeerClients:
     ) -> core_pb2.CoreStatus:
         """Asks the peer for its status. Raises `grpc.aio.AioRpcError`."""
         call: Any = self.stub(peer).GetStatus(request, timeout=timeout_s)
-        response: core_pb2.CoreStatus = await call
+        try:
+            response: core_pb2.CoreStatus = await call
+        except aio.AioRpcError as error:
+            self.failed_handshakes[peer.node] = handshake_failure(error.details() or "")
+            raise
+        self.failed_handshakes.pop(peer.node, None)
         return response
 
     async def transfer(

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from quorepo.cluster.peer.certificates import (
     Credentials,
-    as_file,
+    load_pair,
     node_dns_name,
     node_of_names,
 )
@@ -52,15 +52,19 @@ class DirectConnections:
 
     def __init__(self, credentials: Credentials, timeout_s: float, keepalive: Keepalive) -> None:
         """`timeout_s` limits a handshake, from the first packet to the token."""
-        self._server = _context(credentials, ssl.PROTOCOL_TLS_SERVER)
-        self._server.verify_mode = ssl.CERT_REQUIRED
-        self._server.num_tickets = 0  # no connection is resumed
-        self._client = _context(credentials, ssl.PROTOCOL_TLS_CLIENT)
+        self.use_credentials(credentials)
         self._timeout_s = timeout_s
         self._silence_ms = int(1000 * (keepalive.interval_s + keepalive.timeout_s))
         self._expected: dict[bytes, Expected] = {}
         self._listening: list[socket.socket] = []
         self._tasks: set[asyncio.Task[None]] = set()
+
+    def use_credentials(self, credentials: Credentials) -> None:
+        """Sets the credentials of new connections."""
+        self._server = _context(credentials, ssl.PROTOCOL_TLS_SERVER)
+        self._server.verify_mode = ssl.CERT_REQUIRED
+        self._server.num_tickets = 0  # no connection is resumed
+        self._client = _context(credentials, ssl.PROTOCOL_TLS_CLIENT)
 
     # ---- accepting connections
 
@@ -208,8 +212,7 @@ def _context(credentials: Credentials, protocol: int) -> ssl.SSLContext:
     context.sslsocket_class = _TlsSocket
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.load_verify_locations(cadata=credentials.ca_pem.decode("ascii"))
-    with as_file(credentials.certificate_pem) as certificate, as_file(credentials.key_pem) as key:
-        context.load_cert_chain(certificate, key)
+    load_pair(context, credentials.certificate_pem, credentials.key_pem)
     return context
 
 

@@ -101,7 +101,7 @@ class PeerLink:
         self._announced = self._address
         self._called = self._address
         self._try_announced = False
-        self._credentials = credentials
+        self.credentials = credentials  # of the next stream
         self._direct = direct
         self._limits = limits
         self._inbox = inbox
@@ -268,7 +268,7 @@ class PeerLink:
         # address, the link tries the other.
         self._called = self._announced if self._try_announced else self._address
         # A new channel each time: names are resolved anew, and no old backoff is inherited.
-        async with open_channel(self._called, self._credentials, keepalive) as channel:
+        async with open_channel(self._called, self.credentials, keepalive) as channel:
             method: Any = channel.stream_stream(
                 RAFT_METHOD, response_deserializer=peer_pb2.RaftHello.FromString
             )

@@ -18,7 +18,12 @@ from google.protobuf.message import DecodeError
 from grpc import aio
 
 from quorepo.cluster.peer.certificates import Credentials, node_of_names
-from quorepo.cluster.peer.clients import BULK_KEEPALIVE, Keepalive, server_options
+from quorepo.cluster.peer.clients import (
+    BULK_KEEPALIVE,
+    Keepalive,
+    reloading_server_credentials,
+    server_options,
+)
 from quorepo.cluster.peer.incoming import Context
 from quorepo.cluster.peer.join_token import is_joiner, token_digest
 from quorepo.cluster.peer.raft_transport import PeerTransport
@@ -103,11 +108,8 @@ class PeerServer:
         node: NodeHandler,
         keepalive: Keepalive | None = None,
     ) -> None:
-        self._tls = grpc.ssl_server_credentials(
-            [(credentials.key_pem, credentials.certificate_pem)],
-            root_certificates=credentials.ca_pem,
-            require_client_auth=True,
-        )
+        self._credentials = credentials
+        self._tls = reloading_server_credentials(lambda: self._credentials.pems)
         self._service = _PeerService(node)
         self._server = aio.server(
             interceptors=[_CallerCheck(self._service.caller_problem)],
@@ -134,6 +136,10 @@ class PeerServer:
             )
         await self._server.start()
         return port
+
+    def use_credentials(self, credentials: Credentials) -> None:
+        """Sets the credentials of new connections."""
+        self._credentials = credentials
 
     def serve(
         self,

@@ -106,6 +106,13 @@ class PeerTransport:
         self._boot = boot or self._boot
         self._loop = asyncio.get_running_loop()
 
+    def use_credentials(self, credentials: Credentials) -> None:
+        """Sets the credentials of new connections. Open ones stay, so Raft notices nothing."""
+        self._credentials = credentials
+        self._direct.use_credentials(credentials)
+        for link in self._links.values():
+            link.credentials = credentials
+
     def listen(self, host: str, port: int) -> None:
         """Lets peers send their frames to `port` (0: a free one) of `host` too.
 

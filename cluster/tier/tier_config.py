@@ -5,7 +5,7 @@ from __future__ import annotations
 from pydantic import Field
 
 from quorepo.cluster.backup.backup_config import StoreSection
-from quorepo.cluster.config_section import AbsolutePath
+from quorepo.cluster.config_section import ReloadedPath
 
 
 class TierSection(StoreSection):
@@ -17,7 +17,7 @@ class TierSection(StoreSection):
         "that all nodes share. Credentials come from the environment. It is used after `quorepo "
         "tier enable`.",
     )
-    key_file: AbsolutePath | None = Field(
+    key_file: ReloadedPath | None = Field(
         None,
         description="File with a key of 32 bytes in hex or base64, outside data_dir. It encrypts "
         "everything before it leaves the node. Further lines hold older keys, for reading.",

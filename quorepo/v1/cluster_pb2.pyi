@@ -407,6 +407,8 @@ class NodeStatus(_message.Message):
     BEHIND_S_FIELD_NUMBER: _builtins.int
     OF_OTHER_SITE_FIELD_NUMBER: _builtins.int
     DIFFERING_SETTINGS_FIELD_NUMBER: _builtins.int
+    CERTIFICATES_FIELD_NUMBER: _builtins.int
+    FAILED_HANDSHAKES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     level_wait: _builtins.str
     """Why this member keeps the cluster from rising to its level: held (until FinishUpgrade) or
@@ -502,6 +504,14 @@ class NodeStatus(_message.Message):
     def differing_settings(self) -> _containers.RepeatedCompositeFieldContainer[Global___SettingVariant]:
         """The configuration keys that must agree and do not. Empty if the node did not tell its values."""
 
+    @_builtins.property
+    def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___CertificateStatus]:
+        """those in use; empty: the node did not tell"""
+
+    @_builtins.property
+    def failed_handshakes(self) -> _containers.RepeatedCompositeFieldContainer[Global___FailedHandshake]:
+        """of this node's calls to other nodes"""
+
     def __init__(
         self,
         *,
@@ -541,10 +551,12 @@ class NodeStatus(_message.Message):
         behind_s: _builtins.float | None = ...,
         of_other_site: _builtins.bool = ...,
         differing_settings: _abc.Iterable[Global___SettingVariant] | None = ...,
+        certificates: _abc.Iterable[Global___CertificateStatus] | None = ...,
+        failed_handshakes: _abc.Iterable[Global___FailedHandshake] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "condition", b"condition", "serving", b"serving"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "condition", b"condition", "differing_settings", b"differing_settings", "draining", b"draining", "failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "grpc_address", b"grpc_address", "http_url", b"http_url", "level", b"level", "level_wait", b"level_wait", "member", b"member", "metrics_url", b"metrics_url", "missing_bytes", b"missing_bytes", "name", b"name", "of_other_site", b"of_other_site", "other_cluster_id", b"other_cluster_id", "other_cluster_removed_us", b"other_cluster_removed_us", "overdue_jobs", b"overdue_jobs", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "reachable", b"reachable", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "serving", b"serving", "ssh_address", b"ssh_address", "stopped_callbacks", b"stopped_callbacks", "stuck_webhooks", b"stuck_webhooks", "users_file_unusable", b"users_file_unusable", "users_file_variant", b"users_file_variant", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "certificates", b"certificates", "condition", b"condition", "differing_settings", b"differing_settings", "draining", b"draining", "failed_handshakes", b"failed_handshakes", "failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "grpc_address", b"grpc_address", "http_url", b"http_url", "level", b"level", "level_wait", b"level_wait", "member", b"member", "metrics_url", b"metrics_url", "missing_bytes", b"missing_bytes", "name", b"name", "of_other_site", b"of_other_site", "other_cluster_id", b"other_cluster_id", "other_cluster_removed_us", b"other_cluster_removed_us", "overdue_jobs", b"overdue_jobs", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "reachable", b"reachable", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "serving", b"serving", "ssh_address", b"ssh_address", "stopped_callbacks", b"stopped_callbacks", "stuck_webhooks", b"stuck_webhooks", "users_file_unusable", b"users_file_unusable", "users_file_variant", b"users_file_variant", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__behind_s: _TypeAlias = _typing.Literal["behind_s"]  # noqa: Y015
     _WhichOneofArgType__behind_s: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s"]  # noqa: Y015
@@ -1976,3 +1988,77 @@ class RevokeJoinTokenResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RevokeJoinTokenResponse: _TypeAlias = RevokeJoinTokenResponse  # noqa: Y015
+
+@_typing.final
+class CertificateStatus(_message.Message):
+    """A certificate or key that expires."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USE_FIELD_NUMBER: _builtins.int
+    EXPIRE_TIME_FIELD_NUMBER: _builtins.int
+    LEFT_S_FIELD_NUMBER: _builtins.int
+    LIFETIME_S_FIELD_NUMBER: _builtins.int
+    UNUSABLE_FIELD_NUMBER: _builtins.int
+    RENEWAL_FAILS_FIELD_NUMBER: _builtins.int
+    use: _builtins.str
+    """node, CA, http, grpc, metrics, signing (git.signing_key_file), or record (the copy of the CA in
+    cluster.kubernetes_record)
+    """
+    left_s: _builtins.float
+    """by the clock of the node that answers; negative: it has expired"""
+    lifetime_s: _builtins.float
+    """from the start to the end of its validity"""
+    unusable: _builtins.bool
+    """its files have changed and cannot be loaded, so this one stays in use"""
+    renewal_fails: _builtins.bool
+    """the node should sign a new one, and cannot"""
+    @_builtins.property
+    def expire_time(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        use: _builtins.str = ...,
+        expire_time: _timestamp_pb2.Timestamp | None = ...,
+        left_s: _builtins.float = ...,
+        lifetime_s: _builtins.float = ...,
+        unusable: _builtins.bool = ...,
+        renewal_fails: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "left_s", b"left_s", "lifetime_s", b"lifetime_s", "renewal_fails", b"renewal_fails", "unusable", b"unusable", "use", b"use"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CertificateStatus: _TypeAlias = CertificateStatus  # noqa: Y015
+
+@_typing.final
+class FailedHandshake(_message.Message):
+    """A TLS handshake that failed at the last attempt."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PEER_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    peer: _builtins.str
+    """the node that was called"""
+    port: _builtins.str
+    """peer, or gRPC (only of the node that answers)"""
+    cause: _builtins.str
+    """for people"""
+    def __init__(
+        self,
+        *,
+        peer: _builtins.str = ...,
+        port: _builtins.str = ...,
+        cause: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "peer", b"peer", "port", b"port"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FailedHandshake: _TypeAlias = FailedHandshake  # noqa: Y015

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import datetime
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -15,6 +15,9 @@ from quorepo.rpc.cli.common.output import emit, emit_done, print_table
 from quorepo.rpc.cli.common.platforms import require_linux
 from quorepo.rpc.cli.common.unit_options import Duration
 from quorepo.rpc.common.units import DAY_S
+
+if TYPE_CHECKING:
+    from quorepo.rpc.node.certificate_files import DescribedCertificate
 
 
 @click.group("certificate", cls=CommandGroup)
@@ -69,11 +72,23 @@ def show(context: click.Context, /, config: str, output: str) -> None:
     )
     ends = [one for one in found if one.ends_soon]
     if ends:
-        uses = ", ".join(one.use for one in ends)
-        click.echo(f"ends within 30 days: {uses}", err=True)
-        if any(one.use == "node" for one in ends):
-            click.echo(f"next: quorepo certificate renew --config {config}", err=True)
-        context.exit(EXIT_FOUND)
+        click.echo(f"ends within 30 days: {', '.join(one.use for one in ends)}", err=True)
+    if not _warn_of_ca(found, config) and any(one.use == "node" for one in ends):
+        click.echo(f"next: quorepo certificate renew --config {config}", err=True)
+    context.exit(EXIT_FOUND if ends else 0)
+
+
+def _warn_of_ca(found: list[DescribedCertificate], config: str) -> bool:
+    """Prints a warning if the node's CA expires within a year. Returns whether it did."""
+    from quorepo.cluster.peer.certificates import AUTHORITY_WARNING
+
+    ends = (one.expires_at for one in found if one.use == "CA" and one.issuer == found[0].issuer)
+    end = max(filter(None, ends), default=None)
+    if end is None or end - _now() >= AUTHORITY_WARNING:
+        return False
+    click.echo(f"the CA is valid until {end:%Y-%m-%d}, and no certificate outlasts it", err=True)
+    click.echo(f"next: quorepo certificate extend-ca --config {config}", err=True)
+    return True
 
 
 def _cell(value: Any) -> Any:
@@ -88,9 +103,8 @@ def _cell(value: Any) -> Any:
 def renew(config: str, output: str) -> None:
     """Signs a new certificate for the node's existing key.
 
-    Needs the CA's key on this machine (cluster.tls.ca_key_file). A node renews its certificate by
-    itself when it starts within 30 days of the expiry. Listener certificates that the CA signs
-    renew automatically.
+    Needs the CA's key on this machine (cluster.tls.ca_key_file). Such a node also renews its
+    certificates by itself, while it runs.
 
     \b
     Example:
@@ -104,13 +118,44 @@ def renew(config: str, output: str) -> None:
     with _as_failure():
         loaded = _loaded(config)
         sign_again(tls_files(loaded), _now())
-        mine = next(one for one in described_certificates(loaded, _now()) if one.use == "node")
+        found = described_certificates(loaded, _now())
+    mine = next(one for one in found if one.use == "node")
     document = {"file": mine.file, "expires": f"{mine.expires_at:%Y-%m-%dT%H:%M:%SZ}"}
     emit_done(
         document,
         output,
         f"wrote {mine.file}, valid until {document['expires']}\n"
-        "next: restart the node, one node after the other",
+        "a running node loads it within seconds",
+    )
+    _warn_of_ca(found, config)
+
+
+@command.command("extend-ca")
+@config_option()
+@output_option
+def extend_ca(config: str, output: str) -> None:
+    """Extends this node's copy of the cluster's CA to ten years from now.
+
+    Run it on every node that has the CA's key, in any order and without a restart. The key stays,
+    and so do the SSH host keys. Clients need the new ca.pem before their old copy expires.
+
+    \b
+    Example:
+      quorepo certificate extend-ca
+    """
+    require_linux()
+    from quorepo.cluster.members.enrolment import extend_authority
+    from quorepo.rpc.node.enrol import tls_files
+
+    with _as_failure():
+        files = tls_files(_loaded(config))
+        old, new = (f"{end:%Y-%m-%dT%H:%M:%SZ}" for end in extend_authority(files, _now()))
+    emit_done(
+        {"file": str(files.ca), "expires": new, "previous_expires": old},
+        output,
+        f"wrote {files.ca}, valid until {new} (was {old})\n"
+        "next: do the same on the other nodes; then give this file to all clients, and to the "
+        "nodes that lack the CA's key",
     )
 
 
@@ -189,9 +234,10 @@ class _as_failure:
         pass
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        from quorepo.storage.errors import ConfigError
+        from quorepo.storage.errors import ConfigError, FatalError
 
         if isinstance(error, ConfigError):
             raise Failure(error.message, next_step=error.next_step) from error
-        if isinstance(error, OSError):
-            raise Failure(f"{error}; run it as the user that the node runs as") from error
+        if isinstance(error, OSError | FatalError):
+            cause = error.__cause__ or error  # a FatalError says that the node exits
+            raise Failure(f"{cause}; run it as the user that the node runs as") from error

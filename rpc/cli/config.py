@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
 from typing import Any
 
 import click
@@ -118,10 +117,7 @@ def _how(config: str) -> str:
 
 
 def _problems(config: str, files: bool) -> list[str]:
-    from quorepo.rpc.config.node_config import load_config, load_peer_credentials
-    from quorepo.rpc.edge.access.commit_keys import ServerKeys
-    from quorepo.rpc.edge.access.users_file import load_users
-    from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
+    from quorepo.rpc.config.node_config import load_config
     from quorepo.storage.errors import ConfigError
 
     try:
@@ -129,26 +125,15 @@ def _problems(config: str, files: bool) -> list[str]:
     except ConfigError as error:
         first, *rest = str(error).splitlines()
         return [line.strip() for line in rest] or [first]
-    found = []
-    checks: list[Any] = [lambda: load_users(loaded.auth.tokens_file)]
-    checks += [loaded.backup.check_key, loaded.tier.check_key, lambda: ServerKeys(loaded.git)]
-    if loaded.listen.ssh and (
-        not loaded.ssh.needs_ca_key or _exists(loaded.cluster.tls.ca_key_file)
-    ):
-        checks.append(lambda: load_ssh_credentials(loaded))
-    if loaded.cluster.peers or loaded.cluster.tls.certificate_file.exists():
-        checks.append(lambda: load_peer_credentials(loaded))
-    for check in checks if files else []:
-        try:
-            check()
-        except ConfigError as error:
-            found.append(str(error))
-    return found
+    if not files:
+        return []
+    from quorepo.rpc.node.file_checks import file_problems, file_warnings
 
-
-def _exists(path: Path | None) -> bool:
-    """Returns whether a path is set and exists. The node may not have made its own files yet."""
-    return path is not None and path.exists()
+    if found := file_problems(loaded):
+        return found
+    for warning in file_warnings(loaded):
+        click.echo(f"warning: {warning}", err=True)
+    return []
 
 
 def _text(value: Any) -> str:

@@ -10,6 +10,7 @@ from pathlib import Path
 import grpc
 
 from quorepo.rpc.client.errors import InvalidArgument
+from quorepo.rpc.common.client_tls import read_ca_file
 from quorepo.rpc.common.endpoints import DEFAULT_ENDPOINT, needs_tls, parse_endpoint
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.common.text_files import as_utf8
@@ -117,11 +118,9 @@ def make_options(
         )
     ca_file = ca_file or os.environ.get("QUOREPO_CA_FILE") or None
     try:
-        ca_pem = None if ca_file is None else as_utf8(Path(ca_file).read_bytes())
-    except OSError as error:
-        raise InvalidArgument.unsent(
-            f"cannot read the CA file {str(ca_file)!r}: {error.strerror}"
-        ) from error
+        ca_pem = None if ca_file is None else read_ca_file(Path(ca_file))
+    except ValueError as error:
+        raise InvalidArgument.unsent(str(error)) from error
     if ca_pem is None:
         if any(needs_tls(entry) for entry in listed):
             raise InvalidArgument.unsent("an https:// endpoint needs TLS: give ca_file")

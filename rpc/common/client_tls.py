@@ -1,9 +1,45 @@
-"""The TLS context of our HTTPS clients. It trusts the same servers on every version of Python."""
+"""The CAs that our clients trust. They trust the same servers on every version of Python."""
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import re
 import ssl
 from pathlib import Path
+
+from quorepo.rpc.common.text_files import as_utf8
+
+_PEM = re.compile(rb"-----BEGIN [A-Z0-9 ]*CERTIFICATE-----[^-]+-----END [A-Z0-9 ]+-----")
+_DER_START = b"\x30\x82"  # an ASN.1 sequence of 256 bytes or more
+
+
+def read_ca_file(path: Path) -> bytes:
+    """Returns the PEM certificates of a file. Raises ValueError with a message for the user."""
+    what = f"the CA file {str(path)!r}"
+    try:
+        content = as_utf8(path.read_bytes())
+    except OSError as error:
+        raise ValueError(f"cannot read {what}: {error.strerror}") from error
+    if blocks := _PEM.findall(content):
+        return b"\n".join([*blocks, b""])
+    if content.startswith(_DER_START):
+        raise ValueError(f"{what} is DER, not PEM (convert it: openssl x509 -inform der -in FILE)")
+    raise ValueError(f"{what} {'holds no certificate in PEM' if content.strip() else 'is empty'}")
+
+
+@functools.cache
+def system_cas() -> bytes:
+    """Returns the CAs of OpenSSL's default file and folder as PEM; empty if there are none."""
+    default = ssl.get_default_verify_paths()
+    paths = [Path(default.cafile)] if default.cafile else []
+    if default.capath:  # OpenSSL trusts only the files that are named by a hash
+        paths += Path(default.capath).glob("[0-9a-f]" * 8 + ".[0-9]*")
+    blocks: list[bytes] = []
+    for path in paths:
+        with contextlib.suppress(OSError):  # a dangling link, which OpenSSL skips too
+            blocks += _PEM.findall(path.read_bytes())
+    return b"\n".join([*dict.fromkeys(blocks), b""])
 
 
 def client_context(*, ca_file: Path | None = None, ca_pem: bytes | None = None) -> ssl.SSLContext:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from pydantic import Field, model_validator
 
-from quorepo.cluster.config_section import AbsolutePath, Section
+from quorepo.cluster.config_section import AbsolutePath, ReloadedPath, Section, resolve_links
 from quorepo.rpc.config.config_types import NodeName, ReachableAddress
 
 
@@ -15,16 +15,17 @@ class TlsSection(Section):
     """How this node proves its identity to the other nodes. A CA serves one cluster and no
     other."""
 
-    ca_file: AbsolutePath = Field(
+    ca_file: ReloadedPath = Field(
         description="CA certificates (PEM) that sign the nodes of this cluster and nothing else."
     )
-    certificate_file: AbsolutePath = Field(
-        description="This node's certificate (PEM) with the DNS name <node.name>.node.quorepo."
+    certificate_file: ReloadedPath = Field(
+        description="This node's certificate (PEM) with the DNS name <node.name>.node.quorepo. "
+        "It is read again when it, its key or ca_file changes."
     )
-    key_file: AbsolutePath = Field(
+    key_file: ReloadedPath = Field(
         description="The private key (PEM, not encrypted) of the certificate; mode 0600."
     )
-    ca_key_file: AbsolutePath | None = Field(
+    ca_key_file: ReloadedPath | None = Field(
         None,
         description="The CA's private key (PEM); mode 0600. With it a node lets others join, and "
         "renews certificates; a node that bootstraps or joins writes it. Not set: certificates are "
@@ -55,7 +56,7 @@ class ClusterSection(Section):
         "with the same configuration and the same bootstrap_secret_file. A further node with "
         "this configuration and secret founds nothing, and joins by itself.",
     )
-    bootstrap_secret_file: AbsolutePath | None = Field(
+    bootstrap_secret_file: ReloadedPath | None = Field(
         None,
         description="Secret that the nodes of bootstrap_expect share, made by `quorepo init`; "
         "mode 0600. The CA of the cluster is derived from it: protect it like a CA's key, or "
@@ -163,7 +164,9 @@ class ClusterSection(Section):
     @property
     def marker(self) -> Path | None:
         """The file beside the certificates that names the node's cluster."""
-        return None if self.peers else self.tls.certificate_file.with_suffix(".cluster")
+        return (
+            None if self.peers else resolve_links(self.tls.certificate_file).with_suffix(".cluster")
+        )
 
     def files(self) -> list[tuple[str, Path | None]]:
         """Every file that must outlive an emptied data directory, by its key."""

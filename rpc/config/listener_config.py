@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 from pydantic import Field, field_validator, model_validator
 
-from quorepo.cluster.config_section import AbsolutePath, Section
+from quorepo.cluster.config_section import ReloadedPath, Section
 from quorepo.rpc.common.loopback import is_loopback
 from quorepo.rpc.config.config_types import Address, is_wildcard, machine_host, split_address
 
@@ -68,21 +68,21 @@ class ListenerTls(Section):
     """TLS 1.2 or newer for one listener. An empty section is enough if this node has
     `cluster.tls.ca_key_file`: then the cluster's CA signs a certificate for the advertised host."""
 
-    certificate_file: AbsolutePath | None = Field(
+    certificate_file: ReloadedPath | None = Field(
         None,
         description="Certificate (PEM), with its chain; read again when it changes. Not set: the "
         "cluster's CA signs a certificate and renews it in time.",
     )
-    key_file: AbsolutePath | None = Field(
+    key_file: ReloadedPath | None = Field(
         None, description="The private key (PEM, not encrypted) of the certificate; mode 0600."
     )
-    client_ca_file: AbsolutePath | None = Field(
+    client_ca_file: ReloadedPath | None = Field(
         None,
         description="CA certificates (PEM). The listener refuses clients without a certificate "
         "from one of these CAs. Clients still need tokens. For gRPC put the cluster's CA beside "
         "the others: nodes ask each other for `quorepo status`.",
     )
-    ca_file: AbsolutePath | None = Field(
+    ca_file: ReloadedPath | None = Field(
         None,
         description="CA certificates (PEM) with which this node verifies the same listener of "
         "other nodes; default: the cluster's CA, or the system's when certificate_file is set.",

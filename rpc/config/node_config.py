@@ -20,7 +20,7 @@ from pydantic import BaseModel, Field, ValidationError, model_validator
 
 from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.cluster.backup.backup_config import BackupSection
-from quorepo.cluster.config_section import Section
+from quorepo.cluster.config_section import Section, resolve_links
 from quorepo.cluster.peer.certificates import Credentials, load_credentials
 from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.cluster.tier.tier_config import TierSection
@@ -126,7 +126,8 @@ class NodeConfig(Section):
             ("tier.url", StoreUrl.parse(self.tier.url).folder if self.tier.url else None),
             ("node.pid_file", self.node.pid_file),
         ):
-            if path is not None and path.is_relative_to(self.node.data_dir):
+            target = resolve_links(path) if path and key.endswith("_file") else path
+            if target is not None and target.is_relative_to(self.node.data_dir):
                 raise ValueError(
                     f"{key} must lie outside node.data_dir, or an emptied disk loses it: {path}"
                 )

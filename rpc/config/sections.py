@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from pydantic import Field, create_model, field_validator
 
-from quorepo.cluster.config_section import AbsolutePath, Section
+from quorepo.cluster.config_section import AbsolutePath, ReloadedPath, Section
 from quorepo.rpc.config.config_types import NodeName, machine_name, split_address
 from quorepo.storage.limits import GIB, KIB, MIB, StorageLimits
 from quorepo.storage.logs import LogFormat, LogLevel, configure_logging
@@ -75,7 +75,7 @@ class NodeSection(Section):
 class AuthSection(Section):
     """Settings for authenticating users and finding their roles."""
 
-    tokens_file: AbsolutePath = Field(
+    tokens_file: ReloadedPath = Field(
         description="TOML file, outside data_dir, mode 0600, of lines `user = { role = "
         '"read|write|admin", sha256 = "hex of the token\'s SHA-256" }`, with `ssh_keys = '
         '["ssh-ed25519 …"]` beside the digest or in its place, or `user = "token"` for an admin '
@@ -348,7 +348,7 @@ class ImportsSection(Section):
         "link-local, private networks). Every user that may create repositories then reaches what "
         "this node reaches.",
     )
-    ca_file: AbsolutePath | None = Field(
+    ca_file: ReloadedPath | None = Field(
         None, description="CA certificates (PEM) of sources, instead of this machine's."
     )
     concurrent_max: int = Field(
@@ -401,7 +401,7 @@ class CallbacksSection(Section):
         "public (loopback, link-local, private networks). Every admin of a repository can then "
         "make this node send a POST to what it reaches.",
     )
-    ca_file: AbsolutePath | None = Field(
+    ca_file: ReloadedPath | None = Field(
         None,
         description="CA certificates (PEM) of callbacks, webhooks and issuers, instead of this "
         "machine's.",

@@ -15,12 +15,12 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from quorepo.rpc.config.changed_files import CHECK_INTERVAL_S, file_stamps
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.node_config import NodeConfig, load_config
 from quorepo.rpc.config.shared_keys import value_digest
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.storage.disk.changed_files import CHECK_INTERVAL_S, file_stamps
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.logs import fields
 from quorepo.storage.verify.fsck_policy import FsckPolicy

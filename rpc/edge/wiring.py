@@ -514,6 +514,7 @@ class Edge:
             self.core, self.directory, self.dispatch, self.fsck, self.issuer_keys, self.job_runner,
             self.owners, self.stale_reads, self.users_file, config,
         )
+        self.node_reports.add_signing_key(self.commit_keys.server.expires_s)
         self.own_status = OwnStatus(
             self.core, self.derivation, self.directory, self.fetch_cache, self.imports,
             self.pack_switch, self.push_slots, self.stale_reads, self.workers, config,

@@ -23,6 +23,7 @@ from quorepo.cluster.peer.certificates import (
     NODE_LIFETIME,
     issue_certificate,
     read_certificates,
+    refuse_expired_authority,
 )
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.storage.disk.layout import write_durably
@@ -115,6 +116,9 @@ def issue_files(
             next_step="run it with the configuration of a node that has the CA's key",
         )
     authority = load_authority(tls.ca_file, tls.ca_key_file)
+    refuse_expired_authority(
+        x509.load_pem_x509_certificate(authority.certificate_pem), tls.ca_file, now
+    )
     name = node or "listener"
     paths = [folder / f"{name}.key", folder / f"{name}.pem", folder / "ca.pem"]
     for path in paths:

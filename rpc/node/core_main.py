@@ -40,6 +40,7 @@ def _run() -> int:
     from quorepo.cluster.state.changes import Changes
     from quorepo.rpc.config.node_config import load_config, load_peer_credentials
     from quorepo.rpc.config.sections import start_logging
+    from quorepo.rpc.node.enrol import tls_files
     from quorepo.storage.garbage import freeze_imports
 
     config = load_config(arguments.config)
@@ -54,6 +55,7 @@ def _run() -> int:
             socket_path=arguments.runtime_dir / "core.sock",
             peers=config.cluster.peers,
             credentials=load_peer_credentials(config),
+            tls_files=tls_files(config),
             authority=AuthorityFiles(
                 ca=config.cluster.tls.ca_file,
                 ca_key=config.cluster.tls.ca_key_file,

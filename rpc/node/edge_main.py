@@ -62,6 +62,7 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
             open_edge(config, runtime_dir / "core.sock", file_users, on_fatal=fail, changes=changes)
         )
         tls = listener_certificates(config, edge.metrics)
+        edge.node_reports.certificates += [certificate.report for certificate in tls.values()]
         contexts = {name: certificate.ssl_context() for name, certificate in tls.items()}
         # First, because it is slow, and the others would say "ready" before.
         ssh = None if config.listen.ssh is None else await edge.start_ssh(config.listen.ssh)

@@ -16,8 +16,7 @@ from quorepo.cluster.members.enrolment import (
     TlsFiles,
     enrol_founder,
     enrol_with_secret,
-    renew,
-    renewal_is_due,
+    renew_if_due,
 )
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.node.systemd import notify
@@ -49,8 +48,7 @@ def enrol(config: NodeConfig, path: Path) -> None:
     cluster, files = config.cluster, tls_files(config)
     now = datetime.datetime.now(datetime.UTC)
     if files.certificate.exists():
-        if renewal_is_due(files, now):
-            renew(files, now)
+        renew_if_due(files, now)
         return
     if cluster.bootstrap:
         enrol_founder(files, now)

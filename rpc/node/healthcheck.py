@@ -15,7 +15,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from quorepo.rpc.config.config_types import is_wildcard, split_address
 from quorepo.rpc.config.node_config import NodeConfig, load_config
-from quorepo.rpc.edge.access.tls import trusted_by
+from quorepo.rpc.edge.access.tls import api_credentials
 from quorepo.rpc.node.default_paths import DEFAULT_CONFIG
 from quorepo.storage.errors import QuorepoError
 
@@ -33,18 +33,10 @@ def own_endpoint(config: NodeConfig) -> tuple[str, str]:
 def _own_channel(config: NodeConfig) -> grpc.Channel:
     address, name = own_endpoint(config)
     options: list[tuple[str, str | int]] = [("grpc.enable_http_proxy", 0)]
-    tls = config.grpc.tls
-    if tls is None:
+    if config.grpc.tls is None:
         return grpc.insecure_channel(address, options=options)
     options.append(("grpc.ssl_target_name_override", name))
-    own = config.cluster.tls
-    credentials = grpc.ssl_channel_credentials(
-        trusted_by(tls, own),
-        # For a listener with client_ca_file, which admits the nodes' certificates.
-        private_key=own.key_file.read_bytes(),
-        certificate_chain=own.certificate_file.read_bytes(),
-    )
-    return grpc.secure_channel(address, credentials, options=options)
+    return grpc.secure_channel(address, api_credentials(config), options=options)
 
 
 def _obstacle(config: NodeConfig) -> str | None:

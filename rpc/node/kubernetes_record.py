@@ -27,6 +27,7 @@ class KubernetesRecord:
     def __init__(self, name: str, ca_file: Path) -> None:
         self._name = name
         self._ca_file = ca_file
+        self.ca_pem = b""
 
     async def read(self) -> Founding | None:
         return _founding_in(await asyncio.to_thread(self._get))
@@ -38,6 +39,7 @@ class KubernetesRecord:
         found = kubernetes.get("configmaps", self._name)
         if found is None:
             raise Unavailable(f"the ConfigMap {self._name!r} does not exist")
+        self.ca_pem = (found.get("data") or {}).get("ca.pem", "").encode()
         return found
 
     def _fill(self, founding: Founding) -> Founding:

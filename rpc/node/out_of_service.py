@@ -11,7 +11,7 @@ import contextlib
 import logging
 import ssl
 
-from quorepo.cluster.peer.certificates import Credentials, as_file
+from quorepo.cluster.peer.certificates import Credentials, load_pair
 from quorepo.cluster.peer.sockets import host_to_bind
 from quorepo.rpc.config.config_types import split_address
 from quorepo.storage.logs import fields
@@ -26,8 +26,7 @@ _BIND_AGAIN_S = 1.0
 def probe_context(credentials: Credentials) -> ssl.SSLContext:
     """Returns a TLS context with the node's certificate. Kubelets verify none, so it may expire."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    with as_file(credentials.certificate_pem) as certificate, as_file(credentials.key_pem) as key:
-        context.load_cert_chain(certificate, key)
+    load_pair(context, credentials.certificate_pem, credentials.key_pem)
     return context
 
 

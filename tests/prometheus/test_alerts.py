@@ -158,6 +158,14 @@ def test_settings_that_differ_for_longer_than_a_rolling_change_are_told(tmp_path
     check_alerts(tmp_path, series, {"QuorepoSettingsDiffer": (15 * MINUTE, None)})
 
 
+def test_problems_of_certificates_raise_alerts(tmp_path):
+    for kind, alert, minutes in (
+        ("ca_expires", "QuorepoCaExpires", 15),
+        ("handshake_failed", "QuorepoTlsFails", 5),
+    ):
+        check_alerts(tmp_path, node("n1") | problem("n1", kind), {alert: (minutes * MINUTE, None)})
+
+
 def test_lasting_slowness_is_told(tmp_path):
     for kind, alert, minutes in (
         ("link_slow", "QuorepoLinkSlow", 10),

@@ -60,6 +60,7 @@ def test_every_problem_that_a_node_can_see_has_an_alert():
         "disk_full": "quorepo_disk_low == 1",
         "disk_stalled": "quorepo_disk_stalled_seconds > 0",
         "packs_missing": "quorepo_packs_missing > 0",
+        "certificate_expires": "quorepo_peer_certificate_expiry_seconds < ",
         "drained": "quorepo_node_draining == 1",
         "users_file_unusable": "quorepo_users_file_unusable == 1",
         "file_users_only": "quorepo_access_age_seconds > ",

@@ -823,6 +823,7 @@ class CoreAccess(_message.Message):
     FAILING_ISSUERS_FIELD_NUMBER: _builtins.int
     FAILING_JOBS_FIELD_NUMBER: _builtins.int
     OVERDUE_JOBS_FIELD_NUMBER: _builtins.int
+    CERTIFICATES_FIELD_NUMBER: _builtins.int
     STOPPING_FIELD_NUMBER: _builtins.int
     SETTING_DIGESTS_FIELD_NUMBER: _builtins.int
     users_digest: _builtins.bytes
@@ -844,6 +845,10 @@ class CoreAccess(_message.Message):
     @_builtins.property
     def overdue_jobs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
+    def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoreCertificate]:
+        """of the listeners"""
+
+    @_builtins.property
     def setting_digests(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """by key (rpc/config/shared_keys.py); never shown to a client"""
 
@@ -859,12 +864,13 @@ class CoreAccess(_message.Message):
         failing_issuers: _abc.Iterable[_builtins.str] | None = ...,
         failing_jobs: _abc.Iterable[_builtins.str] | None = ...,
         overdue_jobs: _abc.Iterable[_builtins.str] | None = ...,
+        certificates: _abc.Iterable[Global___CoreCertificate] | None = ...,
         stopping: _builtins.bool = ...,
         setting_digests: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "fresh_ms", b"fresh_ms", "has_file_user", b"has_file_user", "has_served", b"has_served", "overdue_jobs", b"overdue_jobs", "setting_digests", b"setting_digests", "stopping", b"stopping", "users_digest", b"users_digest", "users_file_unusable", b"users_file_unusable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "fresh_ms", b"fresh_ms", "has_file_user", b"has_file_user", "has_served", b"has_served", "overdue_jobs", b"overdue_jobs", "setting_digests", b"setting_digests", "stopping", b"stopping", "users_digest", b"users_digest", "users_file_unusable", b"users_file_unusable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1119,6 +1125,26 @@ class CoreCondition(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class FailedHandshakesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     DISK_FREE_BYTES_FIELD_NUMBER: _builtins.int
     DISK_FREE_INODES_FIELD_NUMBER: _builtins.int
     DISK_LACKS_FIELD_NUMBER: _builtins.int
@@ -1136,6 +1162,8 @@ class CoreCondition(_message.Message):
     SILENT_PEERS_FIELD_NUMBER: _builtins.int
     LOG_TIME_AHEAD_MS_FIELD_NUMBER: _builtins.int
     DELETION_PAUSE_S_FIELD_NUMBER: _builtins.int
+    CERTIFICATES_FIELD_NUMBER: _builtins.int
+    FAILED_HANDSHAKES_FIELD_NUMBER: _builtins.int
     disk_free_bytes: _builtins.int
     disk_free_inodes: _builtins.int
     """Files that may still be made; not set: the file system makes inodes as it needs them."""
@@ -1167,6 +1195,12 @@ class CoreCondition(_message.Message):
     def preferred_leaders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def silent_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoreCertificate]: ...
+    @_builtins.property
+    def failed_handshakes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """the cause, by the node that was called"""
+
     def __init__(
         self,
         *,
@@ -1187,10 +1221,12 @@ class CoreCondition(_message.Message):
         silent_peers: _abc.Iterable[_builtins.str] | None = ...,
         log_time_ahead_ms: _builtins.int = ...,
         deletion_pause_s: _builtins.int = ...,
+        certificates: _abc.Iterable[Global___CoreCertificate] | None = ...,
+        failed_handshakes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "deletion_pause_s", b"deletion_pause_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "certificates", b"certificates", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "deletion_pause_s", b"deletion_pause_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "failed_handshakes", b"failed_handshakes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015
@@ -1816,3 +1852,37 @@ class CoreLink(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CoreLink: _TypeAlias = CoreLink  # noqa: Y015
+
+@_typing.final
+class CoreCertificate(_message.Message):
+    """As quorepo.v1.CertificateStatus."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USE_FIELD_NUMBER: _builtins.int
+    BEGINS_S_FIELD_NUMBER: _builtins.int
+    EXPIRES_S_FIELD_NUMBER: _builtins.int
+    UNUSABLE_FIELD_NUMBER: _builtins.int
+    RENEWAL_FAILS_FIELD_NUMBER: _builtins.int
+    use: _builtins.str
+    begins_s: _builtins.int
+    """Unix time"""
+    expires_s: _builtins.int
+    unusable: _builtins.bool
+    renewal_fails: _builtins.bool
+    def __init__(
+        self,
+        *,
+        use: _builtins.str = ...,
+        begins_s: _builtins.int = ...,
+        expires_s: _builtins.int = ...,
+        unusable: _builtins.bool = ...,
+        renewal_fails: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begins_s", b"begins_s", "expires_s", b"expires_s", "renewal_fails", b"renewal_fails", "unusable", b"unusable", "use", b"use"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CoreCertificate: _TypeAlias = CoreCertificate  # noqa: Y015

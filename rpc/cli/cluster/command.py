@@ -11,7 +11,7 @@ from quorepo.rpc.cli.cluster.debug_bundle import debug_bundle
 from quorepo.rpc.cli.cluster.recover import recover
 from quorepo.rpc.cli.cluster.take_over import promote, take_over
 from quorepo.rpc.cli.cluster.verify import verify
-from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.client import api_client, ca_file_warning
 from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_UNAVAILABLE, Failure
@@ -72,6 +72,8 @@ def health(context: click.Context, /, settings: Settings) -> None:
             say(f"  next: {problem.next_step}")
 
     emit(document, settings.output, lines)
+    if warning := ca_file_warning(settings, days=365):
+        click.echo(f"warning: {warning}", err=True)
     context.exit(_CODES[judgement.verdict])
 
 

@@ -309,7 +309,8 @@ def _secrets(settings: Settings, config: str | None) -> Iterable[str]:
     except ConfigError:
         return  # config.json says why
     tls, tokens = loaded.cluster.tls, loaded.auth.tokens_file
-    named = [tokens, tokens.with_name("admin-token"), tls.key_file, tls.ca_key_file]
+    named = [tokens, tls.key_file, tls.ca_key_file]
+    named += [path.with_name("admin-token") for path in (tokens, tokens.resolve())]
     named += [loaded.cluster.join_token_file, loaded.cluster.bootstrap_secret_file]
     for path in named:
         if path is not None and path.is_file():

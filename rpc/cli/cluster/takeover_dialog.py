@@ -111,7 +111,7 @@ def takeover_settings(node: NodeConfig, cause: str, *, without_archive: bool) ->
     return TakeoverSettings(
         cause=cause,
         peer_address=node.advertise.peer_address,
-        marker=None if cluster.peers else cluster.tls.certificate_file.with_suffix(".cluster"),
+        marker=cluster.marker,
         limits=node.limits,
         url=node.backup.url,
         key_file=node.backup.key_file,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import re
+import time
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
@@ -16,6 +17,7 @@ from quorepo.rpc.cli.common.failures import (
     Failure,
 )
 from quorepo.rpc.cli.common.options import Settings
+from quorepo.rpc.common.units import DAY_S
 
 if TYPE_CHECKING:
     from quorepo import Client
@@ -72,11 +74,36 @@ def failure_of(error: ApiError, settings: Settings) -> Failure:
             next_step = "try another node with --endpoint HOST:PORT, or look at the nodes' logs"
             if settings.ca_file:
                 next_step += "; they were asked over TLS: did the CA file sign their certificates?"
+                next_step = ca_file_warning(settings, days=0) or next_step
     elif isinstance(error, errors.Unauthenticated):
         next_step = "export QUOREPO_TOKEN=… or pass --token-file FILE with a token of the node"
     elif isinstance(error, errors.NotFound):
         next_step = next_step or _listing_command(error.metadata, cause)
     return Failure(cause, conclusion=conclusion, next_step=next_step, exit_code=exit_code)
+
+
+def ca_file_warning(settings: Settings, *, days: int) -> str:
+    """Returns a warning if all CAs in the client's CA file expire within `days`; else "".
+
+    No node can tell, because its own copy of the CA may have been extended.
+    """
+    import ssl
+
+    from quorepo.rpc.common.client_tls import client_context
+
+    try:
+        pem = settings.ca_pem()
+        authorities = client_context(ca_pem=pem).get_ca_certs() if pem else []
+    except (Failure, ssl.SSLError):
+        return f"replace the CA file {settings.ca_file!r}, which cannot be loaded"
+    ends_s = [ssl.cert_time_to_seconds(str(one["notAfter"])) for one in authorities]
+    if not ends_s or max(ends_s) > time.time() + days * DAY_S:
+        return ""
+    day = time.strftime("%Y-%m-%d", time.gmtime(max(ends_s)))
+    return (
+        f"the CA file {settings.ca_file!r} is valid only until {day}: replace it, on all clients, "
+        "with a copy of the extended CA"
+    )
 
 
 def split_message(error: ApiError | QuorepoError) -> tuple[str, str]:

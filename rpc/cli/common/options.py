@@ -85,13 +85,15 @@ class Settings:
         Raises:
             Failure: the file can't be read.
         """
+        from quorepo.rpc.common.client_tls import read_ca_file
+
         if self.ca_file is None:
             return None
         try:
-            return as_utf8(Path(self.ca_file).read_bytes())
-        except OSError as error:
+            return read_ca_file(Path(self.ca_file))
+        except ValueError as error:
             raise Failure(
-                f"cannot read the CA file {self.ca_file!r}: {error.strerror}; nothing was tried",
+                f"{error}; nothing was tried",
                 next_step="pass --ca-file FILE, or correct the context: quorepo context add",
                 exit_code=EXIT_USAGE,
             ) from error

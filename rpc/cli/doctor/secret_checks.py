@@ -8,7 +8,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from quorepo.cluster.peer.certificates import EXPIRY_WARNING, chmod_advice, node_dns_name
+from quorepo.cluster.peer.certificates import EXPIRY_WARNING, EXTEND_CA, chmod_advice, node_dns_name
 from quorepo.rpc.cli.doctor.findings import Finding, Machine
 from quorepo.rpc.config.node_config import load_peer_credentials
 from quorepo.rpc.edge.access.tls import listener_certificates
@@ -113,7 +113,7 @@ def check_peer_certificate(machine: Machine) -> Iterator[Finding]:
         7,
         f"{node_dns_name(credentials.node)}",
         credentials.expires_at,
-        f"put a new one into {tls.certificate_file} and restart this node",
+        f"quorepo certificate show says how to renew {tls.certificate_file} or its CA",
     )
 
 
@@ -134,6 +134,8 @@ def check_listener_certificates(machine: Machine) -> Iterator[Finding]:
         )
         assert left is not None
         step = f"put a new one into {name}.tls.certificate_file; it is reloaded without a restart"
+        if getattr(machine.config, name).tls.certificate_file is None:
+            step = EXTEND_CA  # it was signed just now
         yield _expiry(8, f"{name}", now + datetime.timedelta(seconds=left), step)
 
 

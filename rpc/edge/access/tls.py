@@ -11,6 +11,7 @@ from __future__ import annotations
 import dataclasses
 import datetime
 import logging
+import os
 import ssl
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -18,21 +19,26 @@ from pathlib import Path
 import grpc
 from cryptography import x509
 
+from quorepo.cluster.members.certificate_watch import certificate_report
 from quorepo.cluster.peer.authority import issue_listener_certificate, load_authority
 from quorepo.cluster.peer.certificates import (
     EXPIRY_WARNING,
-    as_file,
+    certificate_pem,
     check_dates,
     checked_key,
+    load_pair,
     read_certificates,
 )
-from quorepo.rpc.config.changed_files import CHECK_INTERVAL_S, file_stamps
+from quorepo.cluster.peer.clients import reloading_server_credentials
+from quorepo.internal.v1 import core_pb2
+from quorepo.rpc.common.client_tls import read_ca_file, system_cas
 from quorepo.rpc.config.cluster_config import TlsSection
 from quorepo.rpc.config.config_types import is_wildcard, machine_host, split_address
 from quorepo.rpc.config.listener_config import ListenerTls
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.storage.disk.changed_files import CHECK_INTERVAL_S, file_stamps
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.logs import fields
 
@@ -51,9 +57,13 @@ class _Shown:
 
     certificate_pem: bytes
     client_ca_pem: bytes | None
-    expires_at: datetime.datetime
+    leaf: x509.Certificate
     key_pem: bytes = dataclasses.field(repr=False)
     files: tuple[object, ...] = ()  # what the files looked like
+
+    @property
+    def expires_at(self) -> datetime.datetime:
+        return self.leaf.not_valid_after_utc
 
 
 class ListenerCertificate:
@@ -93,10 +103,7 @@ class ListenerCertificate:
     # ---- what servers take
 
     def ssl_context(self) -> ssl.SSLContext:
-        """Returns the context for an HTTP server; connections get the newest certificate.
-
-        Who may connect (the client CAs) stays as it was at the start.
-        """
+        """Returns the context for an HTTP server; connections get the newest files."""
         context = self._new_context(self._shown)
 
         def choose(connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
@@ -107,20 +114,16 @@ class ListenerCertificate:
 
     def grpc_credentials(self) -> grpc.ServerCredentials:
         """Returns gRPC server credentials that use the newest certificate and client CAs."""
-        served = self._shown
 
-        def newest() -> grpc.ServerCertificateConfiguration | None:
-            nonlocal served
-            if self._shown is served:
-                return None  # as before
-            served = self._shown
-            return _grpc_configuration(served)
+        def current() -> tuple[bytes | None, bytes, bytes]:
+            shown = self._shown
+            return shown.client_ca_pem, shown.key_pem, shown.certificate_pem
 
-        return grpc.dynamic_ssl_server_credentials(
-            _grpc_configuration(served),
-            newest,  # type: ignore[arg-type] # None is how it says "as before"
-            require_client_authentication=served.client_ca_pem is not None,
-        )
+        return reloading_server_credentials(current)
+
+    def report(self) -> core_pb2.CoreCertificate:
+        """Describes the certificate in use for the cluster's status."""
+        return certificate_report(self.name, self._shown.leaf, unusable=bool(self._problem))
 
     # ---- changes
 
@@ -136,9 +139,12 @@ class ListenerCertificate:
 
     def refresh(self) -> None:
         """Checks the files and the clock once."""
-        self._warn_of_expiry()
-        if not self._is_due():
-            return
+        if self._problem or self._is_due():
+            self._reload()
+        if self._tls.certificate_file is not None:  # else the core warns of the CA's expiry
+            self._warn_of_expiry()
+
+    def _reload(self) -> None:
         try:
             shown = self._load()
             context = self._new_context(shown)
@@ -161,14 +167,17 @@ class ListenerCertificate:
     def _is_due(self) -> bool:
         now = self._now()
         ends = self._shown.expires_at - now < EXPIRY_WARNING
-        if self._tls.certificate_file is None and ends and now - self._loaded > _DAY:
+        is_early = now < self._shown.leaf.not_valid_before_utc  # signed while the clock was ahead
+        if self._tls.certificate_file is None and (
+            is_early or (ends and now - self._loaded > _DAY)
+        ):
             return True
         return file_stamps(self._paths()) != self._shown.files
 
     def _warn_of_expiry(self) -> None:
         now = self._now()
         left = self._shown.expires_at - now
-        if left < EXPIRY_WARNING and now - self._warned_at > _DAY:
+        if left < EXPIRY_WARNING and abs(now - self._warned_at) > _DAY:
             self._warned_at = now
             log.log(
                 logging.WARNING if left > datetime.timedelta() else logging.ERROR,
@@ -189,7 +198,7 @@ class ListenerCertificate:
             paths = [self._cluster.ca_file]
             if self._cluster.ca_key_file is not None:
                 paths.append(self._cluster.ca_key_file)
-        return [*paths, tls.client_ca_file] if tls.client_ca_file is not None else paths
+        return [*paths, *filter(None, [tls.client_ca_file, tls.ca_file])]
 
     def _load(self) -> _Shown:
         self._loaded = self._now()
@@ -200,17 +209,12 @@ class ListenerCertificate:
             chain = read_certificates(path, "certificate_file", section)
             what = f"{section}.certificate_file {str(path)!r}"
             check_dates(chain[0], what, self._now())
-            certificate_pem = path.read_bytes()
             key_pem = checked_key(chain[0], self._tls.key_file, what, section)
         else:
-            issued = self._issue(section)
-            certificate_pem, key_pem = issued
-            chain = x509.load_pem_x509_certificates(certificate_pem)
-        client_ca_pem = None
-        if (client_ca := self._tls.client_ca_file) is not None:
-            read_certificates(client_ca, "client_ca_file", section)
-            client_ca_pem = client_ca.read_bytes()
-        return _Shown(certificate_pem, client_ca_pem, chain[0].not_valid_after_utc, key_pem, files)
+            issued_pem, key_pem = self._issue(section)
+            chain = x509.load_pem_x509_certificates(issued_pem)
+        chain_pem = b"".join(map(certificate_pem, chain))  # the file may have changed since
+        return _Shown(chain_pem, load_listener_cas(self.name, self._tls), chain[0], key_pem, files)
 
     def _issue(self, section: str) -> tuple[bytes, bytes]:
         if self._cluster.ca_key_file is None:
@@ -221,36 +225,37 @@ class ListenerCertificate:
                 "them on a node that has the CA's key",
             )
         authority = load_authority(self._cluster.ca_file, self._cluster.ca_key_file)
-        issued = issue_listener_certificate(authority, self._hosts, self._now())
+        try:
+            issued = issue_listener_certificate(authority, self._hosts, self._now())
+        except ValueError as error:
+            raise ConfigError(f"cannot sign a certificate for [{section}]: {error}") from error
         return issued.certificate_pem, issued.key_pem
 
     def _new_context(self, shown: _Shown) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.set_alpn_protocols(["http/1.1"])
-        with as_file(shown.certificate_pem) as certificate, as_file(shown.key_pem) as key:
-            try:
-                context.load_cert_chain(certificate, key)
-            except ssl.SSLError as error:
-                raise ConfigError(
-                    f"[{self.name}.tls]: the certificate and its key are not usable: {error}"
-                ) from error
+        load_pair(context, shown.certificate_pem, shown.key_pem, f"{self.name}.tls")
         if shown.client_ca_pem is not None:
             context.verify_mode = ssl.CERT_REQUIRED
             context.load_verify_locations(cadata=shown.client_ca_pem.decode("ascii", "replace"))
         return context
 
 
-def _grpc_configuration(shown: _Shown) -> grpc.ServerCertificateConfiguration:
-    return grpc.ssl_server_certificate_configuration(
-        [(shown.key_pem, shown.certificate_pem)], root_certificates=shown.client_ca_pem
-    )
+def load_listener_cas(name: str, tls: ListenerTls) -> bytes | None:
+    """Checks a listener's CA files, and returns those of its clients as PEM. Raises ConfigError."""
+    if name == "grpc" and tls.ca_file is not None:  # only `doctor` reads the other listeners'
+        _read_cas(tls.ca_file)
+    if tls.client_ca_file is None:
+        return None
+    authorities = read_certificates(tls.client_ca_file, "client_ca_file", f"{name}.tls")
+    return b"".join(map(certificate_pem, authorities))
 
 
 def listener_certificates(
-    config: NodeConfig, metrics: EdgeMetrics
+    config: NodeConfig, metrics: EdgeMetrics, names: Sequence[str] = ("http", "grpc", "metrics")
 ) -> dict[str, ListenerCertificate]:
-    """The certificates of those of http, grpc and metrics that have TLS. Raises ConfigError."""
+    """Loads the certificates of the named listeners that have TLS. Raises ConfigError."""
     advertise = config.advertise
     advertised = {
         "http": advertise.http_url.partition("://")[2].partition("/")[0],
@@ -258,7 +263,7 @@ def listener_certificates(
         "metrics": advertise.metrics_url.partition("://")[2].partition("/")[0],
     }
     certificates = {}
-    for name in ("http", "grpc", "metrics"):
+    for name in names:
         tls: ListenerTls | None = getattr(config, name).tls
         if tls is None:
             continue
@@ -278,7 +283,30 @@ def _host(location: str) -> str:
 
 
 def trusted_by(tls: ListenerTls, cluster: TlsSection) -> bytes | None:
-    """The CAs that verify the same listener on another node; None: the system's CAs."""
-    if tls.ca_file is not None:
-        return tls.ca_file.read_bytes()
-    return cluster.ca_file.read_bytes() if tls.certificate_file is None else None
+    """Returns the CAs that verify the same listener on another node, and never a peer port.
+
+    None leaves the choice to the library. Raises ConfigError.
+    """
+    if tls.ca_file is not None or tls.certificate_file is None:
+        return _read_cas(tls.ca_file or cluster.ca_file)
+    # By itself, gRPC trusts only the file of this variable, or else a bundled list.
+    return None if os.environ.get("GRPC_DEFAULT_SSL_ROOTS_FILE_PATH") else system_cas() or None
+
+
+def api_credentials(config: NodeConfig) -> grpc.ChannelCredentials:
+    """Reads the credentials for calls to a node's API. Raises ConfigError, OSError."""
+    assert config.grpc.tls is not None
+    own = config.cluster.tls
+    return grpc.ssl_channel_credentials(
+        trusted_by(config.grpc.tls, own),
+        # For a listener with client_ca_file, which admits the nodes' certificates.
+        private_key=own.key_file.read_bytes(),
+        certificate_chain=own.certificate_file.read_bytes(),
+    )
+
+
+def _read_cas(path: Path) -> bytes:
+    try:
+        return read_ca_file(path)
+    except ValueError as error:
+        raise ConfigError(str(error)) from error

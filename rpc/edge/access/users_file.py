@@ -26,9 +26,9 @@ from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 from quorepo.cluster.peer.certificates import read_private
 from quorepo.rpc.common.public_keys import CERTIFICATE, openssh_line
 from quorepo.rpc.common.tokens import token_digest
-from quorepo.rpc.config.changed_files import CHECK_INTERVAL_S, file_stamps
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.request.rights import NAME, Identity, Proof, Role
+from quorepo.storage.disk.changed_files import CHECK_INTERVAL_S, file_stamps
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.logs import fields
 

@@ -101,6 +101,9 @@ class ClusterStatus:
         self._round_trips_ms = {link.peer: link.round_trip_ms for link in status.condition.links}
         nodes = [self._own_status.message(status, caught_up=self._readiness.caught_up)]
         nodes.extend(map(node_message, others, health))
+        for row in others:
+            if cause := self._peers.failed_handshakes.get(row.grpc_address):
+                nodes[0].failed_handshakes.add(peer=row.name, port="gRPC", cause=cause)
         if not this_node_only:
             fill_in(nodes, status, await self._draining())
             add_level_waits(nodes, rows, status.cluster_level)

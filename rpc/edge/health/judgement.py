@@ -23,6 +23,7 @@ from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, MEND_THE_RE
 from quorepo.cluster.members.lag import is_lagging
 from quorepo.cluster.state.commands import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
 from quorepo.rpc.common.loopback import stays_here
+from quorepo.rpc.edge.health.certificate_problems import certificate_problems
 from quorepo.rpc.edge.health.problem import Problem, Severity
 from quorepo.rpc.edge.health.procedures import (
     add_new_node,
@@ -50,6 +51,7 @@ KINDS = (
     *("superseded", "no_lease", "majority_behind", "nothing_served"),
     *("next_failure", "node_silent", "node_not_ready", "disk_full", "disk_stalled", "clock_off"),
     *("packs_missing", "replica_behind", "learner_behind", "disconnected", "versions"),
+    *("certificate_expires", "ca_expires", "certificate_unusable", "handshake_failed"),
     *("link_slow", "link_long", "node_slow", "leader_misplaced"),
     *("users_files_differ", "users_file_unusable", "file_users_only", "issuer_keys_old"),
     *("callback_stopped", "webhook_stuck", "mirror_stuck", "job_failing", "settings_differ"),
@@ -173,6 +175,7 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
         *_of_the_cluster(status),
         *_of_fences(status),
         *_of_clocks(offsets_s),
+        *certificate_problems(list(filter(_member, status.nodes))),
         *(problem for node in status.nodes for problem in _of_node(node, status)),
         *dead_links(status),
         *slow_links(status),
@@ -557,6 +560,8 @@ def _of_node(
 
 
 def _for_a_silent_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> str:
+    if any(one.peer == node.name for other in status.nodes for one in other.failed_handshakes):
+        return "fix the TLS handshake with it"
     step = f"is it running? {_how_to_start(node)}; its log says why it ended"
     if heard_by := sorted(one for one, peer in round_trips(status) if peer == node.name):
         step += (

@@ -1,4 +1,4 @@
-"""What the nodes report about their users, their settings and their background jobs.
+"""What the nodes report about their users, settings, certificates and background jobs.
 
 Each edge reports to its core, and the cores exchange the reports with their status. The digest of a
 file of users stays among the nodes, because a client could test guessed tokens against it.
@@ -7,8 +7,11 @@ file of users stays among the nodes, because a client could test guessed tokens 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+
+from google.protobuf.timestamp_pb2 import Timestamp
 
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.config.node_config import NodeConfig
@@ -62,6 +65,7 @@ class NodeReports:
         self._users_file = users_file
         self._node = config.node
         self._setting_digests = shared_digests(config)
+        self.certificates: list[Callable[[], core_pb2.CoreCertificate]] = []
         self.has_served = False  # the level rises only after all nodes have
         self._overdue: list[str] = []
 
@@ -72,6 +76,12 @@ class NodeReports:
             self._overdue = await asyncio.to_thread(overdue_jobs, self._node.data_dir, time.time())
 
         return BackgroundJob("overdue jobs", step, _OVERDUE_INTERVAL_S)
+
+    def add_signing_key(self, expires_s: float) -> None:
+        """Reports the key of git.signing_key_file with the certificates, if it ever expires."""
+        if expires_s < math.inf:
+            report = core_pb2.CoreCertificate(use="signing", expires_s=int(expires_s))
+            self.certificates.append(lambda: report)
 
     async def report_to_core(self, status: core_pb2.CoreStatus, *, stopping: bool) -> None:
         """Sends this edge's report to the core, unless `status` has it. Raises Unavailable."""
@@ -91,7 +101,13 @@ class NodeReports:
         reports[self._node.name] = self._own_report()
         variants = list(dict.fromkeys(reports[name].users_digest for name in sorted(reports)))
         settings = _differing_settings(reports)
+        conditions = {view.node: view.condition for view in status.views}
+        conditions[self._node.name] = status.condition
         for node in nodes:
+            if (condition := conditions.get(node.name)) is not None:
+                node.certificates.extend(map(_certificate_status, condition.certificates))
+                for peer, cause in sorted(condition.failed_handshakes.items()):
+                    node.failed_handshakes.add(peer=peer, port="peer", cause=cause)
             if node.name == self._node.name and self._dispatch.stuck:
                 node.stuck_webhooks[:] = ["`quorepo webhook list [PATH]` tells their admins which"]
             if node.name == self._node.name:
@@ -99,6 +115,7 @@ class NodeReports:
             if (report := reports.get(node.name)) is not None:
                 node.users_file_variant = variants.index(report.users_digest) + 1
                 node.users_file_unusable = report.users_file_unusable
+                node.certificates.extend(map(_certificate_status, report.certificates))
                 node.file_users_only = report.file_users_only
                 node.failing_issuers[:] = report.failing_issuers
                 node.failing_jobs[:] = report.failing_jobs
@@ -132,6 +149,7 @@ class NodeReports:
         directory = self._directory
         return core_pb2.CoreAccess(
             has_served=self.has_served,
+            certificates=[report() for report in self.certificates],
             users_digest=self._users_file.users.digest,
             users_file_unusable=bool(self._users_file.problem),
             file_users_only=directory.is_stale and directory.is_in_use,
@@ -141,6 +159,17 @@ class NodeReports:
             setting_digests={**self._setting_digests, "git.fsck": self._fsck.digest},
             fresh_ms=self._stale_reads.learner_fresh_ms,
         )
+
+
+def _certificate_status(report: core_pb2.CoreCertificate) -> cluster_pb2.CertificateStatus:
+    return cluster_pb2.CertificateStatus(
+        use=report.use,
+        expire_time=Timestamp(seconds=report.expires_s),
+        left_s=report.expires_s - int(time.time()),
+        lifetime_s=report.expires_s - report.begins_s,
+        unusable=report.unusable,
+        renewal_fails=report.renewal_fails,
+    )
 
 
 def _differing_settings(reports: Mapping[str, core_pb2.CoreAccess]) -> dict[str, list[bytes]]:

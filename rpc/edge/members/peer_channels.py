@@ -7,6 +7,7 @@ means.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from typing import Any, TypeVar
 
@@ -15,9 +16,11 @@ import grpc.aio
 from google.protobuf.message import Message
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from quorepo.cluster.peer.clients import handshake_failure
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.config.node_config import NodeConfig
-from quorepo.rpc.edge.access.tls import trusted_by
+from quorepo.rpc.edge.access.tls import api_credentials
+from quorepo.storage.errors import ConfigError
 
 PASSED_ON = "quorepo-passed-on"  # metadata of a call that came from another node
 _OPTIONS = [
@@ -59,7 +62,9 @@ class PeerChannels:
     """
 
     def __init__(self, config: NodeConfig) -> None:
-        self._credentials = None if config.grpc.tls is None else _credentials(config)
+        self.failed_handshakes: dict[str, str] = {}  # the cause by address; "": another failure
+        self._config = config
+        self._credentials = None if config.grpc.tls is None else api_credentials(config)
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._opened_at: dict[str, float] = {}
         self._replaced: dict[asyncio.Task[None], grpc.aio.Channel] = {}
@@ -73,8 +78,10 @@ class PeerChannels:
                 health_pb2.HealthCheckRequest(service="readiness"), timeout=timeout_s
             )
         except grpc.aio.AioRpcError as error:
+            self.failed_handshakes[address] = handshake_failure(error.details() or "")
             self._failed(address, channel, error)
             return None
+        self.failed_handshakes.pop(address, None)
         return bool(answer.status == health_pb2.HealthCheckResponse.SERVING)
 
     async def pass_on(
@@ -140,13 +147,25 @@ class PeerChannels:
         """
         is_new = time.monotonic() < self._opened_at[address] + _NEW_CHANNEL_S
         if error.code() in _SILENT and self._channels.get(address) is channel and not is_new:
-            del self._channels[address]
-            closing = asyncio.create_task(channel.close(_LAST_CALLS_S))
-            self._replaced[closing] = channel
-            closing.add_done_callback(self._replaced.pop)
+            self._drop(address)
+
+    def _drop(self, address: str) -> None:
+        channel = self._channels.pop(address)
+        closing = asyncio.create_task(channel.close(_LAST_CALLS_S))
+        self._replaced[closing] = channel
+        closing.add_done_callback(self._replaced.pop)
 
     def _channel(self, address: str) -> grpc.aio.Channel:
+        """Returns the channel to an address. A new connection gets the current certificates."""
+        if self._credentials is not None and (channel := self._channels.get(address)):
+            is_old = time.monotonic() > self._opened_at[address] + _NEW_CHANNEL_S
+            if is_old and channel.get_state() is grpc.ChannelConnectivity.IDLE:
+                self._drop(address)
         if address not in self._channels:
+            if self._credentials is not None:
+                # The previous ones stay; the watches of these files report the error.
+                with contextlib.suppress(ConfigError, OSError):
+                    self._credentials = api_credentials(self._config)
             self._opened_at[address] = time.monotonic()
             self._channels[address] = (
                 grpc.aio.insecure_channel(address, options=_OPTIONS)
@@ -165,14 +184,3 @@ def authorization_of(context: grpc.aio.ServicerContext[Any, Any]) -> str:
 def was_passed_on(context: grpc.aio.ServicerContext[Any, Any]) -> bool:
     """Returns whether another node has forwarded this call."""
     return any(key == PASSED_ON for key, _ in context.invocation_metadata() or ())
-
-
-def _credentials(config: NodeConfig) -> grpc.ChannelCredentials:
-    assert config.grpc.tls is not None
-    tls = config.cluster.tls
-    return grpc.ssl_channel_credentials(
-        trusted_by(config.grpc.tls, tls),
-        # Shown where a listener asks for one (client_ca_file).
-        private_key=tls.key_file.read_bytes(),
-        certificate_chain=tls.certificate_file.read_bytes(),
-    )

@@ -176,7 +176,7 @@ def test_dates_are_checked(files: Files) -> None:
     expires_at = files.load().expires_at
     with pytest.raises(ConfigError, match=r"certificate_file .* expired at \d{4}-"):
         files.load(expires_at)
-    with pytest.raises(ConfigError, match=r"certificate_file .* is valid from .* clock says 2020-"):
+    with pytest.raises(ConfigError, match=r"ca_file .* is valid from .* clock says 2020-"):
         files.load(datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC))
     old = make_authority(now() - 3651 * DAY)
     files.ca.write_bytes(old.certificate_pem)

@@ -101,11 +101,11 @@ def test_validate_tells_every_reason_and_has_an_exit_code(run: Run, config: Path
     assert "cannot read" in absent.stdout
 
 
-def test_the_key_that_ssh_derives_from_is_checked_once_it_exists(run: Run, config: Path) -> None:
+def test_the_key_that_ssh_derives_from_is_checked(run: Run, config: Path) -> None:
     key = config.parent / "later.key"
     arguments = ("config", "validate", "--config", str(config), "--files")
     ssh = {"QUOREPO_LISTEN__SSH": "127.0.0.1:7429", "QUOREPO_CLUSTER__TLS__CA_KEY_FILE": str(key)}
-    assert run(*arguments, **ssh).exit_code == 0
+    assert "cannot read cluster.tls.ca_key_file" in run(*arguments, **ssh).stdout
     key.write_text("no key")
     key.chmod(0o600)
     result = run(*arguments, **ssh)

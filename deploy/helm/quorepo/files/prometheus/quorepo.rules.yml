@@ -375,7 +375,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the peer certificate of {{ $labels.instance }} expires in {{ humanizeDuration $value }}"
-          action: "quorepo certificate renew --config FILE there, or put a new one into cluster.tls.certificate_file, and restart the node"
+          action: "quorepo cluster health says whether to renew it or to extend the CA; no restart is needed"
+      - alert: QuorepoCaExpires
+        expr: max by (job) (quorepo_health_problems{kind="ca_expires"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "the CA of {{ $labels.job }} expires within a year"
+          action: "quorepo certificate extend-ca on every node, then give all clients the new ca.pem; quorepo cluster health names the copies that are left"
+      - alert: QuorepoTlsFails
+        expr: max by (job) (quorepo_health_problems{kind=~"certificate_unusable|handshake_failed"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "a node of {{ $labels.job }} cannot load or renew a certificate, or refuses another node's"
+          action: "quorepo cluster health names the node and the fix"
       - alert: QuorepoListenerCertificateExpires
         expr: quorepo_listener_certificate_expiry_seconds < 14 * 86400
         labels: {severity: warning}

@@ -201,7 +201,8 @@ async def test_who_has_no_certificate_of_the_client_ca_is_not_heard(
 ) -> None:
     listener = Listener(tmp_path, client_ca_file="clients.pem")
     listener.write("clients.pem", authority("clients").certificate_pem)
-    runner = await serve(listener.certificate(), http_port)
+    certificate = listener.certificate()
+    runner = await serve(certificate, http_port)
     known = issue_certificate(authority("clients"), "laptop", now())
     listener.write("laptop.pem", known.certificate_pem)
     listener.write("laptop.key", known.key_pem)
@@ -219,6 +220,10 @@ async def test_who_has_no_certificate_of_the_client_ca_is_not_heard(
             await get(context)
         context.load_cert_chain(tmp_path / "laptop.pem", tmp_path / "laptop.key")
         assert await get(context) == "hello"
+        listener.write("clients.pem", authority("other clients").certificate_pem)
+        certificate.refresh()
+        with pytest.raises((aiohttp.ClientError, ssl.SSLError, ConnectionError)):
+            await get(context)
     finally:
         await runner.cleanup()
 
@@ -261,3 +266,33 @@ def test_without_a_ca_key_the_next_command_is_named(tmp_path: Path) -> None:
     listener.cluster = listener.cluster.model_copy(update={"ca_key_file": None})
     with pytest.raises(ConfigError, match="quorepo certificate issue"):
         listener.certificate()
+
+
+@pytest.mark.parametrize("days", [365, 5000])
+def test_a_certificate_from_the_future_is_replaced_without_a_warning(tmp_path, caplog, days):
+    listener = Listener(tmp_path)
+    certificate = listener.certificate()
+    listener.time += datetime.timedelta(days=days)
+    certificate.refresh()
+    listener.time = now()
+    certificate.refresh()
+    assert certificate.report().begins_s < now().timestamp() < certificate.report().expires_s
+    assert "expires soon" not in caplog.text
+
+
+def test_a_moved_link_is_followed(tmp_path):
+    versions = []
+    for days in (30, 60):
+        (folder := tmp_path / str(days)).mkdir()
+        Listener(folder).write_pair(["localhost"], days)
+        versions.append(folder)
+    (live := tmp_path / "live").symlink_to(versions[0])
+    listener = Listener(tmp_path, certificate_file="live/web.pem", key_file="live/web.key")
+    certificate = listener.certificate()
+    live.unlink()
+    certificate.refresh()
+    assert certificate.report().unusable
+    live.symlink_to(versions[1])
+    certificate.refresh()
+    assert not certificate.report().unusable
+    assert certificate.report().expires_s > now().timestamp() + 59 * 86400

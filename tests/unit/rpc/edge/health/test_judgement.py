@@ -481,3 +481,31 @@ def test_a_cluster_that_serves_nothing_is_unavailable_whatever_the_cause():
 def test_a_slow_node_tells_whether_its_copy_moves(copying, words):
     condition(2, lag_ms=25_000, copying=copying)(status := picture())
     assert judge(status).problems[0].what.endswith(words)
+
+
+@pytest.mark.parametrize(
+    ("days_left", "lifetime_days", "verdict", "kinds"),
+    [
+        ({"node": 31, "CA": 366}, 397, "healthy", []),
+        ({"node": 29}, 397, "healthy", ["certificate_expires"]),
+        ({"http": 13}, 90, "degraded", ["certificate_expires"]),
+        ({"http": 2}, 6, "healthy", ["certificate_expires"]),
+        ({"node": -1}, 397, "degraded", ["certificate_expires"]),
+        ({"CA": 364}, 3650, "healthy", ["ca_expires"]),
+        ({"CA": 3000, "record": 364}, 3650, "healthy", ["ca_expires"]),
+        ({"node": 20, "http": 20, "CA": 20}, 3650, "degraded", ["ca_expires"]),
+    ],
+)
+def test_an_expiry_is_named_early_and_degrades_late(days_left, lifetime_days, verdict, kinds):
+    status = picture()
+    for one in status.nodes[1:]:
+        for use, days in days_left.items():
+            one.certificates.add(
+                use=use,
+                left_s=days * 86400,
+                lifetime_s=lifetime_days * 86400,
+                expire_time={"seconds": days * 86400},
+            )
+    found = judge(status)
+    assert (found.verdict, [problem.kind for problem in found.problems]) == (verdict, kinds)
+    assert all(problem.what.startswith("n2, n3: ") for problem in found.problems)

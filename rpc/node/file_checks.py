@@ -1,0 +1,83 @@
+"""Loads the files that a configuration names, with the loaders of a start. Writes no file."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Callable, Iterator
+from functools import partial
+
+from quorepo.cluster.members.enrolment import renewal_is_due
+from quorepo.cluster.peer.authority import load_authority, read_bootstrap_secret
+from quorepo.cluster.peer.certificates import load_credentials, read_certificates
+from quorepo.cluster.peer.join_token import read_join_token
+from quorepo.rpc.common.client_tls import client_context
+from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.edge.access.commit_keys import ServerKeys
+from quorepo.rpc.edge.access.tls import listener_certificates, load_listener_cas
+from quorepo.rpc.edge.access.users_file import load_users
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
+from quorepo.rpc.node.enrol import tls_files
+from quorepo.storage.errors import ConfigError
+
+
+def file_problems(config: NodeConfig) -> list[str]:
+    """Returns the problems that would stop a start. Files that it would create may be missing."""
+    found = []
+    for load in _loaders(config):
+        try:
+            load()
+        except (ConfigError, OSError) as error:
+            found.append(str(error))
+    return list(dict.fromkeys(found))
+
+
+def file_warnings(config: NodeConfig) -> Iterator[str]:
+    """Yields the problems of the files that a node may need only after its start."""
+    for name in ("imports", "callbacks"):
+        try:
+            if path := getattr(config, name).ca_file:
+                client_context(ca_file=path)
+        except OSError as error:
+            yield f"cannot load {name}.ca_file {str(path)!r}: {error.strerror}"
+    tls = config.cluster.tls
+    try:
+        if tls.ca_key_file is not None and tls.certificate_file.exists():
+            load_authority(tls.ca_file, tls.ca_key_file)
+    except ConfigError as error:
+        yield f"this node cannot renew its certificate: {error}"
+
+
+def _loaders(config: NodeConfig) -> Iterator[Callable[[], object]]:
+    cluster, now = config.cluster, datetime.datetime.now(datetime.UTC)
+    ca_key, token = cluster.tls.ca_key_file, cluster.join_token_file
+    is_new = not cluster.tls.certificate_file.exists()
+    joins = is_new and not cluster.makes_its_certificate and token is not None
+    awaits_ca = is_new and ca_key is not None and not ca_key.exists()
+    if not joins or config.auth.tokens_file.exists():
+        yield partial(load_users, config.auth.tokens_file)
+    yield from (config.backup.check_key, config.tier.check_key, partial(ServerKeys, config.git))
+    if config.listen.ssh and not (config.ssh.needs_ca_key and awaits_ca):
+        yield partial(load_ssh_credentials, config)
+    if joins and token is not None:
+        yield partial(read_join_token, token, now)
+    elif is_new and cluster.bootstrap_secret_file is not None:
+        yield partial(read_bootstrap_secret, cluster.bootstrap_secret_file)
+    elif not (is_new and cluster.bootstrap):
+        yield partial(_load_peer_files, config, now)
+    for name in ("http", "grpc", "metrics"):
+        tls = getattr(config, name).tls
+        if tls is not None and tls.certificate_file is None and awaits_ca:
+            yield partial(load_listener_cas, name, tls)
+        else:
+            yield partial(listener_certificates, config, EdgeMetrics(), [name])
+
+
+def _load_peer_files(config: NodeConfig, now: datetime.datetime) -> None:
+    files = tls_files(config)
+    certificate = read_certificates(files.certificate, "certificate_file")[0]
+    last = certificate.not_valid_after_utc - datetime.timedelta(seconds=1)
+    valid_at = min(max(now, certificate.not_valid_before_utc), last)
+    if valid_at != now and renewal_is_due(files, now):
+        now = valid_at  # a start renews it first, so its dates do not matter
+    load_credentials(files.node, files.ca, files.certificate, files.key, now)
