@@ -133,7 +133,7 @@ def _serve(config_argument: str, stops_on_hangup: bool, last: contextlib.ExitSta
                 _say(f"node {name!r} was not started: {error}")
                 return EXIT_ALREADY_RUNNING
         runtime_dir = stack.enter_context(runtime_directory())
-        os.mkfifo(runtime_dir / FIFO_NAME, 0o600)
+        os.mkfifo(fifo := runtime_dir / FIFO_NAME, 0o600)
         os.environ[FOLDER_VARIABLE] = str(runtime_dir)  # for all processes of the node
         offer_samples("supervisor")
         changes = stack.enter_context(_shared_file())
@@ -144,7 +144,9 @@ def _serve(config_argument: str, stops_on_hangup: bool, last: contextlib.ExitSta
         tls = None if config.http.tls is None else probe_context(credentials)
         watch = DiskWatch(config.node.data_dir, config.listen.http, tls)
         stack.callback(watch.close)
-        supervisor = Supervisor(children, watch=watch, stops_on_hangup=stops_on_hangup)
+        supervisor = Supervisor(
+            children, watch=watch, stops_on_hangup=stops_on_hangup, runtime_file=fifo
+        )
         code = asyncio.run(_supervise(supervisor, config))
     if code == FatalError.EXIT_CONFIG:
         check_listeners(config.listen)  # a restarted child may have missed an address that returns

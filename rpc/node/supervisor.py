@@ -125,8 +125,14 @@ class Supervisor:
         policy: RestartPolicy | None = None,
         watch: ErrorWatch | None = None,
         stops_on_hangup: bool = False,
+        runtime_file: Path | None = None,
     ) -> None:
-        """Creates a supervisor. SIGHUP reloads the children's files, unless `stops_on_hangup`."""
+        """Creates a supervisor. SIGHUP reloads the children's files, unless `stops_on_hangup`.
+
+        If `runtime_file` is gone, so are the sockets beside it, and a restarted child could not
+        reach the others. The node then exits, so that its service manager restarts all of it.
+        """
+        self._runtime_file = runtime_file
         self._stops_on_hangup = stops_on_hangup
         self._listening_since: dict[str, float] = {}  # by child, in the loop's time
         self._children = tuple(children)
@@ -215,6 +221,10 @@ class Supervisor:
                 continue
             if self._stopping.is_set():
                 return
+            if self._runtime_file and not self._runtime_file.exists() and not spec.expendable:
+                folder = fields(folder=str(self._runtime_file.parent))
+                log.error("runtime files were deleted; exclude them from cleanups", extra=folder)
+                code = FatalError.EXIT_IO_ERROR
             was_healthy |= listened_s >= self._policy.healthy_after_s
             failed_starts += not was_healthy and code not in _NO_FAILED_START
             cannot_start = failed_starts >= self._policy.failed_starts_max

@@ -266,3 +266,10 @@ async def test_an_expendable_child_neither_ends_the_node_nor_holds_its_stop(tmp_
     await until(lambda: core.exists() and log.exists() and log.read_text() == "xx", 120)
     supervisor.stop()
     assert await asyncio.wait_for(running, 120) == 0
+
+
+async def test_no_child_is_restarted_after_the_runtime_files_were_deleted(tmp_path) -> None:
+    (file := tmp_path / "fifo").touch()
+    edge = child("edge", "import os, sys; os.unlink(sys.argv[1]); sys.exit(1)", str(file))
+    async with asyncio.timeout(20):
+        assert await Supervisor([edge], QUICK, runtime_file=file).run() == FatalError.EXIT_IO_ERROR
