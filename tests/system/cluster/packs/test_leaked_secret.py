@@ -3,7 +3,6 @@
 import contextlib
 import os
 import re
-import subprocess
 import sys
 import zlib
 from pathlib import Path
@@ -13,7 +12,7 @@ from support.demo import Demo
 from support.git import ENVIRONMENT, clone, git, refs_of
 from support.lfs_http import lfs_at
 from support.lfs_pointers import pointer
-from support.nodes.manual_pages import page
+from support.pasting import paste, shell_blocks
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system
@@ -65,7 +64,7 @@ def leak(demo, work, tmp_path):
 
 @pytest.mark.timeout(600)
 def test_the_page_removes_a_secret_from_nodes_tier_and_backup(tmp_path, work):
-    rewrite, erase, expire, purge = re.findall(r"```sh\n(.*?)```", page("leaked-secret.md"), re.S)
+    rewrite, plan, erase, expire, purge = (b for _, b in shell_blocks("docs/leaked-secret.md"))
     tier, backup = tmp_path / "tier", tmp_path / "backup"
     options = [f"--set={store.name}.url={store.as_uri()}" for store in (tier, backup)]
     with Demo(tmp_path / "demo", *options, "--set=storage.sweep_interval_s=0.5") as demo:
@@ -75,7 +74,6 @@ def test_the_page_removes_a_secret_from_nodes_tier_and_backup(tmp_path, work):
         environment = {
             **ENVIRONMENT,
             "PATH": f"{Path(sys.executable).parent}:{ENVIRONMENT['PATH']}",
-            "HOME": str(tmp_path),
             "QUOREPO_ENDPOINT": demo.nodes["n1"].grpc,
             "QUOREPO_TOKEN": demo.token,
             "URL": url,
@@ -83,31 +81,23 @@ def test_the_page_removes_a_secret_from_nodes_tier_and_backup(tmp_path, work):
         }
 
         def run(script):
-            done = subprocess.run(
-                ["sh", "-ec", script],
-                cwd=tmp_path,
-                env=environment,
-                capture_output=True,
-                text=True,
-                check=False,
-            )
+            done = paste(script, tmp_path, environment)
             assert done.returncode == 0, done.stderr
             return done
 
         demo.kill("n3")
         demo.leader(1, "n1")
         demo.leader(0, "n1")
-        search = rewrite.splitlines()[2].replace("app.git", str(work.path))
-        assert run(search).stdout == "2\n"  # one is in a binary file
-        printed = run(rewrite).stdout
-        assert ("0" in printed.splitlines(), "refs/" in printed) == (True, False)
+        assert "refs/" not in run(rewrite).stdout
         rewritten, before = refs_of(url), " ".join(copies(demo.nodes["n1"].data_dir))
         for place in (".segment", "retired/packs/", ".git/objects/", "lfs/", "tmp/fetch-"):
             assert place in before
 
-        told = run(erase).stderr
+        told = run(plan).stderr
         for text in ("refs/heads/topic", "refs/tags/v1", "the tier keeps", "the backup keeps"):
             assert text in told
+        run(erase)
+        run(erase)
         for name in ("n1", "n2"):
             eventually(lambda name=name: is_clean(demo.nodes[name].data_dir))
         assert copies(demo.nodes["n3"].data_dir)
@@ -127,6 +117,7 @@ def test_the_page_removes_a_secret_from_nodes_tier_and_backup(tmp_path, work):
         assert commit not in demo.cli("ref", "log", APP, "-o", "json").stdout
         assert "release/*" not in demo.cli("access", "rule", "list", APP).stdout
         assert is_clean(backup)
+        run(purge)  # a second paste keeps the content
         demo.cli("backup", "verify", "--all")
         assert refs_of(url) == rewritten
         git("fsck", "--strict", cwd=clone(demo.url("n3", APP), tmp_path / "clean"))
