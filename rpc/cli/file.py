@@ -49,7 +49,7 @@ def get(repository: str, path: str, revision: str, lfs: bool, settings: Settings
     \b
     Examples:
       quorepo file get team/app README.md
-      quorepo file get team/app src/main.py --revision v1 > main.py
+      quorepo file get team/app src/main.py --revision v1 | less
     """
     from quorepo.rpc.client.codecs import blob_oid
 

@@ -180,7 +180,7 @@ def delete(
 
     \b
     Example:
-      quorepo ref delete team/app refs/heads/old refs/heads/older --yes
+      quorepo ref delete team/app refs/heads/old refs/heads/older
     """
     listed = " ".join(names)
     with api_client(settings) as client:

@@ -13,7 +13,7 @@ import yaml
 from support.waiting import eventually
 
 from kubernetes.cluster import running_cluster
-from kubernetes.reader import Reader
+from kubernetes.reader import Reader, sections
 from kubernetes.store import running_store
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -103,6 +103,16 @@ def wait_for_three_voters(reader):
     assert [name for name, role in members(reader).items() if role == "voter"] == PODS
 
 
+def paste_again(reader, *headings):
+    """Checks that the commands of these sections delete no claim once their procedure is over."""
+    for heading in headings:
+        [command] = [text for _, text in sections()[heading] if "delete pvc" in text]
+        command = command.removeprefix("$ ").partition("\n…")[0]
+        printed = reader.type(f"set +e +o pipefail\n{command}\ntrue")
+        assert '"git-quorepo-hold" not found' in printed
+        assert "deleted" not in printed
+
+
 def test_a_command_refuses_beside_a_running_node(reader):
     for command, refusal in {
         "restore --yes": "a node or another restore runs on",
@@ -119,7 +129,7 @@ def test_one_node_is_exported_while_the_others_take_pushes(reader):
     create(reader.plane, "git", "PersistentVolumeClaim", "spare", spec=asked)
     before = push(reader)
     assert served(reader, URL.replace("git-quorepo", "git-quorepo-1.git-quorepo-peers")) == before
-    for command in reader.steps("Export a node"):
+    for command in reader.steps("Export a node", instead=[("=spare && \\\n    ", "=spare\n$ ")]):
         if "delete configmap" in command:
             assert "running" in pod_status(reader, PODS[1])["initContainerStatuses"][0]["state"]
             push(reader)
@@ -155,6 +165,9 @@ def test_a_survivor_is_recovered_and_the_other_pods_join_it(reader):
     old, pushed = reader.status()["cluster_id"], push(reader)
     reader.follow("Hold all nodes", "Recover from a lost majority", "Start the new cluster")
     wait_for_three_voters(reader)
+    paste_again(
+        reader, "Start the new cluster", "The release is still there", "The first site returns"
+    )
     assert reader.status()["cluster_id"] != old
     assert served(reader) == pushed
     push(reader)

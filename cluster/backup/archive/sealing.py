@@ -31,7 +31,7 @@ _FIND_KEY = (
     "copy the key from another node or from its safe place, and add it as a line to the file in "
     "backup.key_file, tier.key_file or --key-file; keep the other lines. If no copy is left, "
     "nobody can read what it encrypted: keep every node's disk. Only an empty store can begin "
-    "without it: (umask 077; openssl rand -hex 32 > NEW-FILE)"
+    "without it: (umask 077; set -C; openssl rand -hex 32 > NEW-FILE)"
 )
 
 

@@ -78,7 +78,7 @@ def set_(
 
     \b
     Example:
-      printf %s "$(openssl rand -hex 32)" > hook.secret
+      (umask 077 && set -C && printf %s "$(openssl rand -hex 32)" > hook.secret)
       quorepo access callback set team/ https://forge.example/hook --secret-file hook.secret
     """
     secret = read_secret(secret_file)
@@ -130,7 +130,7 @@ def list_(path: str, settings: Settings) -> None:
 def read_secret(
     name: str,
     what: str = "--secret-file",
-    advice: str = 'make one: printf %s "$(openssl rand -hex 32)" > FILE',
+    advice: str = 'make one: (umask 077; set -C; printf %s "$(openssl rand -hex 32)" > FILE)',
 ) -> str:
     """Reads a secret's file, which must not be empty.
 

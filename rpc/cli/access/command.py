@@ -207,7 +207,7 @@ def rotate_key(yes: bool, request_id: str | None, settings: Settings) -> None:
 
     \b
     Example:
-      quorepo access rotate-key --yes
+      quorepo access rotate-key
     """
     confirm(
         "Revoke all minted tokens and bundle URLs?",

@@ -51,7 +51,7 @@ def command(
     \b
     Examples:
       quorepo backup expire --keep 30d --dry-run
-      quorepo backup expire --keep 30d --from file:///mnt/backup --yes
+      quorepo backup expire --keep 30d --from file:///mnt/backup
     """
     from quorepo.cluster.backup.archive.replay import time_text
     from quorepo.cluster.backup.archive.upkeep.archive_expiry import WAIT_MS, expire, plan_expiry

@@ -44,7 +44,7 @@ def command(
     \b
     Examples:
       quorepo backup purge team/leaked --dry-run
-      quorepo backup purge team/leaked --from file:///mnt/backup --yes
+      quorepo backup purge team/leaked --from file:///mnt/backup
     """
     from quorepo.cluster.backup.archive.rivals import NOTICE_S, watch_for_rivals
     from quorepo.cluster.backup.archive.upkeep.archive_purge import (

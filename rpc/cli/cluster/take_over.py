@@ -57,7 +57,7 @@ def take_over(config: str, output: str, **flags: bool) -> None:
     \b
     Examples:
       quorepo cluster take-over --dry-run
-      quorepo cluster take-over --yes
+      quorepo cluster take-over
       quorepo cluster take-over --planned
     """
     require_linux()

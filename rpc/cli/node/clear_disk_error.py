@@ -29,7 +29,7 @@ def clear_disk_error(config: str, yes: bool, output: str) -> None:
     \b
     Examples:
       quorepo node clear-disk-error
-      quorepo node clear-disk-error --config n2.toml --yes
+      quorepo node clear-disk-error --config n2.toml
     """
     require_linux()
     from quorepo.rpc.config.node_config import load_config

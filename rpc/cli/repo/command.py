@@ -268,7 +268,7 @@ def delete(path: str, yes: bool, request_id: str | None, settings: Settings) -> 
 
     \b
     Example:
-      quorepo repo delete team/app --yes
+      quorepo repo delete team/app
       quorepo repo undelete team/app
     """
     with api_client(settings) as client:

@@ -115,7 +115,6 @@ def prune(
     \b
     Examples:
       quorepo repo prune team/app
-      quorepo repo prune team/app --grace 1d
       quorepo repo prune team/app --erase --dry-run
     """
     if erase and grace_s:

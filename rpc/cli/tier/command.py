@@ -110,7 +110,7 @@ def evict(repository: str, yes: bool, settings: Settings) -> None:
 
     \b
     Example:
-      quorepo tier evict team/app --yes
+      quorepo tier evict team/app
     """
     again = "repeat the command with --yes"
     confirm(f"free the files of {repository} on all nodes?", yes=yes, again=again)

@@ -80,7 +80,7 @@ def expire(settings: Settings, wait_s: float, dry_run: bool, yes: bool, **where:
     \b
     Examples:
       quorepo tier expire --dry-run
-      quorepo tier expire --from file:///mnt/tier --yes
+      quorepo tier expire --from file:///mnt/tier
     """
     with api_client(settings) as client:
         place = client.tier.files().place

@@ -584,7 +584,7 @@ def test_a_purge_takes_the_webhook_the_listed_refs_and_the_waiting_ones(
 def test_the_commands_of_the_page(api, client, endpoint, receiver, push, tmp_path):
     environment = ENVIRONMENT | {"QUOREPO_ENDPOINT": endpoint, "QUOREPO_TOKEN": TOKEN}
     environment["PATH"] += f":{Path(sys.executable).parent}"
-    adding, mending, ending = re.findall(r"```sh\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    adding, mending, replacing, removing = re.findall(r"(?s)```sh\n(.*?)```", PAGE.read_text())
 
     def run(block, **values):
         command = ["bash", "-ec", block.replace("https://ci.example/hook", receiver.url)]
@@ -601,10 +601,11 @@ def test_the_commands_of_the_page(api, client, endpoint, receiver, push, tmp_pat
     receiver.status = lambda _: 202
     run(mending, DELIVERY=failing.id)
     assert receiver.wait(2)[1].id == failing.id
-    run(ending, ID=next(iter(client.webhooks.list())).id)
+    run(replacing, ID=next(iter(client.webhooks.list())).id)
     ping, secret = receiver.wait(3)[2], (tmp_path / "hook.secret").read_text()
     assert ping.is_signed_with(secret)
     standardwebhooks.Webhook(secret).verify(ping.content, ping.headers)
+    run(removing)
     assert not list(client.webhooks.list())
 
 

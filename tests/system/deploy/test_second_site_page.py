@@ -8,6 +8,7 @@ import re
 import pytest
 from support.empty_machines import can_make_empty_machines, empty_machines, run_shell
 from support.nodes.manual_pages import page, run_page
+from support.pasting import block_with
 
 pytestmark = pytest.mark.skipif(
     not can_make_empty_machines(),
@@ -36,6 +37,11 @@ def with_git1_alone(text):
     return text
 
 
+def paste_again(machines, machine, name, words, fit):
+    block = fit(block_with(f"docs/{name}", words))
+    return run_shell(machines, machine, f"set +e +o pipefail\n{block}true")
+
+
 @pytest.mark.parametrize("count", [1, pytest.param(3, marks=pytest.mark.slow)])
 def test_the_page_leads_from_an_empty_machine_to_the_second_site_and_back(tmp_path, count):
     nodes = ["git1", "git2", "git3"][:count]
@@ -49,4 +55,9 @@ def test_the_page_leads_from_an_empty_machine_to_the_second_site_and_back(tmp_pa
             run_shell(machines, name, BACKUP)
         run_shell(machines, "git1", "install -d -m 0777 /run/shared/archive")
         run_page(machines, starting, groups)
-        run_page(machines, fit(page("second-site.md")), groups)
+        # The later steps need the admin token, and git1 with its data.
+        assert "No such file" in paste_again(machines, "laptop", "deployment.md", "--exclude", fit)
+        returning, _, moving_back = fit(page("second-site.md")).partition("## Move back")
+        run_page(machines, returning, groups)
+        assert "File exists" in paste_again(machines, "git1", "second-site.md", "node export", fit)
+        run_page(machines, moving_back, groups)

@@ -23,7 +23,7 @@ def steps(text):
     """Yields each command with the output that the page shows."""
     for block in re.findall(r"(?ms)^```console\n(.*?)^```$", text):
         for step in re.split(r"(?m)^\$ ", block)[1:]:
-            yield step.split("\n", 1)
+            yield re.split(r"(?<!\\)\n", step, maxsplit=1)
 
 
 def run(start, command, shown):
@@ -46,7 +46,7 @@ def follow(text, folder, jobs):
         return subprocess.Popen(["bash", "-ec", script], cwd=folder, env=ENVIRONMENT, **options)
 
     for command, shown in steps(text):
-        if command.startswith(("source ", "export ", "cd ")):
+        if command.startswith(("source ", "export ")):
             setup.append(command)
         elif command.endswith(" &"):
             job = jobs.enter_context(start("exec " + command.removesuffix(" &")))
@@ -55,6 +55,7 @@ def follow(text, folder, jobs):
             eventually(functools.partial(run, start, command, shown), what=command)
         else:
             run(start, command, shown)
+            setup += re.findall(r"\bcd \S+", command)
 
 
 def test_the_tutorial_works_as_written(tmp_path):

@@ -21,8 +21,9 @@ PAGE = Path(__file__).parents[4] / "docs" / "tier.md"
 
 
 def commands_of(section):
-    block = re.search(rf"## {section}\n.*?```sh\n(.*?)```", PAGE.read_text(), re.DOTALL)[1]
-    return [shlex.split(line)[1:] for line in block.splitlines()]
+    text = PAGE.read_text().partition(f"## {section}\n")[2].partition("\n## ")[0]
+    lines = "".join(re.findall(r"(?s)```sh\n(.*?)```", text)).splitlines()
+    return [shlex.split(line.removesuffix("&&"))[1:] for line in lines]
 
 
 def held_packs(demo):

@@ -1,0 +1,141 @@
+"""Recipes that overwrite or delete lose nothing when they are pasted twice, or a command fails."""
+
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+from support.edge import TOKEN
+from support.git import ENVIRONMENT, git, refs_of
+from support.grpc_api import serving_api
+from support.levels import raise_level
+from support.pasting import block_with, paste
+
+import quorepo
+
+LEAK = "docs/leaked-secret.md"
+REWRITE = block_with(LEAK, "filter-repo")
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
+        raise_level(api.under_test)
+        yield api.under_test
+
+
+@pytest.fixture
+def client(server):
+    with quorepo.Client(str(server.edge.config.listen.grpc), token=TOKEN) as made:
+        yield made
+
+
+@pytest.fixture(params=["bash", *(["zsh"] if shutil.which("zsh") else [])])
+def run(request, server, path, tmp_path):
+    environment = ENVIRONMENT | {
+        "PATH": f"{Path(sys.executable).parent}:{ENVIRONMENT['PATH']}",
+        "QUOREPO_ENDPOINT": str(server.edge.config.listen.grpc),
+        "QUOREPO_TOKEN": TOKEN,
+    }
+
+    def run(block, path=path, folder=tmp_path, **variables):
+        block = block.replace("team/app", path)
+        return paste(block, folder, environment | variables, request.param)
+
+    return run
+
+
+@pytest.fixture
+def leak(server, work, path, tmp_path):
+    """The variables of the page, for a repository with two secrets."""
+    commit = work.commit("add hunter-a", {"config": "hunter-a \nhunter-a\npässwort-ß\n"})
+    work.git("push", server.url(path), "main")
+    (tmp_path / "secrets.txt").write_bytes("\ufeffhunter-a \r\n\r\n\tpässwort-ß".encode())
+    return {"URL": server.url(path), "COMMIT": commit}
+
+
+def test_the_rewrite_cleans_a_fork_and_keeps_its_work(run, leak, server, client, work, path):
+    fork = f"{path}-fork"
+    client.repositories.fork(path, fork)
+    work.commit("own work")
+    work.git("push", server.url(fork), "main:own")
+    for name in (path, fork):
+        done = run(REWRITE, name, **leak | {"URL": server.url(name)})
+        assert done.returncode == 0, done.stderr
+    work.git("fetch", server.url(fork), "own")
+    history = work.git("log", "-p", "FETCH_HEAD").stdout
+    assert "own work" in history
+    assert "hunter" not in history
+    assert "sswort" not in history
+
+    rewritten = refs_of(leak["URL"])
+    assert "were not found" in run(REWRITE, **leak).stderr
+    assert refs_of(leak["URL"]) == rewritten
+
+
+def test_the_rewrite_pushes_only_when_every_secret_is_gone(run, leak, work, tmp_path):
+    work.commit("binary", {"cache.db": b"\0hunter-b\0"})
+    work.git("push", leak["URL"], "main")
+    before = refs_of(leak["URL"])
+    assert "COMMIT" in run(REWRITE, URL=leak["URL"]).stderr
+    assert "URL" in run(REWRITE, COMMIT=leak["COMMIT"]).stderr
+    for content, message in {
+        b" \n": "is empty",
+        b"hunter-a\nmistyped\n": "were not found",
+        "hunter-a\r\n".encode("utf-16"): "were not found",
+        b"hunter-a\r\nhunter-b\r\n": "are still there",
+    }.items():
+        (tmp_path / "secrets.txt").write_bytes(content)
+        assert message in run(REWRITE, **leak).stderr
+    assert refs_of(leak["URL"]) == before
+
+    advised = REWRITE.replace("filter-repo", "filter-repo --invert-paths --path cache.db")
+    assert run(advised, **leak).returncode == 0
+    assert list(tmp_path.glob("rewrite.*")) == []
+
+
+def test_a_push_during_the_rewrite_survives(run, leak, work):
+    late = f'git -C {work.path} push "$URL" main:late; git filter-repo'
+    assert "have changed" in run(REWRITE.replace("git filter-repo", late), **leak).stderr
+    assert "refs/heads/late" in refs_of(leak["URL"])
+
+
+def test_the_original_stays_if_the_clean_copy_fails(run, leak, client, path):
+    client.repositories.create(f"{path}-clean")
+    assert run(block_with(LEAK, "backup purge")).returncode != 0
+    assert refs_of(leak["URL"])["refs/heads/main"] == leak["COMMIT"]
+
+
+def test_a_user_replaces_the_token_that_she_logs_in_with(run, path, tmp_path):
+    user = path.replace("/", "-")
+    add, replace = (
+        block_with("docs/access.md", words).replace("alice ", f"{user} ").replace("tools", user)
+        for words in ("user add", "token create")
+    )
+    as_alice = 'unset QUOREPO_TOKEN; alias quorepo="quorepo --token-file alice.token"\n'
+    file = tmp_path / "alice.token"
+    assert run(add).returncode == 0
+    first = file.read_text()
+    assert run(add).returncode != 0
+    assert run(replace, QUOREPO_TOKEN="wrong").returncode != 0
+    assert file.read_text() == first
+    for _ in range(2):
+        done = run(as_alice + replace)
+        assert done.returncode == 0, done.stderr
+    assert file.stat().st_mode & 0o077 == 0
+    assert run(as_alice + "quorepo repo list").returncode == 0
+    assert run("quorepo repo list", QUOREPO_TOKEN=first.strip()).returncode != 0
+
+
+def test_moving_in_again_keeps_what_users_have_pushed(run, server, work, path, tmp_path):
+    loop = block_with("docs/moving-in.md", "find .")
+    loop = loop.replace("https://git1.example.com:7420/", server.url(""))
+    old = work.commit("old")
+    git("clone", "--bare", str(work.path), str(tmp_path / "old" / f"{path}.git"))
+    run(loop, folder=tmp_path / "old")
+    assert refs_of(server.url(path))["refs/heads/main"] == old
+    work.commit("new")
+    work.git("push", server.url(path), "main", "main:topic")
+    before = refs_of(server.url(path))
+    assert f"FAILED: {path}" in run(loop, folder=tmp_path / "old").stdout
+    assert refs_of(server.url(path)) == before
