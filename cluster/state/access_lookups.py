@@ -95,12 +95,6 @@ def owner_of(connection: Connection, digest: bytes) -> list[str]:
     return [name for (name,) in connection.execute(query, (digest,))]
 
 
-def changes_of_request(connection: Connection, request_id: bytes) -> list[int]:
-    """The log indexes of the changes that a request made. Reads the whole history."""
-    query = "SELECT log_index FROM access_history WHERE request_id = ?"
-    return [index for (index,) in connection.execute(query, (request_id,))]
-
-
 def publications(connection: Connection, scopes: tuple[str, ...], since_ms: int) -> list[int]:
     """The times after `since_ms` of the changes that may have made a repository with these scopes
     public. Reads as much history as that time has."""

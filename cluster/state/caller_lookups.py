@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Collection
 from sqlite3 import Connection
 from typing import NamedTuple
 
@@ -22,10 +23,10 @@ class Selection(NamedTuple):
     subjects: tuple[str, ...]  # the single repositories on which these have a grant
 
 
-class Kept(NamedTuple):
+class StoredResult(NamedTuple):
     """The stored result of an earlier request, with who made it and what it changed."""
 
-    actor: str  # empty: the command left nothing in the history
+    actor: str | None  # None: stored before level 7, by a command that left no history
     scope: str
     result: log_pb2.Result
 
@@ -102,17 +103,17 @@ def granted_since(
     return [subject for (subject,) in rows]
 
 
-def kept(connection: Connection, request_id: bytes) -> list[Kept]:
-    """The answers that a group keeps under a request id."""
+def stored_results(connection: Connection, request_ids: Collection[bytes]) -> list[StoredResult]:
+    """Returns the results that a group stores under these request ids, the oldest first."""
     (group,) = connection.execute("SELECT group_id FROM position").fetchone()
     # A storage group of format 4 has the access tables too, but they stay empty.
     has_access = group == DIRECTORY_GROUP and has_format(connection, ACCESS_FORMAT)
     history = "access_history" if has_access else "transactions"
     rows = connection.execute(
         f"SELECT actor, requests.scope, result FROM requests LEFT JOIN {history}"  # noqa: S608
-        " USING (log_index, request_id) WHERE requests.request_id = ?",
-        (request_id,),
+        f" USING (log_index, request_id) WHERE request_id IN ({','.join('?' * len(request_ids))})"
+        " ORDER BY log_index",
+        tuple(request_ids),
     )
-    return [
-        Kept(actor or "", scope, log_pb2.Result.FromString(data)) for actor, scope, data in rows
-    ]
+    found = [(actor, scope, log_pb2.Result.FromString(data)) for actor, scope, data in rows]
+    return [StoredResult(actor or r.asker.actor or None, scope, r) for actor, scope, r in found]

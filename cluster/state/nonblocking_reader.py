@@ -23,7 +23,6 @@ from quorepo.cluster.state.lookups import (
     lost_races_in,
     path_in,
     repository_in,
-    result_in,
     snapshot_in,
 )
 from quorepo.cluster.state.rows import (
@@ -34,10 +33,8 @@ from quorepo.cluster.state.rows import (
     RepositorySnapshot,
 )
 from quorepo.cluster.wrong_disk import FILE_NAME
-from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, QuorepoError
-from quorepo.storage.packs.read_budget import TooMuchWork
 
 _Row = TypeVar("_Row")
 
@@ -120,15 +117,6 @@ class NonblockingReader:
                 connection, row.repository_id, row.revision, known.generation, changes_max, known
             )
         )
-
-    def result(self, request_id: bytes, scope: str | None) -> log_pb2.Result | None:
-        """Returns a request's stored result. Raises TooMuchWork if it cannot be read now."""
-        if self.moment() is not None and self._connection is not None:
-            try:
-                return result_in(self._connection, request_id, scope)
-            except sqlite3.Error:
-                self._disconnect()
-        raise TooMuchWork
 
     def changed(
         self, repository_id: str, counter: int, request_id: bytes, limit: int

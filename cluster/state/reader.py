@@ -282,15 +282,6 @@ class StateReader:
         with self._reading() as (_, connection):
             return result_in(connection, request_id, repository_id)
 
-    def results_of(self, request_id: bytes) -> list[tuple[str, log_pb2.Result]]:
-        """Returns (repository id, result) for each repository that a request was applied to."""
-        with self._reading() as (_, connection):
-            rows = connection.execute(
-                "SELECT scope, result FROM requests WHERE request_id = ? ORDER BY scope",
-                (request_id,),
-            ).fetchall()
-        return [(scope, log_pb2.Result.FromString(result)) for scope, result in rows]
-
     def log_time_ms(self) -> int:
         """Log time of the last entry in the state, Unix ms."""
         with self._reading() as (_, connection):

@@ -39,7 +39,7 @@ from quorepo.rpc.edge.access.minting import Minter
 from quorepo.rpc.edge.access.outbound_policy import OutboundPolicy
 from quorepo.rpc.edge.access.owners import Owners
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
-from quorepo.rpc.edge.access.repeats import Repeats
+from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.access.users_file import FileUsers, UsersFile
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
@@ -312,7 +312,7 @@ class Edge:
         self.reads.at_moment = self.past.view
         self.visible_refs = VisibleRefs(self.guard, config.git)
         self.visible_repositories = VisibleRepositories(self.directory, self.guard, self.reads)
-        self.repeats = Repeats(self.reads, self.visible_repositories)
+        self.retries = Retries(self.core, self.reads, self.visible_repositories)
         self.access_changes = AccessChanges(
             self.core, self.directory, self.guard, self.logins, self.reads, self.clock, config.node
         )
@@ -385,7 +385,7 @@ class Edge:
         )
         self.pushes = Pushes(
             self.access_changes, self.directory, self.disk, self.guard, self.landings,
-            self.push_slots, self.reads, self.repeats, self.entry_limit, self.rule_checker,
+            self.push_slots, self.reads, self.retries, self.entry_limit, self.rule_checker,
             self.transactions, self.verifier, self.tasks, self.origins, self.clock, self.failures,
             self.metrics, config.git, config.limits, config.push,
         )
@@ -404,7 +404,7 @@ class Edge:
             self.reads, self.reservations, self.transactions, self.verifier
         )
         self.new_repositories = NewRepositories(
-            self.access_changes, self.disk, self.push_slots, self.reads, self.repeats,
+            self.access_changes, self.disk, self.push_slots, self.reads, self.retries,
             self.reservations, self.entry_limit, self.staged, self.transactions, self.verifier,
             self.tasks, self.metrics, config.git, config.limits,
         )
@@ -429,7 +429,7 @@ class Edge:
             config.git.hidden_prefixes,
         )
         self.imports = Imports(
-            self.disk, self.guard, lfs_imports, self.new_repositories, self.states, self.repeats,
+            self.disk, self.guard, lfs_imports, self.new_repositories, self.states, self.retries,
             self.visible_repositories, self.origins, self.clock, self.failures, self.metrics,
             config.imports, config.limits, config.node,
         )
@@ -585,7 +585,7 @@ class Edge:
             self.visible_refs, self.origins, config.limits,
         )
         ref_updates = RefUpdates(
-            self.fork_walks, self.guard, self.reads, self.repeats, self.entry_limit,
+            self.fork_walks, self.guard, self.reads, self.retries, self.entry_limit,
             self.transactions, self.visible_refs, self.origins, self.metrics, config, config.limits,
             config.workers,
         )
@@ -629,7 +629,7 @@ class Edge:
         return [
             RepositoryService(
                 self.access_changes, self.core, self.expiries, self.fork_space, self.guard,
-                self.history, self.minter, purges, erasures, self.reads, self.repeats,
+                self.history, self.minter, purges, erasures, self.reads, self.retries,
                 self.repositories, self.repository_rules, separate_forks, self.upkeep, self.views,
                 self.visible_refs, self.visible_repositories, self.tasks, self.origins, config.api,
                 config.limits,
@@ -669,7 +669,8 @@ class Edge:
             ),
             MirrorService(
                 access_calls, self.access_changes, self.directory, self.guard, self.owners,
-                self.permits, self.pulls, self.states, self.origins, self.stopping, config.imports,
+                self.permits, self.pulls, self.retries, self.states, self.origins, self.stopping,
+                config.imports,
             ),
             AuditService(
                 self.guard, self.peers, self.states, self.trail, self.visible_refs, config.node
@@ -796,7 +797,7 @@ class Edge:
         """The API's handlers. gRPC and HTTP use the same ones, so they share api.calls_max."""
         methods = Methods(
             self.auditor, self.cookies, self.directory, self.guard, self.logins, self.push_slots,
-            self.states, self.refused_logins, self.repeats, self.failures, self.stopping,
+            self.states, self.refused_logins, self.retries, self.failures, self.stopping,
             self.metrics, self.config.api, self.config,
         )
         for service in self.services:

@@ -13,7 +13,7 @@ import logging
 import os
 import time
 
-from quorepo.cluster.state import access_lookups, caller_lookups
+from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_lookups import CredentialRow
 from quorepo.cluster.state.access_schema import (
     BINDING,
@@ -51,7 +51,7 @@ from quorepo.rpc.edge.core_client.rejections import check_result, foreign_reques
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
-from quorepo.rpc.edge.request.origin import Clock, Origin
+from quorepo.rpc.edge.request.origin import Clock, Origin, Step
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.storage.errors import NotFound, OutcomeUnknown, QuorepoError, Rejected, Unavailable
 from quorepo.storage.logs import fields
@@ -105,8 +105,7 @@ class AccessChanges:
             raise Rejected("the request id is that of another request; nothing was changed")
         if origin.visit is not None and origin.visit.identity.is_replicated:
             with contextlib.suppress(Unavailable):  # it would say that nothing happened
-                kept = self._directory.rows(caller_lookups.kept, origin.request_id)
-                if any(each.actor not in ("", origin.actor) for each in kept):
+                if await self.actors_of(origin) - {None, origin.actor}:
                     raise foreign_request()
         return result.access
 
@@ -124,6 +123,11 @@ class AccessChanges:
                 await self.propose(ChangeAccess(remove_credential=removal), origin)
                 return True
         return False
+
+    async def actors_of(self, origin: Origin) -> set[str | None]:
+        """Returns who has changed access under this request id."""
+        found = await self._reads.results.applied(origin, Step.ATTEMPT, groups=[GROUP_DIRECTORY])
+        return {one.actor for one in found if one.result.HasField("access")}
 
     async def nodes_behind(self, log_index: int) -> list[str]:
         """Waits until the nodes that answer have applied a change. Returns the nodes that have

@@ -30,7 +30,7 @@ from quorepo.rpc.edge.access.signed_tokens import OWN_ISSUER
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
-from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, request_uuid, telling_request_id
+from quorepo.rpc.edge.grpc.conversions import PageKey, page_size
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.integrations import Integrations
 from quorepo.rpc.edge.grpc.interceptor import caller
@@ -64,19 +64,18 @@ class _Request(Protocol):
 
 
 @contextlib.contextmanager
-def after_commit(request: _Request, what: str) -> Iterator[None]:
+def after_commit(what: str) -> Iterator[None]:
     """Turns Unavailable into OutcomeUnknown in reads that follow a committed change.
 
     Unavailable would tell the client that nothing happened.
     """
-    with telling_request_id(request_uuid(request.request_id)):
-        try:
-            yield
-        except Unavailable as error:
-            raise OutcomeUnknown(
-                f"the change is made, but {what} is not known ({error.message})",
-                next_step="repeat it with the same request id",
-            ) from error
+    try:
+        yield
+    except Unavailable as error:
+        raise OutcomeUnknown(
+            f"the change is made, but {what} is not known ({error.message})",
+            next_step="repeat it with the same request id",
+        ) from error
 
 
 class AccessCalls:
@@ -100,14 +99,16 @@ class AccessCalls:
         self, request: _Request, context: Context, change: ChangeAccess
     ) -> tuple[access_pb2.AccessChange, AccessResult]:
         """Makes the caller's change, and waits until every node that answers has it."""
-        request.request_id = str(request_id := request_uuid(request.request_id))
-        with telling_request_id(request_id):
-            origin = self._origins.new(caller().user, request_id.bytes)
-            result = await self._access_changes.propose(
-                change, origin, time_left_s(context, PROPOSE_TIMEOUT_S)
-            )
-            behind = await self._access_changes.nodes_behind(result.log_index)
+        origin = self._origins.of(request)
+        result = await self._access_changes.propose(
+            change, origin, time_left_s(context, PROPOSE_TIMEOUT_S)
+        )
+        behind = await self._access_changes.nodes_behind(result.log_index)
         return access_pb2.AccessChange(nodes_behind=behind), result
+
+    async def is_applied(self, request: _Request) -> bool:
+        """Returns whether this node has applied an earlier attempt of the request."""
+        return bool(await self._access_changes.actors_of(self._origins.of(request)))
 
     async def commit_demotion(
         self, request: _Request, context: Context, change: ChangeAccess, subject: str
@@ -115,7 +116,7 @@ class AccessCalls:
         """Commits a change of the subject's rights, and warns of each integration that it stops."""
         running = await self._integrations.running_for(subject)
         answer, result = await self.commit(request, context, change)
-        with after_commit(request, "which integrations it stops"):
+        with after_commit("which integrations it stops"):
             answer.warnings.extend(self._integrations.stopped(running))
         return answer, result
 
@@ -129,7 +130,7 @@ class AccessCalls:
     ) -> access_pb2.AccessChange:
         """Commits a change that takes a right away. The answer names what the subject keeps."""
         answer, result = await self.commit_demotion(request, context, change, subject)
-        with after_commit(request, f"what {subject!r} keeps"):
+        with after_commit(f"what {subject!r} keeps"):
             rows = await self._directory.many_rows(remaining)
         for grant, path in rows[:_REMAINING_MAX]:
             answer.remaining.add(subject=grant.subject, role=role_message(grant.role), path=path)

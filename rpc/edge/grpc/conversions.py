@@ -7,17 +7,13 @@ from __future__ import annotations
 
 import base64
 import binascii
-import contextlib
 import hashlib
-import uuid
-from collections.abc import Iterator
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.request_ids import new_request_uuid
-from quorepo.storage.errors import InvalidArgument, QuorepoError
+from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.git.refnames import check_ref_name
 from quorepo.storage.limits import StorageLimits, exceeded_by_name
 from quorepo.storage.objectformat import ObjectFormat
@@ -84,30 +80,6 @@ def timestamp(unix_ms: int) -> Timestamp:
     message = Timestamp()
     message.FromMilliseconds(unix_ms)
     return message
-
-
-def request_uuid(text: str) -> uuid.UUID:
-    """The request id that a client gave, or a new one.
-
-    Raises:
-        InvalidArgument: not a UUID.
-    """
-    if not text:
-        return new_request_uuid()
-    try:
-        return uuid.UUID(text)
-    except ValueError:
-        raise InvalidArgument(f"request_id must be a UUID, got {text[:80]!r}") from None
-
-
-@contextlib.contextmanager
-def telling_request_id(request_id: uuid.UUID) -> Iterator[None]:
-    """Adds the request id to each error of the block, so that the caller can retry with it."""
-    try:
-        yield
-    except QuorepoError as error:
-        error.metadata.setdefault("request_id", str(request_id))
-        raise
 
 
 def page_size(asked: int, default: int, at_most: int) -> int:

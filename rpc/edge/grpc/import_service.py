@@ -17,9 +17,7 @@ from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.conversions import (
     PageKey,
     page_size,
-    request_uuid,
     revision_of,
-    telling_request_id,
     timestamp,
 )
 from quorepo.rpc.edge.grpc.error_status import Context
@@ -94,20 +92,18 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         """Imports a bundle. Idempotent by request id; goes on without its client once proposed."""
         request = ByteRequest(requests, "CreateRepositoryFromBundle")
         header = await request.header()
-        identity = caller()
-        with telling_request_id(request_id := request_uuid(header.request_id)):
-            path = normalize_path(header.path)
-            await self._guard.authorize("create", path)
-            origin = self._origins.new(identity.user, request_id.bytes)
-            with self._new.telling_the_end("bundle", path) as log_fields:
-                made = await self._new.made_before(path, origin)
-                if made is None:
-                    self._new.check_room()
-                    on_bytes = self._metrics.bytes_received.labels("bundle").inc
-                    idle_s = self._limits.request_idle_s
-                    incoming = Incoming(request.chunks(), idle_s, on_bytes)
-                    made = await self._from_bundle(path, origin, incoming)
-                    log_fields["bytes"] = incoming.received_bytes
+        path = normalize_path(header.path)
+        await self._guard.authorize("create", path)
+        origin = self._origins.of(header)
+        with self._new.telling_the_end("bundle", path) as log_fields:
+            made = await self._new.made_before(path, origin)
+            if made is None:
+                self._new.check_room()
+                on_bytes = self._metrics.bytes_received.labels("bundle").inc
+                idle_s = self._limits.request_idle_s
+                incoming = Incoming(request.chunks(), idle_s, on_bytes)
+                made = await self._from_bundle(path, origin, incoming)
+                log_fields["bytes"] = incoming.received_bytes
         return PB.CreateRepositoryFromBundleResponse(
             path=made.path, revision=revision_of(made.revision)
         )
@@ -140,18 +136,16 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         self, request: PB.ImportRepositoryRequest, context: Context
     ) -> PB.ImportRepositoryResponse:
         """Starts an import from a URL; idempotent by request id."""
-        identity = caller()
-        with telling_request_id(request_id := request_uuid(request.request_id)):
-            path = normalize_path(request.path)
-            await self._guard.authorize("create", path)
-            if request.lfs not in _LFS_MODES:
-                raise InvalidArgument(f"lfs {request.lfs} is unknown")
-            operation = await self._imports.start(
-                path,
-                Source(request.url, request.authorization),
-                self._origins.new(identity.user, request_id.bytes),
-                _LFS_MODES[request.lfs],
-            )
+        path = normalize_path(request.path)
+        await self._guard.authorize("create", path)
+        if request.lfs not in _LFS_MODES:
+            raise InvalidArgument(f"lfs {request.lfs} is unknown")
+        operation = await self._imports.start(
+            path,
+            Source(request.url, request.authorization),
+            self._origins.of(request),
+            _LFS_MODES[request.lfs],
+        )
         return PB.ImportRepositoryResponse(
             operation=_message(operation), revision=_revision(operation)
         )

@@ -1,6 +1,6 @@
 """Wraps every public call with authentication, error mapping and metrics.
 
-Owns authentication, error mapping and the record of changes, so that a service only raises
+Owns authentication, retries, error mapping and the record of changes, so a service only raises
 QuorepoError. Must not know what any service does. Health needs no credential: a load balancer has
 none, and it tells no more than whether this node serves. Nor does reflection, which is there on
 loopback only (`grpc_server.py`).
@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import copy
 import dataclasses
+import functools
 import logging
 import math
 import time
@@ -32,7 +33,7 @@ from quorepo.rpc.edge.access.cookies import Cookies
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins, why_refused
-from quorepo.rpc.edge.access.repeats import Repeats
+from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.audit.auditor import AuditedVisit, Auditor
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.call_record import address_of, answered, describe
@@ -49,6 +50,7 @@ from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.edge.request.visits import count_received, count_sent, current_visit, user_served
+from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import (
     FatalError,
     InvalidArgument,
@@ -102,6 +104,7 @@ class _Facts:
     name: str
     action: str
     changes: bool = False
+    changes_repository: bool = False
     needs_open_slots: bool = False
     audited_as_read: bool = True
     may_need_level: bool = False
@@ -120,6 +123,7 @@ def _facts(path: str) -> _Facts:
         name,
         method.action,
         method.changes,
+        method.changes_repository,
         needs_open_slots,
         method.audited_as_read,
         may_need_level,
@@ -147,7 +151,7 @@ class Methods(grpc.GenericRpcHandler):
         push_slots: PushSlots,
         states: States,
         refused_logins: RefusedLogins,
-        repeats: Repeats,
+        retries: Retries,
         failures: Failures,
         stopping: asyncio.Event,
         metrics: EdgeMetrics,
@@ -162,7 +166,7 @@ class Methods(grpc.GenericRpcHandler):
         self._push_slots = push_slots
         self._states = states
         self._refused_logins = refused_logins
-        self._repeats = repeats
+        self._retries = retries
         self._failures = failures
         self._stopping = stopping
         self._metrics = metrics
@@ -227,13 +231,19 @@ class Methods(grpc.GenericRpcHandler):
             if received is _all_decoded and not isinstance(request, HttpBody):
                 request = Requests(request)
             try:
-                with await self._admit(request, context, facts, change), _CallSlot(self._calls):
+                visit = await self._admit(request, context, facts, change)
+                with visit, _CallSlot(self._calls):
                     if received is _decoded and isinstance(request, HttpBody):
                         request = await _only(request, change)
                     request = received(request, change)
                     if facts.may_need_level:
                         request = await self._at_level(request)
-                    response = await behaviour(request, context)
+                    request_id = getattr(request, "request_id", "")
+                    if request_id and change is not None and not change.has_new_id:
+                        handler = functools.partial(behaviour, request, context)
+                        response = await self._retries.serve(handler, request, visit)
+                    else:
+                        response = await behaviour(request, context)
                     encoded = _encoded(response)
                 if change is not None:
                     answered(change, response)
@@ -244,7 +254,7 @@ class Methods(grpc.GenericRpcHandler):
                 self._cancelled(facts.name, change, error)
                 raise
             except (Exception, FatalError) as error:  # noqa: BLE001 - the last place before the wire
-                await self._fail(context, error, change)
+                await self._fail(context, error, facts, change)
             finally:
                 end_after_answer(change)
 
@@ -285,7 +295,7 @@ class Methods(grpc.GenericRpcHandler):
             except (Exception, FatalError) as error:  # noqa: BLE001 - the last place before the wire
                 if first is not None and not first.done():
                     await asyncio.wait([first])
-                await self._fail(context, error, change)
+                await self._fail(context, error, facts, change)
             finally:
                 end_after_answer(change)
 
@@ -370,7 +380,7 @@ class Methods(grpc.GenericRpcHandler):
             change.failed(error)
 
     async def _fail(
-        self, context: Context, error: Exception | FatalError, change: Change | None
+        self, context: Context, error: Exception | FatalError, facts: _Facts, change: Change | None
     ) -> NoReturn:
         if isinstance(error, FatalError):
             self._failures.on_fatal(error)
@@ -379,7 +389,14 @@ class Methods(grpc.GenericRpcHandler):
             log.exception("call failed", exc_info=error)
             error = QuorepoError("internal error; the node's log has the details")
         if change is not None:
-            error = await self._repeats.final_error(error, change.identity, change.request)
+            request_id = getattr(change.request, "request_id", "")
+            error = await self._retries.final_error(
+                error,
+                change.identity,
+                request_id,
+                may_be_retry=bool(request_id) and not change.has_new_id,
+                in_storage=facts.changes_repository,
+            )
             change.failed(error)
         self._metrics.errors.labels(error.reason).inc()
         if isinstance(error, _TooManyCalls):  # as gRPC's own refusal, which clients try again
@@ -455,13 +472,18 @@ async def _only(body: HttpBody, change: Change | None) -> Any:
 
 
 def _decoded(request: Any, change: Change | None) -> Any:
-    """Counts and returns a request. Raises InvalidArgument if it could not be decoded."""
+    """Counts a request, and gives it an id if it has none. Raises if it could not be decoded."""
     if isinstance(request, _Undecodable):
         kind = request.method.rpartition("/")[2]
         raise InvalidArgument(f"what was sent is no {kind} request: it can't be decoded")
     count_received(request.ByteSize())
+    if change is not None and change.request is None and request.HasField("header"):
+        change.request = request.header
     # A push notes its commands itself, which spares hashing its pack.
     if change is not None and change.action != "push" and (visit := current_visit()):
+        # Before the digest, so that a retry with this id is the same request.
+        if getattr(change.request, "request_id", None) == "":
+            change.request.request_id, change.has_new_id = str(new_request_uuid()), True
         visit.note_request(change.action.encode())
         visit.note_request(_without_secret(request).SerializeToString(deterministic=True))
     return request
@@ -478,10 +500,7 @@ def _without_secret(request: Message) -> Message:
 
 async def _all_decoded(requests: AsyncIterator[Any], change: Change | None) -> AsyncIterator[Any]:
     async for request in requests:
-        message = _decoded(request, change)
-        if change is not None and change.request is None and message.HasField("header"):
-            change.request = message.header
-        yield message
+        yield _decoded(request, change)
 
 
 def _encoded(response: Message) -> bytes:

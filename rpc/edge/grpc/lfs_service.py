@@ -13,9 +13,7 @@ from quorepo.rpc.edge.grpc.byte_streams import ByteRequest
 from quorepo.rpc.edge.grpc.conversions import (
     PageKey,
     page_size,
-    request_uuid,
     revision_message,
-    telling_request_id,
     timestamp,
 )
 from quorepo.rpc.edge.grpc.error_status import Context
@@ -27,6 +25,7 @@ from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.lfs.locks import LfsLocks
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.states import States
+from quorepo.rpc.edge.request.origin import parse_request_id
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.storage.errors import PermissionDenied
 from quorepo.storage.limits import StorageLimits
@@ -124,14 +123,12 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
         self, request: lfs_pb2.DeleteLfsLockRequest, context: Context
     ) -> lfs_pb2.DeleteLfsLockResponse:
         """Removes a lock. `LfsLocks.unlock` checks the caller's rights."""
-        request_id = request_uuid(request.request_id)
-        with telling_request_id(request_id):
-            lock = await self.lfs_locks.unlock(
-                normalize_path(request.repository),
-                path=request.file_path,
-                force=request.force,
-                request_id=request_id.bytes,
-            )
+        lock = await self.lfs_locks.unlock(
+            normalize_path(request.repository),
+            path=request.file_path,
+            force=request.force,
+            request_id=parse_request_id(request.request_id).bytes,
+        )
         return lfs_pb2.DeleteLfsLockResponse(lock=_lock_message(lock))
 
 

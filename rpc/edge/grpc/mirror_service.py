@@ -20,9 +20,10 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.mirror_records import FolderOptions, MirrorRecord, is_sealed
 from quorepo.rpc.edge.access.owners import Owners, owner_name
 from quorepo.rpc.edge.access.ref_patterns import checked_patterns
+from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.core_client.rejections import MembersTooOld
 from quorepo.rpc.edge.grpc.access_service import AccessCalls
-from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, request_uuid, telling_request_id
+from quorepo.rpc.edge.grpc.conversions import PageKey, page_size
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.imports.fetching import Source, check_url
@@ -66,6 +67,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
     owners: Owners
     permits: Permits
     pulls: PullRuns
+    retries: Retries
     states: States
     origins: Origins
     stopping: asyncio.Event
@@ -86,7 +88,6 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
             _require_repository(resource)
         if direction is None:
             raise InvalidArgument("a mirror needs a direction: pull or push")
-        request.request_id = str(request_id := request_uuid(request.request_id))
         record, name = self._checked(request, resource), name_of(direction, given.url)
         if is_folder:
             url, options = given.url.rstrip("/") + "/", _folder_options(resource, given.folder)
@@ -103,11 +104,8 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
             )
         if is_missing:
             await self.guard.authorize("create", resource.path)
-            with telling_request_id(request_id):
-                origin = self.origins.new(identity.user, request_id.bytes).step("repository")
-                await self.pulls.create(
-                    resource.path, Source(given.url, record.authorization), origin
-                )
+            origin = self.origins.of(request).step("repository")
+            await self.pulls.create(resource.path, Source(given.url, record.authorization), origin)
             resource = await self.guard.administered(identity, resource.path)
         others = [m for m in self.permits.of_repository(resource.repository_id) if m.name != name]
         if any(other.url == given.url for other in others):
@@ -182,7 +180,6 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
         """Stores the mirror anew, unless another request has changed or removed it meanwhile."""
         resource, found = await self._chosen(request.path, request.url)
         mirror = _only(resource, found)
-        request.request_id = str(request_uuid(request.request_id))
         record = msgspec.structs.replace(
             mirror.record,
             owner=self.owners.record(caller(), "mirror", resource),
@@ -232,16 +229,16 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
                 "the cluster has no credential for this forge", next_step="fetch with git"
             )
         await self.permits.require_outbound()
-        request_id, answer = request_uuid(request.request_id), pb.SyncMirrorsResponse()
-        origin = self.origins.new(caller().user, request_id.bytes)
-        with telling_request_id(request_id):
-            # The pull mirror is the first, so the push mirrors send what it has brought.
-            for mirror in found:
-                ask = SetPolicy(kind=MIRROR_ASKED, scope=resource.repository_id, name=mirror.name)
-                ask.mirror_digest = mirror.digest
-                change = ChangeAccess(set_policy=ask)
-                result = await self.access_changes.propose(change, origin.step(mirror.name))
-                answer.mirrors.append(await self._after_run(mirror, result.log_index))
+        answer = pb.SyncMirrorsResponse()
+        origin = self.origins.of(request)
+        # The pull mirror is the first, so the push mirrors send what it has brought.
+        for mirror in found:
+            ask = SetPolicy(kind=MIRROR_ASKED, scope=resource.repository_id, name=mirror.name)
+            ask.mirror_digest = mirror.digest
+            change = ChangeAccess(set_policy=ask)
+            result = await self.access_changes.propose(change, origin.step(mirror.name))
+            answer.mirrors.append(await self._after_run(mirror, result.log_index))
+        await self.retries.leave_receipt(origin, resource.path)
         await self.states.confirm()  # so that a stale read at this node has the refs too
         return answer
 

@@ -16,9 +16,7 @@ from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.commit_stream import CommitStream
 from quorepo.rpc.edge.grpc.conversions import (
     ref_name,
-    request_uuid,
     revision_of,
-    telling_request_id,
 )
 from quorepo.rpc.edge.grpc.error_status import (
     Context,
@@ -124,38 +122,36 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         stream = CommitStream(requests, self._api)
         header = await stream.header()
         branch = self._steps.destination(header)
-        with telling_request_id(request_id := request_uuid(header.request_id)):
-            await self._guard.authorize("write", header.repository)
-            if header.committer.ByteSize() and not (header.author.ByteSize() or header.message):
-                author, committer = b"", self._steps.person(header.committer, "committer")  # mails
-            else:
-                author, committer = self._steps.people(header.author, header.committer)
-            message = _message(header.message)
-            left_s = time_left_s(context, PROPOSE_TIMEOUT_S)
-            async with self._operations.confirming(left_s) as confirmed:
-                view = await self._reads.find(
-                    normalize_path(header.repository), consistency="local"
-                ) or await self._views.open(context, header.repository, common_pb2.Consistency())
-                async with Upload(view.layout, self._disk) as spool:
-                    limits = self._limits
-                    incoming = Incoming(stream.content(view.object_format), limits.request_idle_s)
-                    with Phase("receive", self._metrics.operation_phase("receive")):
-                        await spool.receive(incoming, limits.push_bytes_max, _HELD_BYTES_MAX)
+        await self._guard.authorize("write", header.repository)
+        if header.committer.ByteSize() and not (header.author.ByteSize() or header.message):
+            author, committer = b"", self._steps.person(header.committer, "committer")  # mails
+        else:
+            author, committer = self._steps.people(header.author, header.committer)
+        message = _message(header.message)
+        left_s = time_left_s(context, PROPOSE_TIMEOUT_S)
+        async with self._operations.confirming(left_s) as confirmed:
+            view = await self._reads.find(
+                normalize_path(header.repository), consistency="local"
+            ) or await self._views.open(context, header.repository, common_pb2.Consistency())
+            async with Upload(view.layout, self._disk) as spool:
+                limits = self._limits
+                incoming = Incoming(stream.content(view.object_format), limits.request_idle_s)
+                with Phase("receive", self._metrics.operation_phase("receive")):
+                    await spool.receive(incoming, limits.push_bytes_max, _HELD_BYTES_MAX)
 
-                    async def build(view: RepositoryView) -> Built:
-                        tip = view.refs.get(branch)
-                        parents = await self._parents(view, tip, header, stream.parents)
-                        files = stream.operation(parents, spool, author, committer, message)
-                        new, answer, packs = await self._steps.make(view, branch, files)
-                        answer["created"] = tip is None
-                        return Built(
-                            new, expected_value(view, branch, tip, header.expected), answer, packs
-                        )
+                async def build(view: RepositoryView) -> Built:
+                    tip = view.refs.get(branch)
+                    parents = await self._parents(view, tip, header, stream.parents)
+                    files = stream.operation(parents, spool, author, committer, message)
+                    new, answer, packs = await self._steps.make(view, branch, files)
+                    answer["created"] = tip is None
+                    return Built(
+                        new, expected_value(view, branch, tip, header.expected), answer, packs
+                    )
 
-                    done = await self._steps.run(
-                        header.repository, branch, request_id.bytes, build, header.expected,
-                        context, confirmed,
-                    )  # fmt: skip
+                done = await self._steps.run(
+                    header, branch, build, header.expected, context, confirmed
+                )
         return PB.CommitFilesResponse(
             commit_oid=done.answer["commit"],
             tree_oid=done.answer["tree"],

@@ -17,8 +17,6 @@ from quorepo.rpc.edge.grpc.conflict_messages import conflict_message
 from quorepo.rpc.edge.grpc.conversions import (
     branch_name,
     ref_name,
-    request_uuid,
-    telling_request_id,
 )
 from quorepo.rpc.edge.grpc.error_status import (
     Context,
@@ -115,27 +113,25 @@ class OperationSteps:
             """Opens the source late, so a retry gets its stored result even if that is gone."""
             return await build(await self._foreign.join(context, view, request))
 
-        with telling_request_id(request_id := request_uuid(request.request_id)):
-            await self._guard.authorize("write", request.repository)
-            # Without an expectation of the client's a creation expects nothing to be there.
-            wanted = PB.BranchExpectation(oid="") if expected is None else expected
-            left_s = time_left_s(context, PROPOSE_TIMEOUT_S)
-            async with self._operations.confirming(left_s) as confirmed:
-                return await self.run(
-                    request.repository, ref, request_id.bytes, joined, wanted, context, confirmed,
-                    is_long=has_foreign(request),
-                )  # fmt: skip
+        await self._guard.authorize("write", request.repository)
+        # Without an expectation of the client's a creation expects nothing to be there.
+        wanted = PB.BranchExpectation(oid="") if expected is None else expected
+        left_s = time_left_s(context, PROPOSE_TIMEOUT_S)
+        async with self._operations.confirming(left_s) as confirmed:
+            return await self.run(
+                request, ref, joined, wanted, context, confirmed, is_long=has_foreign(request)
+            )
 
     async def run(
-        self, path: str, ref: bytes, request_id: bytes, build: _Build,
+        self, request: Any, ref: bytes, build: _Build,
         expected: PB.BranchExpectation, context: Context, confirmed: asyncio.Task[None],
         *, is_long: bool = False,
     ) -> Done:  # fmt: skip
         self._visible_refs.check_not_hidden(caller(), [ref])
         done: Done = await self._operations.run(
-            normalize_path(path),
+            normalize_path(request.repository),
             ref,
-            self._origins.new(caller().user, request_id),
+            self._origins.of(request),
             build,
             again=expected.WhichOneof("kind") != "oid",
             confirmed=confirmed,

@@ -19,9 +19,7 @@ from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.conversions import (
-    request_uuid,
     revision_of,
-    telling_request_id,
     timestamp,
 )
 from quorepo.rpc.edge.grpc.error_status import Context
@@ -86,24 +84,22 @@ class RefRestores:
     async def run(self, request: RestoreRefsRequest, context: Context) -> RestoreRefsResponse:
         """Serves RestoreRefs: plans and commits the changes, or repeats a retry's first answer."""
         await self._guard.authorize("write", request.repository)
-        request_id = request_uuid(request.request_id)
-        origin = self._origins.new(caller().user, request_id.bytes)
-        with telling_request_id(request_id):
-            names = self._names(request)
-            # The view comes first, so that a repeat never plans against its own effect.
-            view = await self._views.open(context, request.repository, Consistency())
-            kept = await self._reads.kept(view.group, origin.request_id, view.repository_id)
-            if kept is not None:
-                return await self._first_answer(view, check_result(kept).transaction)
-            changes = await self._plan(view, request, names)
-            if request.expected_plan not in ("", _digest(view, changes)):
-                raise Rejected(
-                    "the refs changed since the plan was made; nothing was changed",
-                    next_step="look at a new plan",
-                )
-            if request.dry_run or not changes:
-                return _response(view, view.revision, changes)
-            return await self._commit(view, changes, origin, context)
+        origin = self._origins.of(request)
+        names = self._names(request)
+        # The view comes first, so that a repeat never plans against its own effect.
+        view = await self._views.open(context, request.repository, Consistency())
+        kept = await self._reads.results.of(origin, view.repository_id)
+        if kept is not None:
+            return await self._first_answer(view, check_result(kept).transaction)
+        changes = await self._plan(view, request, names)
+        if request.expected_plan not in ("", _digest(view, changes)):
+            raise Rejected(
+                "the refs changed since the plan was made; nothing was changed",
+                next_step="look at a new plan",
+            )
+        if request.dry_run or not changes:
+            return _response(view, view.revision, changes)
+        return await self._commit(view, changes, origin, context)
 
     def _names(self, request: RestoreRefsRequest) -> set[bytes]:
         if b"HEAD" in request.names:

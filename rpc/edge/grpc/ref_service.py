@@ -19,10 +19,8 @@ from quorepo.rpc.edge.grpc.conversions import (
     branch_name,
     page_size,
     ref_name,
-    request_uuid,
     revision_message,
     revision_of,
-    telling_request_id,
 )
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.foreign_revisions import ForeignRevisions
@@ -56,7 +54,6 @@ from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.push_checks import require_usable_name
 from quorepo.rpc.edge.writes.ref_parts import EntryLimit
 from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
-from quorepo.rpc.edge.writes.rule_checks import RefsRefused
 from quorepo.rpc.edge.writes.transactions import Transactions
 from quorepo.rpc.edge.writes.verification import Target, Verified
 from quorepo.storage.errors import (
@@ -312,29 +309,27 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         """Deletes the refs in one transaction, whatever their values are."""
         identity = caller()
         await self._guard.authorize("write", request.repository)
-        request_id = request_uuid(request.request_id)
         limits = self._limits
-        with telling_request_id(request_id):
-            if not request.names:
-                raise InvalidArgument("names must not be empty")
-            self._entry_limit.check_count(len(request.names), "names")
-            names = dict.fromkeys(ref_name(name, b"refs/", limits) for name in request.names)
-            self._visible_refs.check_not_hidden(identity, names)
-            view = await self._views.open(context, request.repository, common_pb2.Consistency())
+        if not request.names:
+            raise InvalidArgument("names must not be empty")
+        self._entry_limit.check_count(len(request.names), "names")
+        names = dict.fromkeys(ref_name(name, b"refs/", limits) for name in request.names)
+        self._visible_refs.check_not_hidden(identity, names)
+        view = await self._views.open(context, request.repository, common_pb2.Consistency())
 
-            async def verify(target: Target) -> Verified:
-                if target.view is None:
-                    raise RepositoryNotFound(target.path)
-                return Verified(target)
+        async def verify(target: Target) -> Verified:
+            if target.view is None:
+                raise RepositoryNotFound(target.path)
+            return Verified(target)
 
-            result = await self._transactions.commit(
-                await verify(Target(view.path, view, view.object_format)),
-                [RefChange(name, None, None, any_old=True) for name in names],
-                atomic=True,
-                origin=self._origins.new(identity.user, request_id.bytes),
-                verify=verify,
-                timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S),
-            )
+        result = await self._transactions.commit(
+            await verify(Target(view.path, view, view.object_format)),
+            [RefChange(name, None, None, any_old=True) for name in names],
+            atomic=True,
+            origin=self._origins.of(request),
+            verify=verify,
+            timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S),
+        )
         return ref_pb2.DeleteRefsResponse(revision=revision_of(result.revision))
 
     async def SetDefaultBranch(
@@ -354,40 +349,30 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         self, request: ref_pb2.SetHeadRequest, context: Context
     ) -> ref_pb2.SetHeadResponse:
         """Points HEAD to a branch or detaches it."""
-        identity = caller()
         await self._guard.authorize("write", request.repository)
-        request_id = request_uuid(request.request_id)
-        origin = self._origins.new(identity.user, request_id.bytes)
-        with telling_request_id(request_id):
-            if request.WhichOneof("target") is None:
-                raise InvalidArgument("SetHead needs a branch or an oid")
-            for _attempt in range(_ATTEMPTS_MAX):
-                view = await self._views.open(context, request.repository, common_pb2.Consistency())
-                head = await self._head(view, request)
-                try:
-                    self._repository_rules.check_head(view, head)
-                    await self._repository_rules.ask_about_head(origin, view, head)
-                    self._repository_rules.check_head(
-                        view, head
-                    )  # rights and rules may have changed
-                except RefsRefused:
-                    reads = self._reads
-                    kept = await reads.kept(view.group, origin.request_id, view.repository_id)
-                    if kept is None:
-                        raise
-                    first = check_result(kept).repository
-                    return ref_pb2.SetHeadResponse(revision=revision_of(first.revision))
-                command = origin.command()
-                command.set_head.CopyFrom(head)
-                if self._guard.cluster_level() >= WORK_LEVEL:
-                    command.set_head.keeps_former, command.level = True, WORK_LEVEL
-                timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
-                try:
-                    result = check_result(await self._core.propose(view.group, command, timeout_s))
-                except Reverify:
-                    continue
-                return ref_pb2.SetHeadResponse(revision=revision_of(result.repository.revision))
-            raise Unavailable("objects are pruned faster than they are checked")
+        origin = self._origins.of(request)
+        if request.WhichOneof("target") is None:
+            raise InvalidArgument("SetHead needs a branch or an oid")
+        for _attempt in range(_ATTEMPTS_MAX):
+            view = await self._views.open(context, request.repository, common_pb2.Consistency())
+            if first := await self._reads.results.of(origin, view.repository_id):
+                revision = check_result(first).repository.revision
+                return ref_pb2.SetHeadResponse(revision=revision_of(revision))
+            head = await self._head(view, request)
+            self._repository_rules.check_head(view, head)
+            await self._repository_rules.ask_about_head(origin, view, head)
+            self._repository_rules.check_head(view, head)  # rights and rules may have changed
+            command = origin.command()
+            command.set_head.CopyFrom(head)
+            if self._guard.cluster_level() >= WORK_LEVEL:
+                command.set_head.keeps_former, command.level = True, WORK_LEVEL
+            timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
+            try:
+                result = check_result(await self._core.propose(view.group, command, timeout_s))
+            except Reverify:
+                continue
+            return ref_pb2.SetHeadResponse(revision=revision_of(result.repository.revision))
+        raise Unavailable("objects are pruned faster than they are checked")
 
     async def ListRefLog(
         self, request: ref_pb2.ListRefLogRequest, context: Context

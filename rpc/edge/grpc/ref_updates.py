@@ -18,9 +18,8 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.config.sections import WorkersSection
 from quorepo.rpc.edge.access.guard import Guard
-from quorepo.rpc.edge.access.repeats import Repeats
+from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
-from quorepo.rpc.edge.grpc.conversions import request_uuid, telling_request_id
 from quorepo.rpc.edge.grpc.error_status import NameConflict, ReferencesMismatch, to_status
 from quorepo.rpc.edge.grpc.interceptor import caller, end_after_answer
 from quorepo.rpc.edge.grpc.read_messages import ANSWER_BYTES_MAX
@@ -30,7 +29,7 @@ from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.objects import parse_oid
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.origin import Origins
+from quorepo.rpc.edge.request.origin import Origins, parse_request_id
 from quorepo.rpc.edge.request.record import Change, RefChange, current_change
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.slots import OwnSlots
@@ -40,6 +39,7 @@ from quorepo.rpc.edge.writes.ref_parts import EntryLimit
 from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE
 from quorepo.rpc.edge.writes.transactions import Transactions
 from quorepo.rpc.edge.writes.verification import Target, Verified
+from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import (
     InvalidArgument,
     LimitExceeded,
@@ -96,7 +96,7 @@ class RefUpdates:
         fork_walks: ForkWalks,
         guard: Guard,
         reads: Reads,
-        repeats: Repeats,
+        retries: Retries,
         entry_limit: EntryLimit,
         transactions: Transactions,
         visible_refs: VisibleRefs,
@@ -109,7 +109,7 @@ class RefUpdates:
         self._fork_walks = fork_walks
         self._guard = guard
         self._reads = reads
-        self._repeats = repeats
+        self._retries = retries
         self._entry_limit = entry_limit
         self._transactions = transactions
         self._visible_refs = visible_refs
@@ -145,8 +145,11 @@ class RefUpdates:
             raise
         for number, outcome in enumerate(outcomes):
             if isinstance(outcome.answer, QuorepoError):
-                error = await self._repeats.final_error(
-                    outcome.answer, identity, request.requests[number]
+                error = await self._retries.final_error(
+                    outcome.answer,
+                    identity,
+                    outcome.request_id,
+                    may_be_retry=bool(request.requests[number].request_id),
                 )
                 outcomes[number] = Outcome(outcome.request_id, error)
                 self._metrics.errors.labels(error.reason).inc()
@@ -248,15 +251,14 @@ class RefUpdates:
     ) -> _Request | Outcome:
         request_id = ""
         try:
-            made = request_uuid(message.request_id)
+            made = parse_request_id(message.request_id or new_request_uuid().bytes)
             request_id = str(made)
-            with telling_request_id(made):
-                await self._guard.authorize("write", message.repository)
-                self._check_size(message)
-                self._visible_refs.check_not_hidden(
-                    identity, [update.name for update in message.updates]
-                )
-                return _Request(message, made, normalize_path(message.repository), record)
+            await self._guard.authorize("write", message.repository)
+            self._check_size(message)
+            self._visible_refs.check_not_hidden(
+                identity, [update.name for update in message.updates]
+            )
+            return _Request(message, made, normalize_path(message.repository), record)
         except QuorepoError as error:
             return Outcome(request_id, error)
 
@@ -282,10 +284,9 @@ class RefUpdates:
         if request.record is not None:
             work_for(request.record)  # each runs in a task of its own
         try:
-            with telling_request_id(request.request_id):
-                if isinstance(ready, QuorepoError):
-                    raise ready
-                response = await self._transact(request, ready, identity, timeout_s)
+            if isinstance(ready, QuorepoError):
+                raise ready
+            response = await self._transact(request, ready, identity, timeout_s)
         except QuorepoError as error:
             return Outcome(request_id, error)
         return Outcome(request_id, response)

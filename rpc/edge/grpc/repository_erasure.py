@@ -11,7 +11,7 @@ from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.grpc.repository_purge import RepositoryPurges
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.origin import Clock, Origin
+from quorepo.rpc.edge.request.origin import Clock, Origin, Step
 from quorepo.rpc.edge.upkeep.consolidation import Upkeep
 from quorepo.rpc.edge.upkeep.pack_switch import Outcome
 from quorepo.storage.errors import OutcomeUnknown, QuorepoError
@@ -42,9 +42,9 @@ class RepositoryErasures:
         Only for an admin of `/`. Must not be cancelled. Raises as `Pruning.prune`.
         """
         view = await self.reads.open(normalize_path(request.path))
-        erasure, last = await self._describe(view), origin.step("end retention")
+        erasure, last = await self._describe(view), origin.at(Step.END_RETENTION)
         # A repeated request must not take what has become unreachable since.
-        kept = await self.reads.kept(view.group, last.request_id, None)
+        kept = await self.reads.results.of(last)
         if request.dry_run or (kept is not None and check_result(kept)):
             return Outcome(view.row.revision, len(view.pack_rows), len(view.pack_rows)), erasure
         # A prune keeps what was reachable at the log's last entry, which may be the force push.

@@ -6,20 +6,18 @@ from sqlite3 import Connection
 
 from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.state.access_lookups import paths_of
-from quorepo.cluster.state.lookups import repository_in, result_in
+from quorepo.cluster.state.lookups import repository_in
 from quorepo.cluster.state.purge_lookups import deleted_at_path, sharing_repositories
 from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import NotDeleted, check_result
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
-from quorepo.rpc.edge.grpc.conversions import request_uuid, telling_request_id
 from quorepo.rpc.edge.grpc.error_status import Context
-from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
-from quorepo.rpc.edge.request.origin import Origin, Origins
+from quorepo.rpc.edge.request.origin import Origin, Origins, Step
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
 from quorepo.storage.names import normalize_path
 from quorepo.v1.common_pb2 import Revision
@@ -49,20 +47,18 @@ class RepositoryPurges:
     ) -> PurgeRepositoryResponse:
         """Purges a repository. Needs an admin of `/`, since the answer names forks at any path."""
         await self._guard.authorize("admin")
-        request_id = request_uuid(request.request_id)
         # A step, so that the kept answer to another kind of request cannot pass for a purge.
-        origin = self._origins.new(caller().user, request_id.bytes).step("purge")
-        with telling_request_id(request_id):
-            if bool(request.path) == bool(request.repository_id):
-                raise InvalidArgument("PurgeRepository needs either `repository_id` or `path`")
-            await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
-            group, row = await self._tombstone(request, origin)
-            response = await self.describe(group, row)
-            if not request.dry_run:
-                command = origin.command()
-                command.purge_repository.repository_id = row.repository_id
-                timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
-                check_result(await self._core.propose(group, command, timeout_s))
+        origin = self._origins.of(request).at(Step.PURGE)
+        if bool(request.path) == bool(request.repository_id):
+            raise InvalidArgument("PurgeRepository needs either `repository_id` or `path`")
+        await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+        group, row = await self._tombstone(request, origin)
+        response = await self.describe(group, row)
+        if not request.dry_run:
+            command = origin.command()
+            command.purge_repository.repository_id = row.repository_id
+            timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
+            check_result(await self._core.propose(group, command, timeout_s))
         return response
 
     async def _tombstone(
@@ -70,11 +66,11 @@ class RepositoryPurges:
     ) -> tuple[int, RepositoryRow]:
         """Returns the deleted repository's group and row. A retry never finds a successor."""
         path = request.path and normalize_path(request.path)
+        first = await self._reads.results.of(origin)
 
         def look(connection: Connection) -> list[RepositoryRow]:
             ids = [request.repository_id]
             if path:
-                first = result_in(connection, origin.request_id, None)
                 ids = (
                     deleted_at_path(connection, path)
                     if first is None

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Sequence
 from functools import partial
 from typing import Any
 
@@ -22,7 +22,7 @@ from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.minting import Minter, Minting
 from quorepo.rpc.edge.access.ref_patterns import checked_patterns
-from quorepo.rpc.edge.access.repeats import Repeats
+from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
@@ -39,10 +39,8 @@ from quorepo.rpc.edge.grpc.conversions import (
     object_format_message,
     object_format_of,
     page_size,
-    request_uuid,
     revision_message,
     revision_of,
-    telling_request_id,
     timestamp,
 )
 from quorepo.rpc.edge.grpc.error_status import Context
@@ -59,8 +57,8 @@ from quorepo.rpc.edge.reads.history import HistoryReads, commit_named, head_of
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE
-from quorepo.rpc.edge.request.origin import Origin, Origins
-from quorepo.rpc.edge.request.rights import Action, Resource
+from quorepo.rpc.edge.request.origin import Origin, Origins, Step
+from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.upkeep.consolidation import Upkeep
 from quorepo.rpc.edge.upkeep.pack_switch import Outcome
@@ -72,7 +70,6 @@ from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.storage.errors import (
     InvalidArgument,
     NotFound,
-    PermissionDenied,
     Rejected,
     RepositoryNotFound,
     Unavailable,
@@ -113,7 +110,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         purges: RepositoryPurges,
         erasures: RepositoryErasures,
         reads: Reads,
-        repeats: Repeats,
+        retries: Retries,
         repositories: Repositories,
         repository_rules: RepositoryRules,
         separate_forks: SeparateForks,
@@ -136,7 +133,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self._purges = purges
         self._erasures = erasures
         self._reads = reads
-        self._repeats = repeats
+        self._retries = retries
         self._repositories = repositories
         self._repository_rules = repository_rules
         self._separate_forks = separate_forks
@@ -157,25 +154,23 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         identity = caller()
         path = _target_path(request, "path", "create_target")
         await self._guard.authorize("create", path)
-        request_id = request_uuid(request.request_id)
         branch = request.default_branch
-        with telling_request_id(request_id):
-            if branch:
-                branch = branch_name(branch, self._limits)
-            minting = await self._minting(request, path, request.create_target.token_refs)
-            expiry = self._expiry_of(request.create_target)
-            origin = self._origins.new(identity.user, request_id.bytes)
-            view = await self._repositories.create(
-                path,
-                origin=origin,
-                default_branch=branch,
-                object_format=object_format_of(request.object_format),
-                timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S),
-                check=partial(self._repeats.check_answer, origin),
-                expiry=expiry,
-            )
-            resource = Resource(view.path, view.repository_id)
-            await self._access_changes.make_creator_admin(origin, resource)
+        if branch:
+            branch = branch_name(branch, self._limits)
+        minting = await self._minting(request, path, request.create_target.token_refs)
+        expiry = self._expiry_of(request.create_target)
+        origin = self._origins.of(request)
+        view = await self._repositories.create(
+            path,
+            origin=origin,
+            default_branch=branch,
+            object_format=object_format_of(request.object_format),
+            timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S),
+            check=partial(self._retries.check_answer, origin),
+            expiry=expiry,
+        )
+        resource = Resource(view.path, view.repository_id)
+        await self._access_changes.make_creator_admin(origin, resource)
         made = repository_message(self._visible_refs.shown_to(identity, view))
         if expiry is not None:
             made.expire_time.FromMilliseconds(view.row.created_ms + expiry.in_ms)
@@ -220,45 +215,42 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.UpdateRepositoryRequest, context: Context
     ) -> repository_pb2.UpdateRepositoryResponse:
         """Changes only the fields that the request sets."""
-        identity = caller()
         await self._guard.authorize("admin", request.path)
-        request_id = request_uuid(request.request_id)
-        with telling_request_id(request_id):
-            has_setting = request.HasField("description") or request.HasField("read_only")
-            if request.HasField("past_open"):
-                if has_setting:  # an older node would drop `past_open` in silence
-                    raise InvalidArgument("set past_open in a request of its own")
-                return await self._open_past(request, request_id.bytes, context)
-            if not has_setting:
-                raise InvalidArgument("nothing to change: set description, read_only or past_open")
-            size = len(request.description.encode())
-            if size > _DESCRIPTION_BYTES_MAX:
-                raise InvalidArgument(
-                    f"description has {size} bytes, at most {_DESCRIPTION_BYTES_MAX} are kept"
-                )
-            view = await self._views.open(context, request.path, common_pb2.Consistency())
-            command = self._origins.new(identity.user, request_id.bytes).command()
-            change = command.update_repository
-            change.repository_id = view.repository_id
-            if request.HasField("description"):
-                change.description = request.description
-            if request.HasField("read_only"):
-                change.read_only = request.read_only
-            timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
-            result = check_result(await self._core.propose(view.group, command, timeout_s))
+        has_setting = request.HasField("description") or request.HasField("read_only")
+        if request.HasField("past_open"):
+            if has_setting:  # an older node would drop `past_open` in silence
+                raise InvalidArgument("set past_open in a request of its own")
+            return await self._open_past(request, context)
+        if not has_setting:
+            raise InvalidArgument("nothing to change: set description, read_only or past_open")
+        size = len(request.description.encode())
+        if size > _DESCRIPTION_BYTES_MAX:
+            raise InvalidArgument(
+                f"description has {size} bytes, at most {_DESCRIPTION_BYTES_MAX} are kept"
+            )
+        view = await self._views.open(context, request.path, common_pb2.Consistency())
+        command = self._origins.of(request).command()
+        change = command.update_repository
+        change.repository_id = view.repository_id
+        if request.HasField("description"):
+            change.description = request.description
+        if request.HasField("read_only"):
+            change.read_only = request.read_only
+        timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
+        result = check_result(await self._core.propose(view.group, command, timeout_s))
         return repository_pb2.UpdateRepositoryResponse(
             revision=revision_of(result.repository.revision)
         )
 
     async def _open_past(
-        self, request: repository_pb2.UpdateRepositoryRequest, request_id: bytes, context: Context
+        self, request: repository_pb2.UpdateRepositoryRequest, context: Context
     ) -> repository_pb2.UpdateRepositoryResponse:
         """Opens or closes the repository's past. That changes access, and makes no revision."""
         view = await self._views.open(context, request.path, common_pb2.Consistency())
         resource = Resource(view.path, view.repository_id)
         result = await self._access_changes.propose(
             self._guard.past_change(caller(), resource, is_open=request.past_open),
-            self._origins.new(caller().user, request_id),
+            self._origins.of(request),
             time_left_s(context, PROPOSE_TIMEOUT_S),
         )
         await self._access_changes.nodes_behind(result.log_index)
@@ -268,67 +260,65 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.RenameRepositoryRequest, context: Context
     ) -> repository_pb2.RenameRepositoryResponse:
         """Renames with one log entry of the directory. A repeat gets its first answer."""
-        identity = caller()
-        if (first := await self._authorize_or_repeat("admin", request)) is not None:
-            return await self._renamed(first.path)
+        identity, origin = caller(), self._origins.of(request)
+        # Before the guard, because the first attempt takes the caller's grant away from the path.
+        for own in () if identity.reads_all else await self._reads.results.own(origin, Step.RENAME):
+            is_same = own.result.path.path == normalize_path(request.new_path)
+            if is_same and self._visible_repositories.may_read(identity, own.repository_id):
+                return await self._renamed(own.result.path)
+        await self._guard.authorize("admin", request.path)
         await self._guard.authorize("create", request.new_path)
-        request_id = request_uuid(request.request_id)
-        origin = self._origins.new(identity.user, request_id.bytes)
-        with telling_request_id(request_id):
-            path, new_path = normalize_path(request.path), normalize_path(request.new_path)
-            if path == new_path:
-                raise InvalidArgument(f"path and new_path are both {path!r}")
-            await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
-            view = await self._reads.find(path, consistency="local")
-            if view is None:
-                # Renamed by this same request already, or never there: apply keeps the answer.
-                view = await self._reads.find(new_path, consistency="local")
-            if view is None or not self._guard.may(
-                identity, "admin", Resource(path, view.repository_id)
-            ):
-                raise RepositoryNotFound(path)
-            if not is_temporary(path):  # a restore ends with a rename to the former name
-                self._reads.check_new_path(new_path)
-            await self._repository_rules.check_rename(origin, view, new_path)
-            try:
-                result = await self._repositories.reservations.rename(
-                    Reservation(path, view.repository_id, view.group),
-                    new_path,
-                    view.row.counter,
-                    origin,
-                    time_left_s(context, PROPOSE_TIMEOUT_S),
-                )
-            except NotFound:
-                raise RepositoryNotFound(path) from None
-            await self._repeats.check_answer(origin, result.path.repository_id)
-            if result.path.path != new_path:
-                raise Rejected("the request id belongs to another rename; nothing was changed")
-            return await self._renamed(result.path)
+        path, new_path = normalize_path(request.path), normalize_path(request.new_path)
+        if path == new_path:
+            raise InvalidArgument(f"path and new_path are both {path!r}")
+        await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+        view = await self._reads.find(path, consistency="local")
+        if view is None:
+            # Renamed by this same request already, or never there: apply keeps the answer.
+            view = await self._reads.find(new_path, consistency="local")
+        if view is None or not self._guard.may(
+            identity, "admin", Resource(path, view.repository_id)
+        ):
+            raise RepositoryNotFound(path)
+        if not is_temporary(path):  # a restore ends with a rename to the former name
+            self._reads.check_new_path(new_path)
+        await self._repository_rules.check_rename(origin, view, new_path)
+        try:
+            result = await self._repositories.reservations.rename(
+                Reservation(path, view.repository_id, view.group),
+                new_path,
+                view.row.counter,
+                origin,
+                time_left_s(context, PROPOSE_TIMEOUT_S),
+            )
+        except NotFound:
+            raise RepositoryNotFound(path) from None
+        await self._retries.check_answer(origin, result.path.repository_id)
+        if result.path.path != new_path:
+            raise Rejected("the request id belongs to another rename; nothing was changed")
+        return await self._renamed(result.path)
 
     async def ForkRepository(
         self, request: repository_pb2.ForkRepositoryRequest, context: Context
     ) -> repository_pb2.ForkRepositoryResponse:
         """Forks a repository. A separate fork goes on when its client goes away."""
-        identity = caller()
         new_path = _target_path(request, "new_path", "fork_target")
         await self._guard.authorize("read", request.path)
         await self._guard.authorize("create", new_path)
-        request_id = request_uuid(request.request_id)
-        origin = self._origins.new(identity.user, request_id.bytes)
-        with telling_request_id(request_id):
-            new_path = normalize_path(new_path)
-            self._reads.check_new_path(new_path)
-            view = await self._views.open(context, request.path, common_pb2.Consistency())
-            expiry = self._expiry_of(request.fork_target)
-            minting = await self._minting(request, new_path, request.fork_target.token_refs)
-            only = checked_patterns(request.fork_target.only)
-            if request.fork_target.separate:
-                self._repository_rules.check_publicity(view, new_path)
-                work = self._separate_forks.make(view, new_path, only, origin, expiry)
-                made = await self._tasks.finish(work, f"separate fork {new_path}")
-            else:
-                made = await self._sharing_fork(view, new_path, only, origin, expiry, context)
-            resource = Resource(new_path, made.repository_id)
+        origin = self._origins.of(request)
+        new_path = normalize_path(new_path)
+        self._reads.check_new_path(new_path)
+        view = await self._views.open(context, request.path, common_pb2.Consistency())
+        expiry = self._expiry_of(request.fork_target)
+        minting = await self._minting(request, new_path, request.fork_target.token_refs)
+        only = checked_patterns(request.fork_target.only)
+        if request.fork_target.separate:
+            self._repository_rules.check_publicity(view, new_path)
+            work = self._separate_forks.make(view, new_path, only, origin, expiry)
+            made = await self._tasks.finish(work, f"separate fork {new_path}")
+        else:
+            made = await self._sharing_fork(view, new_path, only, origin, expiry, context)
+        resource = Resource(new_path, made.repository_id)
         return repository_pb2.ForkRepositoryResponse(
             minted=minting.token(resource) if minting else None,
             repository_id=made.repository_id,
@@ -342,53 +332,45 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.DeleteRepositoryRequest, context: Context
     ) -> repository_pb2.DeleteRepositoryResponse:
         """Deletes a repository. A retry with its request id never deletes the path's successor."""
-        identity = caller()
-        if (first := await self._authorize_or_repeat("delete", request)) is not None:
-            return _deleted(first.repository)
-        request_id = request_uuid(request.request_id)
-        origin = self._origins.new(identity.user, request_id.bytes)
-        with telling_request_id(request_id):
-            if (done := await self._first_deletion(origin, context)) is not None:
-                return done
-            path = normalize_path(request.path)
-            try:
-                view = await self._reads.open(path, consistency="local")
-                self._repository_rules.check_deletion(view)
-                await self._repositories.delete(
-                    path,
-                    origin=origin,
-                    only_id=view.repository_id,  # rights and rules were checked for no other
-                    timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S),
-                )
-            except RepositoryNotFound:  # an earlier attempt may have been applied just now
-                if (done := await self._first_deletion(origin, context)) is None:
-                    raise
-                return done
-            with contextlib.suppress(Unavailable):  # it would say that nothing happened
-                await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
-                own = partial(self._deleted_by, origin, view.repository_id)
-                done = await self._reads.states.in_thread(own)
-        return done or repository_pb2.DeleteRepositoryResponse(
-            revision=revision_message(view), repository_id=view.repository_id
+        origin, results = self._origins.of(request), self._reads.results
+        # Before the guard, because the first attempt ends the caller's grant.
+        if own := await results.own(origin, Step.DELETE):
+            return _deleted(own[0].result.repository)
+        await self._guard.authorize("delete", request.path)
+        await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+        path = normalize_path(request.path)
+        view = await self._reads.find(path, consistency="local")
+        if view is None:  # this node may know of the freed path before the deletion
+            await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+        if earlier := await results.applied(origin, Step.DELETE):
+            await self._retries.check_answer(origin, earlier[0].repository_id)
+            return _deleted(earlier[0].result.repository)
+        if view is None:
+            raise RepositoryNotFound(path)
+        self._repository_rules.check_deletion(view)
+        deletion = await self._repositories.delete(
+            path,
+            origin=origin,
+            only_id=view.repository_id,  # rights and rules were checked for no other
+            timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S),
         )
+        return _deleted(deletion)
 
     async def ExpireRepository(
         self, request: repository_pb2.ExpireRepositoryRequest, context: Context
     ) -> repository_pb2.ExpireRepositoryResponse:
         """Sets or removes a repository's expiry. A rule against deletion allows the removal."""
         await self._guard.authorize("delete", request.path)
-        request_id = request_uuid(request.request_id)
-        origin = self._origins.new(caller().user, request_id.bytes)
-        with telling_request_id(request_id):
-            if not (request.never or request.HasField("expires_in_s")):
-                raise InvalidArgument("nothing to change: set expires_in_s, or never to true")
-            view = await self._views.open(context, request.path, common_pb2.Consistency())
-            expiry = log_pb2.End()
-            if not request.never:
-                expiry = self._expiries.judged(caller(), view.path, request.expires_in_s)
-            done = await self._expiries.set(
-                origin, view, expiry, time_left_s(context, PROPOSE_TIMEOUT_S)
-            )
+        origin = self._origins.of(request)
+        if not (request.never or request.HasField("expires_in_s")):
+            raise InvalidArgument("nothing to change: set expires_in_s, or never to true")
+        view = await self._views.open(context, request.path, common_pb2.Consistency())
+        expiry = log_pb2.End()
+        if not request.never:
+            expiry = self._expiries.judged(caller(), view.path, request.expires_in_s)
+        done = await self._expiries.set(
+            origin, view, expiry, time_left_s(context, PROPOSE_TIMEOUT_S)
+        )
         return repository_pb2.ExpireRepositoryResponse(
             revision=revision_of(done.revision),
             expire_time=timestamp(done.end_ms) if done.end_ms else None,
@@ -401,37 +383,34 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         identity = caller()
         if identity.reads_all:
             await self._guard.authorize("delete")
-        request_id = request_uuid(request.request_id)
-        origin = self._origins.new(identity.user, request_id.bytes)
-        with telling_request_id(request_id):
-            await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
-            wanted = request.repository_id
-            row = await self._reads.states.in_thread(lambda: self._storage.repository(wanted))
-            if row is None or not (
-                self._visible_repositories.may_undelete(identity, row)
-                if row.deleted
-                else self._visible_repositories.may_read(identity, wanted)
-            ):
-                whose = "" if identity.reads_all else " that this caller may restore"
-                raise NotFound(f"there was never a repository {wanted[:80]!r}{whose}")
-            if (done := await self._first_undeletion(origin, request)) is not None:
-                return done
-            if not row.deleted:
-                raise NotDeleted(f"repository {wanted!r} is not deleted")
-            path = normalize_path(request.path or row.deleted_path or "")
-            await self._guard.authorize("create", path)
-            if path != row.deleted_path:
-                self._reads.check_new_path(path)
-            reservation = Reservation(path, wanted, GROUP_STORAGE)
-            self._repository_rules.check_undeletion(row, path)
-            try:
-                result = await self._repositories.reservations.take_back(
-                    reservation, origin, time_left_s(context, PROPOSE_TIMEOUT_S)
-                )
-            except NotDeleted:  # an earlier attempt may have been applied just now
-                if (done := await self._first_undeletion(origin, request)) is None:
-                    raise
-                return done
+        origin = self._origins.of(request)
+        await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+        wanted = request.repository_id
+        row = await self._reads.states.in_thread(lambda: self._storage.repository(wanted))
+        if row is None or not (
+            self._visible_repositories.may_undelete(identity, row)
+            if row.deleted
+            else self._visible_repositories.may_read(identity, wanted)
+        ):
+            whose = "" if identity.reads_all else " that this caller may restore"
+            raise NotFound(f"there was never a repository {wanted[:80]!r}{whose}")
+        first = await self._reads.results.of(origin, wanted)
+        if first and first.HasField("repository"):
+            own = [one.result for one in await self._reads.results.own(origin, Step.ATTEMPT)]
+            if not (identity.reads_all or first in own):  # it names a former path
+                raise foreign_request()
+            return _undeleted(request.path or first.repository.path, first)
+        if not row.deleted:
+            raise NotDeleted(f"repository {wanted!r} is not deleted")
+        path = normalize_path(request.path or row.deleted_path or "")
+        await self._guard.authorize("create", path)
+        if path != row.deleted_path:
+            self._reads.check_new_path(path)
+        reservation = Reservation(path, wanted, GROUP_STORAGE)
+        self._repository_rules.check_undeletion(row, path)
+        result = await self._repositories.reservations.take_back(
+            reservation, origin, time_left_s(context, PROPOSE_TIMEOUT_S)
+        )
         return _undeleted(path, result)
 
     async def ListDeletedRepositories(
@@ -472,18 +451,10 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.OptimizeRepositoryRequest, context: Context
     ) -> repository_pb2.OptimizeRepositoryResponse:
         """Merges packs; goes on when the client goes away, since the work is half done then."""
-        identity = caller()
         await self._guard.authorize("admin", request.path)
-        request_id = request_uuid(request.request_id)
-        with telling_request_id(request_id):
-            outcome = await self._tasks.finish(
-                self._upkeep.optimize(
-                    normalize_path(request.path),
-                    self._origins.new(identity.user, request_id.bytes),
-                    incremental=request.incremental,
-                ),
-                "optimize",
-            )
+        path, origin = normalize_path(request.path), self._origins.of(request)
+        work = self._upkeep.optimize(path, origin, incremental=request.incremental)
+        outcome = await self._tasks.finish(self._with_receipt(work, origin, path), "optimize")
         return repository_pb2.OptimizeRepositoryResponse(
             revision=_revision(outcome), change=_pack_change(outcome)
         )
@@ -492,9 +463,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.PruneRepositoryRequest, context: Context
     ) -> repository_pb2.PruneRepositoryResponse:
         """Removes unreachable objects; goes on when the client goes away."""
-        identity = caller()
         await self._guard.authorize("admin", request.path)
-        request_id = request_uuid(request.request_id)
         grace_s = request.grace_s if request.HasField("grace_s") else None
         if grace_s is not None and not 0 <= grace_s <= _GRACE_S_MAX:
             raise InvalidArgument(f"grace_s must be 0 to {_GRACE_S_MAX:g}, got {grace_s:g}")
@@ -502,20 +471,17 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             raise InvalidArgument("`erase` allows no grace time")
         if request.dry_run and not request.erase:
             raise InvalidArgument("`dry_run` needs `erase`")
-        origin, erasure = self._origins.new(identity.user, request_id.bytes), None
-        with telling_request_id(request_id):
-            if request.erase:
-                await self._guard.authorize("admin")  # the answer names forks at any path
-                erasing = self._erasures.run(request, origin)
-                outcome, erasure = await self._tasks.finish(erasing, "erase")
-            else:
-                pruning = self._upkeep.prune(
-                    normalize_path(request.path),
-                    origin,
-                    grace_s=grace_s,
-                    unnamed_lfs_files=request.unnamed_lfs_files,
-                )
-                outcome = await self._tasks.finish(pruning, "prune")
+        origin, erasure = self._origins.of(request), None
+        if request.erase:
+            await self._guard.authorize("admin")  # the answer names forks at any path
+            erasing = self._erasures.run(request, origin)
+            outcome, erasure = await self._tasks.finish(erasing, "erase")
+        else:
+            path = normalize_path(request.path)
+            work = self._upkeep.prune(
+                path, origin, grace_s=grace_s, unnamed_lfs_files=request.unnamed_lfs_files
+            )
+            outcome = await self._tasks.finish(self._with_receipt(work, origin, path), "prune")
         return repository_pb2.PruneRepositoryResponse(
             revision=_revision(outcome), change=_pack_change(outcome), erasure=erasure
         )
@@ -737,7 +703,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         last_check = await self._repository_rules.check_fork(origin, view, new_path, only)
 
         def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
-            command = (origin.step(f"fork {attempt}") if attempt else origin).command()
+            command = origin.at(Step.FORK, attempt).command()
             command.fork_repository.repository_id = repository_id
             command.fork_repository.source_id = view.repository_id
             if expiry is not None:
@@ -759,39 +725,16 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                 next_step="try again",
             ) from None
         made = result.repository
-        await self._repeats.check_answer(origin, made.repository_id)
+        await self._retries.check_answer(origin, made.repository_id)
         await self._access_changes.make_creator_admin(
             origin, Resource(new_path, made.repository_id)
         )
         return made
 
-    async def _authorize_or_repeat(
-        self,
-        action: Action,
-        request: repository_pb2.RenameRepositoryRequest | repository_pb2.DeleteRepositoryRequest,
-    ) -> log_pb2.Result | None:
-        """Authorizes a rename or deletion, or returns the stored result of the caller's retry.
-
-        The first attempt takes the caller's grant away from the path, so a retry would be refused.
-        """
-        try:
-            await self._guard.authorize(action, request.path)
-        except (RepositoryNotFound, PermissionDenied):
-            if caller().reads_all or not request.request_id:
-                raise
-            origin = self._origins.new(caller().user, request_uuid(request.request_id).bytes)
-            await self._reads.states.confirm()
-            if isinstance(request, repository_pb2.DeleteRepositoryRequest):
-                if first := await self._repeats.own_change(origin.step("delete")):
-                    return first
-            elif first := await self._repeats.own_change(origin):
-                is_same = first.path.path == normalize_path(request.new_path)
-                if is_same and self._visible_repositories.may_read(
-                    caller(), first.path.repository_id
-                ):
-                    return first
-            raise
-        return None
+    async def _with_receipt(self, work: Awaitable[Outcome], origin: Origin, path: str) -> Outcome:
+        outcome = await work
+        await self._retries.leave_receipt(origin, path)
+        return outcome
 
     async def _renamed(self, result: log_pb2.PathResult) -> repository_pb2.RenameRepositoryResponse:
         renamed = result.repository_id  # on a repeat, the old path may hold another by now
@@ -829,38 +772,6 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             return None
         resource = Resource(normalize_path(path))
         return await self._minter.prepare(caller(), resource, request.mint, refs)
-
-    async def _first_undeletion(
-        self, origin: Origin, request: repository_pb2.UndeleteRepositoryRequest
-    ) -> repository_pb2.UndeleteRepositoryResponse | None:
-        """Returns the stored answer if this request has undeleted the repository, or else None."""
-        known = await self._reads.kept(GROUP_STORAGE, origin.request_id, request.repository_id)
-        if known is not None and not caller().reads_all:  # it names a former path
-            known = await self._repeats.own_change(origin, request.repository_id)
-            if known is None:
-                raise foreign_request()
-        if known is None or known.WhichOneof("kind") != "repository":
-            return None
-        return _undeleted(request.path or known.repository.path, known)
-
-    async def _first_deletion(
-        self, origin: Origin, context: Context
-    ) -> repository_pb2.DeleteRepositoryResponse | None:
-        """Waits for the read index, and returns `_deleted_by` if the caller may see it."""
-        await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
-        done = await self._reads.states.in_thread(lambda: self._deleted_by(origin))
-        if done is not None:
-            await self._repeats.check_answer(origin, done.repository_id)
-        return done
-
-    def _deleted_by(
-        self, origin: Origin, repository_id: str | None = None
-    ) -> repository_pb2.DeleteRepositoryResponse | None:
-        """Returns the first answer to this request, or None if the request deleted nothing."""
-        result = self._storage.result_of(origin.step("delete").request_id, repository_id)
-        if result is None or result.WhichOneof("kind") != "repository":
-            return None
-        return _deleted(result.repository)
 
 
 def _target_path(request: Any, plain: str, target: str) -> str:

@@ -111,7 +111,7 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         )
         answer.MergeFrom(report)
         if kinds := [kind for kind in KINDS if getattr(rule, f"no_{kind}s")]:
-            with after_commit(request, "which integrations it stops"):
+            with after_commit("which integrations it stops"):
                 found = await self._integrations.around(resource, kinds)
                 answer.warnings.extend(self._integrations.stopped(found, resource))
             if count := sum(not one.owner for one in found):

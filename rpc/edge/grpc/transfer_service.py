@@ -15,7 +15,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.fetch.fetch import Fetches
 from quorepo.rpc.edge.grpc.byte_streams import ByteRequest, StreamReply
-from quorepo.rpc.edge.grpc.conversions import request_uuid, revision_of
+from quorepo.rpc.edge.grpc.conversions import revision_of
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -25,6 +25,7 @@ from quorepo.rpc.edge.reads.advertisement import (
     Advertisement,
     protocol_version,
 )
+from quorepo.rpc.edge.request.origin import parse_request_id
 from quorepo.rpc.edge.request.rights import Action
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.writes.push import Pushes
@@ -95,7 +96,7 @@ class TransferService(transfer_pb2_grpc.TransferServiceServicer):
         header = await request.header()
         path = await self._admit(header, "write")
         identity = caller()
-        request_id = request_uuid(header.request_id).bytes if header.request_id else None
+        request_id = parse_request_id(header.request_id).bytes if header.request_id else None
 
         async def serve(incoming: Incoming, reply: StreamReply) -> log_pb2.Revision | None:
             if header.advertise:

@@ -23,7 +23,7 @@ from quorepo.rpc.edge.access.minting import checked_ttl_s
 from quorepo.rpc.edge.access.remaining_grants import reaching_as_group
 from quorepo.rpc.edge.access.users_file import UsersFile, ssh_key
 from quorepo.rpc.edge.grpc.access_service import AccessCalls, after_commit, role_message, role_of
-from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, request_uuid, timestamp
+from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, timestamp
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.integrations import Integrations
 from quorepo.rpc.edge.grpc.interceptor import caller
@@ -172,9 +172,9 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         context: Context,
         change: entries.ChangeAccess,
     ) -> access_pb2.AccessChange:
-        await self._refuse_file_user(request.user, request.request_id)
+        await self._refuse_file_user(request)
         answer, _ = await self._access_calls.commit(request, context, change)
-        with after_commit(request, "which integrations it stops"):
+        with after_commit("which integrations it stops"):
             owned = await self._integrations.of_user(request.user)
             answer.warnings.extend(self._integrations.stopped(owned))
         return answer
@@ -185,7 +185,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     ) -> access_pb2.AccessChange:  # fmt: skip
         """Commits a revocation, and warns of the user's integrations, which a thief may use."""
         answer, _ = await self._access_calls.commit(request, context, change)
-        with after_commit(request, "which integrations the user owns"):
+        with after_commit("which integrations the user owns"):
             if owned := await self._integrations.of_user(request.user):
                 answer.warnings.append(
                     f"a revocation does not end the callbacks, webhooks and mirrors of "
@@ -307,14 +307,12 @@ class UserService(user_pb2_grpc.UserServiceServicer):
             await self._guard.authorize("admin")
         checked_name(user, "a user")
 
-    async def _refuse_file_user(self, user: str, request_id: str) -> None:
+    async def _refuse_file_user(
+        self, request: user_pb2.DisableUserRequest | user_pb2.RemoveUserRequest
+    ) -> None:
         """Raises Rejected if a node's users file would still let the user in, except on a retry."""
-        nodes = await self._node_reports.nodes_with_file_user(user)
-        if not nodes:
-            return
-        await self._states.confirm_directory()
-        repeated = request_uuid(request_id).bytes
-        if not await self._directory.many_rows(access_lookups.changes_of_request, repeated):
+        nodes = await self._node_reports.nodes_with_file_user(user := request.user)
+        if nodes and not await self._access_calls.is_applied(request):
             raise Rejected(
                 f"auth.tokens_file still lets {user!r} in on {', '.join(nodes)}; nothing was "
                 "changed",

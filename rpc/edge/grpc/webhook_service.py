@@ -15,11 +15,12 @@ from quorepo.rpc.edge.access.owners import Owners, owner_name
 from quorepo.rpc.edge.access.ref_patterns import checked_patterns
 from quorepo.rpc.edge.events.event_cursors import parsed
 from quorepo.rpc.edge.grpc.access_service import AccessCalls
-from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, request_uuid
+from quorepo.rpc.edge.grpc.conversions import PageKey, page_size
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.imports.fetching import check_url
 from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.origin import parse_request_id
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.webhooks import records
 from quorepo.rpc.edge.webhooks.deliverer import Deliverer, delivery_of
@@ -62,7 +63,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
     async def AddWebhook(self, request: pb.AddWebhookRequest, context: Context) -> pb.Webhook:
         """Stores a webhook without calling it. Its address is checked at each use."""
         resource = await self._guard.administered(caller(), request.path, with_storage=True)
-        request.request_id = str(request_uuid(request.request_id))
+        request.request_id = str(parse_request_id(request.request_id))
         if request.replaces:
             former, start, _ = await self._found(resource, request.replaces)
             scope, name, kept = former.scope, former.id, former.stored
@@ -142,7 +143,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         resource = await self._guard.administered(caller(), request.path, with_storage=True)
         webhook, _, state = await self._found(resource, request.webhook)
         due = await self._due(webhook, state, request.delivery) if request.delivery else None
-        ping = pb.Delivery(id=str(request_uuid(request.request_id)), event="ping")
+        ping = pb.Delivery(id=str(parse_request_id(request.request_id)), event="ping")
         ping.time.FromMilliseconds(self._directory.now_ms())
         delivery = delivery_of(due) if due else ping
         delivery.state, delivery.attempts = "delivered", 1

@@ -20,7 +20,7 @@ from typing import Literal
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import ImportsSection, NodeSection
 from quorepo.rpc.edge.access.guard import Guard
-from quorepo.rpc.edge.access.repeats import Repeats
+from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.core_client.rejections import foreign_request
 from quorepo.rpc.edge.imports.fetching import Source, fetch
@@ -97,7 +97,7 @@ class Imports:
         lfs_imports: LfsImports,
         new_repositories: NewRepositories,
         states: States,
-        repeats: Repeats,
+        retries: Retries,
         visible_repositories: VisibleRepositories,
         origins: Origins,
         clock: Clock,
@@ -111,7 +111,7 @@ class Imports:
         self._guard = guard
         self._lfs_imports = lfs_imports
         self._states = states
-        self._repeats = repeats
+        self._retries = retries
         self._visible_repositories = visible_repositories
         self._origins = origins
         self._clock = clock
@@ -200,7 +200,7 @@ class Imports:
         node, request_id = _parts(name)
         origin = self._origins.new(identity.user, request_id.bytes)
         made = await self._new.made(origin)
-        if made is not None and await self._repeats.may_have_answer(origin, made.repository_id):
+        if made is not None and await self._retries.may_have_answer(origin, made.repository_id):
             operation = Operation(name, made.path, 0)
             self._done(operation, made)
             operation.end_ms = 0  # not known any more

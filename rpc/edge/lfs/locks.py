@@ -19,7 +19,7 @@ from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.lfs.files import LfsFiles, caller
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.origin import Origins
+from quorepo.rpc.edge.request.origin import Origins, Step
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.storage.errors import InvalidArgument, PermissionDenied, RepositoryNotFound
@@ -81,7 +81,7 @@ class LfsLocks:
             _check_path(path)
         view = await self._changeable(repository)
         # A step, so that the kept answer to another kind of request cannot pass for this one.
-        command = self.origins.new(caller().user, request_id).step("unlock").command()
+        command = self.origins.new(caller().user, request_id).at(Step.UNLOCK).command()
         body = command.unlock_lfs_path
         body.repository_id, body.repository_path = view.repository_id, repository
         body.lock_id, body.path = _text(lock_id), _text(path)

@@ -41,6 +41,7 @@ from quorepo.rpc.edge.members.membership_plan import (
 )
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
+from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.visits import current_visit
 from quorepo.rpc.request_ids import made_at_ms, new_request_uuid
@@ -129,7 +130,7 @@ class Members:
         kept. Raises NotFound, Rejected.
         """
         found = [r for r in await self.join_tokens() if r.token_digest.hex().startswith(token_id)]
-        if await self._kept(asked) is not None:  # asked second: an attempt may be applied meanwhile
+        if await self._kept(asked) is not None:
             return JoinTokenRow(_digest_start(token_id), "", 0, "", 0, "", 0)
         if len(found) != 1 or len(token_id) < _TOKEN_ID_CHARS_MIN:
             raise NotFound(
@@ -153,7 +154,7 @@ class Members:
     ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
         """Plans and begins the addition of a node. Raises Rejected if it is not possible."""
         _check_name(node)
-        if (known := await self._repeated(asked)) is not None:
+        if (known := await self._begun(asked)) is not None:
             return cluster_pb2.MembershipPlan(action="add", node=node), known
         status = await self._confirmed_status()
         found = await self._core.identify_node(node, peer_address, _IDENTIFY_TIMEOUT_S)
@@ -177,7 +178,7 @@ class Members:
         """Promotes a kept learner, or demotes a node. A demotion also keeps a learner that is still
         catching up from getting the vote."""
         _check_name(node)
-        if (known := await self._repeated(asked)) is not None:
+        if (known := await self._begun(asked)) is not None:
             action = "promote" if votes else "demote"
             return cluster_pb2.MembershipPlan(action=action, node=node), known
         status = await self._confirmed_status()
@@ -194,7 +195,7 @@ class Members:
     ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
         """Removes a member, dead or alive, or the record of a member that a recovery removed."""
         _check_name(node)
-        if (known := await self._repeated(asked)) is not None:
+        if (known := await self._begun(asked)) is not None:
             return cluster_pb2.MembershipPlan(action="remove", node=node), known
         status = await self._confirmed_status()
         replica_id = _replica_id(status, node)
@@ -220,7 +221,7 @@ class Members:
     ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
         """Plans and begins the replacement of a member that comes back on an empty disk."""
         _check_name(node)
-        if (known := await self._repeated(asked)) is not None:
+        if (known := await self._begun(asked)) is not None:
             return cluster_pb2.MembershipPlan(action="replace", node=node), known
         status = await self._confirmed_status()
         address = peer_address or _peer_address(status, node)
@@ -254,8 +255,6 @@ class Members:
         await self._confirm()
         row = await self.change(change_id)
         if row.ended:
-            if await self._kept(asked) is not None:  # an earlier attempt was applied just now
-                return row
             raise Rejected(
                 f"the change of node {row.node!r} has ended already; nothing was changed",
                 next_step=f"quorepo node remove {row.node}",
@@ -275,10 +274,11 @@ class Members:
     ) -> cluster_pb2.MembershipPlan:
         """Marks a node to be drained, or takes the mark back."""
         _check_name(node)
-        if await self._kept(asked) is not None:
-            return cluster_pb2.MembershipPlan(action="drain" if draining else "undrain", node=node)
+        is_retry = await self._kept(asked) is not None
         plan = drain_plan(await self._confirmed_status(), node, draining=draining)
-        if asked.dry_run:
+        if is_retry:  # the warnings still matter, but nothing can refuse it any more
+            del plan.impossible[:], plan.refusals[:]
+        if asked.dry_run or is_retry:
             return plan
         _refuse(plan, asked, "")
         mark = log_pb2.SetNodeDraining(node=node, draining=draining)
@@ -338,9 +338,6 @@ class Members:
             )
         if asked.dry_run:
             return plan, None
-        # An earlier attempt may have been applied while this attempt made its plan.
-        if (plan.impossible or plan.refusals) and (known := await self._repeated(asked)):
-            return cluster_pb2.MembershipPlan(action=plan.action, node=plan.node), known
         _refuse(plan, asked, status.cluster_id)
         begin.forced = asked.force
         level = 7 if begin.kind == log_pb2.MEMBERSHIP_KIND_DEMOTE else 0
@@ -360,7 +357,7 @@ class Members:
                 await self._propose(asked, raise_level=log_pb2.RaiseLevel(level=level))
         return wanted.level, level
 
-    async def _repeated(self, asked: MemberRequest) -> ChangeRow | None:
+    async def _begun(self, asked: MemberRequest) -> ChangeRow | None:
         """Returns the membership change that an earlier attempt of this request began, or None."""
         if not asked.request_id or asked.dry_run:
             return None
@@ -372,7 +369,8 @@ class Members:
         if not asked.request_id or asked.dry_run:
             return None
         await self._confirm()
-        result = await self._reads.kept(GROUP_DIRECTORY, asked.request_id, None)
+        origin = Origin.new(asked.actor, asked.request_id)
+        result = await self._reads.results.of(origin, group=GROUP_DIRECTORY)
         return None if result is None or result.HasField("rejection") else result
 
     async def _propose(self, asked: MemberRequest, **kind: object) -> log_pb2.Result:

@@ -22,7 +22,6 @@ from quorepo.cluster.state.rows import (
     RepositoryRow,
     RepositorySnapshot,
 )
-from quorepo.internal.v1 import log_pb2
 
 _T = TypeVar("_T")
 
@@ -66,10 +65,6 @@ class NonblockingReads:
         """Closes the state files."""
         for reader in self._readers.values():
             reader.close()
-
-    def result(self, group: int, request_id: bytes, scope: str | None) -> log_pb2.Result | None:
-        """Returns a request's stored result, or None. Raises TooMuchWork if that needs a thread."""
-        return self._readers[group].result(request_id, scope)
 
     def ask(self, group: int, question: Callable[[Connection], _T]) -> _T | None:
         """Runs `question` on a group's current state; None if that needs a reader thread."""

@@ -17,9 +17,8 @@ from quorepo.cluster.state.path_lookups import counter_at_rename
 from quorepo.cluster.state.path_schema import is_temporary
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, RepositorySnapshot
-from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.edge.background import BackgroundJob
-from quorepo.rpc.edge.core_client.rejections import foreign_request
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S, lacks
 from quorepo.rpc.edge.reads.forks import Forks
 from quorepo.rpc.edge.reads.loads import Loads
@@ -27,9 +26,10 @@ from quorepo.rpc.edge.reads.ref_tables import PeeledCache, RefTables, StoredTabl
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.sources import Sources
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
+from quorepo.rpc.edge.reads.stored_results import StoredResults
 from quorepo.rpc.edge.reads.view_cache import ViewCache
 from quorepo.rpc.edge.request.tasks import Tasks
-from quorepo.rpc.edge.request.visits import current_visit, note_repository
+from quorepo.rpc.edge.request.visits import note_repository
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (
     AbsentPack,
@@ -43,7 +43,6 @@ from quorepo.storage.moments import Moment, split_address
 from quorepo.storage.names import AT, invisible_part
 from quorepo.storage.packs.open_packs import open_newest
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, PackCache
-from quorepo.storage.packs.read_budget import TooMuchWork
 
 Consistency = Literal["linearizable", "local"]
 
@@ -73,6 +72,7 @@ class Reads:
         """`hidden_prefixes` are those of refs that git clients may not see."""
         self.loads = loads
         self.states = states
+        self.results = StoredResults(states)
         self._tasks = tasks
         self._readers = states.readers
         self._nonblocking = states.nonblocking
@@ -319,25 +319,6 @@ class Reads:
             return None
         snapshot = self._nonblocking.snapshot(group, known, _RENEWED_AT_ONCE_MAX)
         return None if snapshot is None else self._made(found.path, snapshot)
-
-    async def kept(self, group: int, request_id: bytes, scope: str | None) -> log_pb2.Result | None:
-        """Returns the stored result of a request, if this node's state still has it.
-
-        Args:
-            scope: the repository id; None: of any.
-
-        Raises:
-            Rejected: another caller has used the id for a request that is not the current visit's.
-        """
-        try:
-            kept = self._nonblocking.result(group, request_id, scope)
-        except TooMuchWork:
-            kept = await self.states.in_thread(
-                lambda: self._readers[group].result_of(request_id, scope)
-            )
-        if kept is not None and (visit := current_visit()) and visit.is_foreign(kept):
-            raise foreign_request()
-        return kept
 
     def changed(
         self, group: int, repository_id: str, counter: int, request_id: bytes, limit: int

@@ -6,9 +6,12 @@ Must not know what the command is.
 from __future__ import annotations
 
 import dataclasses
+import enum
 import hashlib
 import time
+import uuid
 from collections.abc import Callable
+from typing import Any
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.request.visits import Visit, current_visit
@@ -17,6 +20,37 @@ from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.logs import Work, current_work, work_for
 
 _REQUEST_ID_BYTES = 16
+
+
+class Step(enum.Enum):
+    """The commands whose success means that their request was applied. A retry looks for them all.
+
+    The values are hashed into ids that other releases derive too, so never change one.
+    """
+
+    ATTEMPT = "attempt {}"
+    FORK = "fork {}"
+    PART = "part {}"
+    RENAME = "rename {}"
+    TRANSACTION = "transaction {}"
+    CREATE = "create {}"
+    CREATE_EMPTY = "create empty {}"
+    DELETE = "delete"
+    END_RETENTION = "end retention"
+    PURGE = "purge"
+    RECEIPT = "receipt"
+    UNLOCK = "unlock"
+
+
+_FIRST_HAS_OWN_ID = (Step.ATTEMPT, Step.FORK, Step.PART, Step.RENAME, Step.TRANSACTION)
+
+
+def parse_request_id(given: str | bytes) -> uuid.UUID:
+    """Parses the request id that a client gave. Raises InvalidArgument."""
+    try:
+        return uuid.UUID(given) if isinstance(given, str) else uuid.UUID(bytes=given)
+    except ValueError:
+        raise InvalidArgument(f"request_id must be a UUID, got {given[:80]!r}") from None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -56,16 +90,29 @@ class Origin:
         return cls(actor, request_id, now_ms if made_ms is None else made_ms, visit=visit)
 
     def step(self, name: str) -> Origin:
-        """Derives the origin for one named command of this request. A retry derives the same id."""
-        digest = hashlib.sha256(self.request_id + b"\0" + name.encode()).digest()
-        return self._as(digest[:_REQUEST_ID_BYTES])
+        """Derives the origin of a command that is no `Step`. A retry derives the same id."""
+        return self._as(self._derived(name))
+
+    def at(self, step: Step, number: int = 0) -> Origin:
+        """Derives the origin of a step. Its attempts are numbered from 0."""
+        request_id = self.id_at(step, number)
+        return self if request_id == self.request_id else self._as(request_id)
+
+    def id_at(self, step: Step, number: int) -> bytes:
+        """Returns the request id of `at(step, number)`."""
+        if number == 0 and step in _FIRST_HAS_OWN_ID:
+            return self.request_id
+        return self._derived(step.value.format(number))
+
+    def _derived(self, name: str) -> bytes:
+        return hashlib.sha256(self.request_id + b"\0" + name.encode()).digest()[:_REQUEST_ID_BYTES]
 
     def attempt(self, number: int) -> Origin:
         """Derives the origin for one attempt at a change; attempt 0 uses this origin.
 
         Make the next attempt only if this attempt is known to have changed nothing.
         """
-        return self if number == 0 else self.step(f"attempt {number}")
+        return self.at(Step.ATTEMPT, number)
 
     def another(self) -> Origin:
         """Returns an origin with a new request id, for a command that a retry may run again."""
@@ -119,3 +166,9 @@ class Origins:
         else:
             work.request_id = origin.request_id
         return origin
+
+    def of(self, request: Any) -> Origin:
+        """Returns the origin of the API request that is being served. Raises InvalidArgument."""
+        visit = current_visit()
+        assert visit is not None
+        return self.new(visit.identity.user, parse_request_id(request.request_id).bytes)

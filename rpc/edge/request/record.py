@@ -117,6 +117,7 @@ class Change(Work):
         "client",
         "details",
         "forced",
+        "has_new_id",
         "has_parts",
         "identity",
         "is_proposed",
@@ -150,6 +151,7 @@ class Change(Work):
         self.details: dict[str, object] = {}
         self.request: Any = None  # the protocol's message, from which it fills in the line
         self.is_read = False  # it turned out to change nothing: only a refusal is logged
+        self.has_new_id = False  # this node chose the request id, so it is no retry
         self.has_parts = False  # that have lines of their own
         self.is_proposed = False  # what it wants may be, or come, in the log
         self.before_line: Callable[[Change], None] | None = None  # adds the phases

@@ -35,7 +35,7 @@ from quorepo.rpc.edge.core_client.rejections import Reverify, check_result, with
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.origin import Clock, Origin, Origins
+from quorepo.rpc.edge.request.origin import Clock, Origin, Origins, Step
 from quorepo.rpc.edge.request.phases import Phase, current_phases
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.tasks import Tasks
@@ -221,8 +221,13 @@ class Landings:
                 error.message = with_paths(error.message)
                 raise
 
-    async def kept(self, view: RepositoryView, change: RefChange, origin: Origin) -> Receipt | None:
+    async def kept(
+        self, view: RepositoryView | None, change: RefChange, origin: Origin
+    ) -> Receipt | None:
         """Returns the stored receipt if this request has landed before, through any node."""
+        if view is None:  # renamed or deleted, so the caller's right on the path proves nothing
+            own = await self.reads.results.own(_step(origin, change), Step.ATTEMPT)
+            return _receipt(own[0].result) if own else None
         return (await self._first_open(view, _step(origin, change), 0))[1]
 
     async def _first_open(
@@ -234,8 +239,7 @@ class Landings:
         and None.
         """
         while True:
-            request_id = origin.attempt(attempt).request_id
-            kept = await self.reads.kept(view.group, request_id, view.repository_id)
+            kept = await self.reads.results.of(origin.attempt(attempt), view.repository_id)
             if kept is None:
                 return attempt, None
             if receipt := _receipt(kept):

@@ -12,6 +12,7 @@ import dataclasses
 import json
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -19,13 +20,12 @@ from quorepo.cluster.state.machine_repositories import head_problem
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.access.access_changes import AccessChanges
-from quorepo.rpc.edge.access.repeats import Repeats
+from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.core_client.batches import beside_the_log
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE
-from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.rpc.edge.request.record import Change, RefChange, current_change
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.slots import PushSlots
@@ -52,7 +52,6 @@ from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 
 _BRANCHES = b"refs/heads/"
-_EMPTY_ATTEMPTS = 4  # that a repeat finds; each further one needs another deletion at the path
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -108,7 +107,7 @@ class NewRepositories:
         disk: DiskReserve,
         push_slots: PushSlots,
         reads: Reads,
-        repeats: Repeats,
+        retries: Retries,
         reservations: Reservations,
         entry_limit: EntryLimit,
         staged: StagedRepositories,
@@ -123,7 +122,7 @@ class NewRepositories:
         self._disk = disk
         self._push_slots = push_slots
         self._reads = reads
-        self._repeats = repeats
+        self._retries = retries
         self._reservations = reservations
         self._entry_limit = entry_limit
         self._staged = staged
@@ -133,7 +132,6 @@ class NewRepositories:
         self._metrics = metrics
         self._git = git
         self._limits = limits
-        self._storage = reads.states.reader(GROUP_STORAGE)
 
     async def made_before(self, path: str, origin: Origin) -> Made | None:
         """Returns the repository that this request created earlier; None if the path is free.
@@ -143,14 +141,15 @@ class NewRepositories:
             Unavailable: that can't be told now.
             Rejected: the request is another caller's. OutcomeUnknown: see `make_creator_admin`.
         """
-        made = await self.made(origin)
-        if made is None and await self._reads.find(path, consistency="local") is not None:
-            made = await self.made(origin)  # an earlier attempt may have been applied just now
-            if made is None:
-                raise _exists(path)
-        if made is None:
-            self._reads.check_new_path(path)
-        return None if made is None else await self._repeated(made, origin)
+        # The path comes first, so that a retry is never refused for its own effect.
+        await self._reads.states.confirm()
+        is_taken = await self._reads.find(path, consistency="local") is not None
+        if made := await self.made(origin):
+            return await self._finish_retry(made, origin)
+        if is_taken:
+            raise _exists(path)
+        self._reads.check_new_path(path)
+        return None
 
     def check_room(self) -> None:
         """Refuses before anything is received: a drained or full node takes no packs.
@@ -169,7 +168,15 @@ class NewRepositories:
             Unavailable: that can't be told now.
         """
         await self._reads.states.confirm()
-        return await self._reads.states.in_thread(lambda: self._kept(origin))
+        results = self._reads.results
+        for _, repository_id, result in await results.applied(origin, Step.TRANSACTION):
+            answer = json.loads(result.transaction.answer or b"{}")
+            if answer and answer.get("filled", result.transaction.created):
+                return _made(answer, result.transaction.revision, repository_id)
+        for _, repository_id, result in await results.applied(origin, Step.CREATE_EMPTY):
+            if path := await self._reads.states.in_thread(partial(results.path_of, repository_id)):
+                return Made(path, result.repository.revision, repository_id)
+        return None
 
     def visible(self, refs: Sequence[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
         """Returns the refs that a push could have stored here."""
@@ -272,7 +279,7 @@ class NewRepositories:
             head = b""
 
         def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
-            command = _empty_step(origin, attempt).command()
+            command = origin.at(Step.CREATE_EMPTY, attempt).command()
             command.create_repository.repository_id = repository_id
             command.create_repository.object_format = object_format_message(content.object_format)
             command.create_repository.default_branch = head
@@ -281,7 +288,7 @@ class NewRepositories:
         async def create() -> Made:
             result = await self._reservations.make(path, origin, command_for, prepare=prepare)
             made = Made(path, result.repository.revision, result.repository.repository_id)
-            return await self._repeated(made, origin)
+            return await self._finish_retry(made, origin)
 
         return await self._tasks.finish(create(), f"new repository {path}")
 
@@ -327,7 +334,7 @@ class NewRepositories:
                 )
         except (AlreadyExists, NotFound) as error:
             if is_staged and (made := await self._made_elsewhere(origin)) is not None:
-                return await self._repeated(made, origin)
+                return await self._finish_retry(made, origin)
             if isinstance(error, NotFound):
                 raise Unavailable(f"{error.message}; nothing was made") from error
             raise _exists(path) from None
@@ -376,9 +383,9 @@ class NewRepositories:
         tell(self.COMMITTING)
         return later()
 
-    async def _repeated(self, made: Made, origin: Origin) -> Made:
+    async def _finish_retry(self, made: Made, origin: Origin) -> Made:
         """Checks that a retry may see `made`, and makes the creator's grant if that is missing."""
-        await self._repeats.check_answer(origin, made.repository_id)
+        await self._retries.check_answer(origin, made.repository_id)
         await self._access_changes.make_creator_admin(
             origin, Resource(made.path, made.repository_id)
         )
@@ -393,21 +400,6 @@ class NewRepositories:
                 f"whether another attempt at this request made it is not known: {error.message}",
                 next_step="repeat it with the same request id",
             ) from error
-
-    def _kept(self, origin: Origin) -> Made | None:
-        for step in Transactions.steps(origin):
-            for repository_id, kept in self._storage.results_of(step.request_id):
-                if kept.transaction.created and kept.transaction.answer:
-                    answer = json.loads(kept.transaction.answer)
-                    if "filled" not in answer:
-                        return _made(answer, kept.transaction.revision, repository_id)
-        for attempt in range(_EMPTY_ATTEMPTS):
-            step = _empty_step(origin, attempt)
-            for repository_id, kept in self._storage.results_of(step.request_id):
-                if kept.HasField("repository") and (path := self._staged.path_of(repository_id)):
-                    return Made(path, kept.repository.revision, repository_id)
-        finished = self._staged.finished(origin.request_id)
-        return None if finished is None else _made(*finished)
 
     @contextlib.contextmanager
     def telling_the_end(self, source: str, path: str) -> Iterator[dict[str, object]]:
@@ -467,10 +459,6 @@ def _source(answer: Mapping[str, Any]) -> log_pb2.Revision | None:
         return None
     incarnation, counter = answer["source"]
     return log_pb2.Revision(incarnation=incarnation, counter=counter)
-
-
-def _empty_step(origin: Origin, attempt: int) -> Origin:
-    return origin.step(f"create empty {attempt}")
 
 
 def _changes(content: Content) -> list[RefChange]:

@@ -32,7 +32,7 @@ from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.mirror_records import folder_of
 from quorepo.rpc.edge.access.ref_rules import rules_for
-from quorepo.rpc.edge.access.repeats import Repeats
+from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.core_client.batches import beside_the_log
 from quorepo.rpc.edge.core_client.rejections import RequestExpired, foreign_request
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -129,7 +129,7 @@ class Pushes:
     landings: Landings
     push_slots: PushSlots
     reads: Reads
-    repeats: Repeats
+    retries: Retries
     entry_limit: EntryLimit
     rule_checker: RuleChecker
     transactions: Transactions
@@ -448,7 +448,7 @@ class _Push:
             if problem is not None:
                 raise problem
             if self._may_be_repeated:
-                await self._check_repeat(target)
+                await self._check_retry(target)
                 target = await self._parts.replay_answers(target, self._origin)
                 await self._landings.replay_answers(target, self._origin)
                 self.revision = self._parts.revision or self._landings.revision or self.revision
@@ -620,6 +620,8 @@ class _Push:
         try:
             await self._landings.land(verified, verification, self._origin)
             self.revision = self._landings.revision or self.revision
+            if self._may_be_repeated and self._landings.revision:
+                await self._pushes.retries.leave_receipt(self._origin, self._path)
         finally:
             self._tell_record()
 
@@ -646,7 +648,7 @@ class _Push:
         finally:
             self._tell_record()  # of all parts, whether or not the client waits for it
 
-    async def _check_repeat(self, target: Target) -> None:
+    async def _check_retry(self, target: Target) -> None:
         """Refuses another caller's request id, and completes the creator's grant on a retry."""
         if self._identity.reads_all:
             return
@@ -654,8 +656,8 @@ class _Push:
         if kept is None:
             return
         if target.view is None:  # the caller's right on this path says nothing of that repository
-            own = await self._pushes.repeats.own_change(self._origin)
-            if own is None or own.transaction != kept:
+            own = await self._pushes.reads.results.own(self._origin)
+            if all(one.result.transaction != kept for one in own):
                 raise foreign_request()
         elif kept.created:
             await self._become_admin(Resource(self._path, target.view.repository_id))

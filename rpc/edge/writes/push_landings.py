@@ -67,8 +67,7 @@ class PushLandings:
         """Gives a retry's landings their stored receipts, and reopens those without one."""
         for position in self._positions:
             self._outcome.statuses.pop(position, None)
-            change, view = self._changes[position], target.view
-            if view is not None and (receipt := await self._landings.kept(view, change, origin)):
+            if receipt := await self._landings.kept(target.view, self._changes[position], origin):
                 self._take(position, receipt)
 
     def refusals(self, directory: Directory, *, atomic: bool) -> dict[bytes, str]:

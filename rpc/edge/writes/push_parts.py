@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.push_outcome import Outcome
 from quorepo.rpc.edge.writes.ref_parts import EntryLimit, in_order
@@ -221,4 +221,4 @@ def _head_follows(target: Target) -> bool:
 
 def _step(origin: Origin, decided: int) -> Origin:
     """Returns the origin for the next part of a push, after `decided` parts."""
-    return origin.step(f"part {decided + 1}") if decided else origin
+    return origin.at(Step.PART, decided + 1) if decided else origin

@@ -12,7 +12,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.reads.reads import Consistency, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.rpc.edge.writes.push_checks import require_usable_name
 from quorepo.rpc.edge.writes.quotas import Quotas
 from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
@@ -71,7 +71,7 @@ class Repositories:
             require_usable_name(default_branch)
 
         def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
-            command = origin.step(f"create {attempt}").command()
+            command = origin.at(Step.CREATE, attempt).command()
             command.create_repository.repository_id = repository_id
             command.create_repository.object_format = object_format_message(object_format)
             command.create_repository.default_branch = default_branch
@@ -87,7 +87,7 @@ class Repositories:
 
     async def delete(
         self, path: str, *, origin: Origin, only_id: str = "", timeout_s: float = PROPOSE_TIMEOUT_S
-    ) -> None:
+    ) -> log_pb2.RepositoryResult:
         """Deletes a repository; it can be taken back for a while. Its id is never used again.
 
         Raises:
@@ -100,7 +100,9 @@ class Repositories:
         if reservation is None or only_id not in ("", reservation.repository_id):
             raise RepositoryNotFound(path)
         try:
-            await self.reservations.delete(reservation, self._retention_ms, origin, timeout_s)
+            return await self.reservations.delete(
+                reservation, self._retention_ms, origin, timeout_s
+            )
         except NotFound:
             raise RepositoryNotFound(path) from None
 

@@ -97,9 +97,7 @@ class RepositoryRules:
         """
         resource = Resource(view.path, view.repository_id)
         callbacks = callbacks_on(self._directory, resource.scopes)
-        if not callbacks or await self._reads.kept(
-            view.group, origin.request_id, view.repository_id
-        ):
+        if not callbacks:
             return
         if change.any_old:
             change.any_old = False

@@ -35,7 +35,7 @@ from quorepo.rpc.edge.core_client.rejections import (
     RetentionOver,
 )
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
-from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.errors import (
     AlreadyExists,
@@ -146,7 +146,7 @@ class Reservations:
         origin: Origin,
         timeout_s: float = PROPOSE_TIMEOUT_S,
         end_ms: int = 0,
-    ) -> None:
+    ) -> log_pb2.RepositoryResult:
         """Deletes the repository, which can be taken back for `retention_ms`. With `end_ms`, only
         if that is its expiry and has passed.
 
@@ -155,7 +155,7 @@ class Reservations:
             Unavailable: certainly not deleted.
             OutcomeUnknown: repeat it with the same request id.
         """
-        command = origin.step("delete").command()
+        command = origin.at(Step.DELETE).command()
         command.delete_repository.repository_id = reservation.repository_id
         command.delete_repository.path = reservation.path
         command.delete_repository.retention_ms = retention_ms
@@ -170,6 +170,7 @@ class Reservations:
                 "path not released; the next request for it will release it",
                 extra=fields(path=reservation.path, error=str(error)),
             )
+        return result.repository
 
     async def rename(
         self,
@@ -190,7 +191,7 @@ class Reservations:
         await self._admit(new_path, reservation.repository_id, reservation.repository_id)
         async for attempt, left_s in _attempts(timeout_s):
             after_index = (await self._applied())[reservation.group]
-            command = (origin.step(f"rename {attempt}") if attempt else origin).command()
+            command = origin.at(Step.RENAME, attempt).command()
             command.rename_path.path = reservation.path
             command.rename_path.new_path = new_path
             command.rename_path.repository_id = reservation.repository_id

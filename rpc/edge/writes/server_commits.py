@@ -296,8 +296,7 @@ class Operations:
             return _Early(view, error)
 
     async def _kept(self, step: Origin, view: RepositoryView) -> log_pb2.TransactionResult | None:
-        reads = self._reads
-        kept = await reads.kept(view.group, step.request_id, view.repository_id)
+        kept = await self._reads.results.of(step, view.repository_id)
         if kept is None or kept.WhichOneof("kind") != "transaction" or not kept.transaction.refs:
             return None
         return kept.transaction

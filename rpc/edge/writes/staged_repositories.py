@@ -16,13 +16,13 @@ import json
 import logging
 import os
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.core_client.rejections import foreign_request
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
+from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
+from quorepo.rpc.edge.reads.stored_results import STAGING_PREFIX
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
@@ -32,8 +32,6 @@ from quorepo.storage.errors import NotFound, OutcomeUnknown, QuorepoError, Rejec
 from quorepo.storage.logs import fields, request_text
 
 log = logging.getLogger(__name__)
-
-STAGING_PREFIX = ".importing/"  # the start of these paths
 
 
 class StagedRepositories:
@@ -50,7 +48,6 @@ class StagedRepositories:
         self._reservations = reservations
         self._transactions = transactions
         self._verifier = verifier
-        self._storage = reads.states.reader(GROUP_STORAGE)
         self._directory = reads.states.reader(GROUP_DIRECTORY)
 
     async def reserve_path(self, target: Target, origin: Origin) -> tuple[Target, Reservation]:
@@ -86,7 +83,7 @@ class StagedRepositories:
         verification: Verification,
         head: bytes,
     ) -> log_pb2.TransactionResult:
-        """Creates the staged repository, sets all its refs, and stores `answer` for `finished`.
+        """Creates the staged repository, sets all its refs, and stores `answer` for a retry.
 
         Raises:
             NotFound: it was deleted meanwhile, maybe by another attempt at the same request.
@@ -154,26 +151,6 @@ class StagedRepositories:
             )
 
     # ---- blocking reads of this node's state
-
-    def finished(self, request_id: bytes) -> tuple[dict[str, Any], log_pb2.Revision, str] | None:
-        """Finds the repository that a request filled and published.
-
-        Returns the `answer` of `fill`, the revision at which it was complete, and its id.
-        """
-        for repository_id, kept in self._storage.results_of(request_id):
-            answer = json.loads(kept.transaction.answer or b"{}")
-            if answer.get("filled") and self.path_of(repository_id):
-                return answer, kept.transaction.revision, repository_id
-        return None
-
-    def path_of(self, repository_id: str) -> str:
-        """The path of a repository, or its last one; empty while it is being filled."""
-        row = self._storage.repository(repository_id)
-        if row is not None and row.deleted:
-            paths = [row.deleted_path or STAGING_PREFIX]
-        else:
-            paths = [named.path for named in self._directory.paths_of(repository_id)]
-        return next((path for path in paths if not path.startswith(STAGING_PREFIX)), "")
 
     def _living(self, start: str) -> list[tuple[Reservation, int]]:
         """The repositories whose paths have this prefix, each with its revision."""

@@ -141,7 +141,8 @@ class Gate:
                 return Verdict(changes, {}, terms)
             # The view comes first, so that a request is never judged against its own effect.
             view = await self._view(proposal, terms)
-            if await self._is_answered(proposal):  # apply answers a repeat without reading it
+            if await self._reads.results.of(proposal.origin, proposal.reservation.repository_id):
+                # Apply answers a retry without reading it.
                 return Verdict(changes, {change.name: REFUSED_BEFORE for change in changes})
             pinned, examined = _pin(proposal, terms, view)
             with Phase("rules"):
@@ -221,12 +222,6 @@ class Gate:
         if proposal.verified.target.view is not None or proposal.is_begun:
             raise RepositoryNotFound(reservation.path)
         return None
-
-    async def _is_answered(self, proposal: Proposal) -> bool:
-        resource, request_id = proposal.reservation, proposal.origin.request_id
-        return (
-            await self._reads.kept(resource.group, request_id, resource.repository_id) is not None
-        )
 
     async def _examine(
         self,

@@ -21,8 +21,7 @@ from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import RepositoryDeleted, Reverify
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE
-from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import REFS_MAX, RefChange, current_change
 from quorepo.rpc.edge.writes.backlog_limit import BacklogLimit
@@ -95,16 +94,6 @@ class Transactions:
         self._entry_limit = entry_limit
         self.push_config = push_config
 
-    @staticmethod
-    def steps(origin: Origin) -> list[Origin]:
-        """Returns the origin of each attempt that a request may make, to look up stored results."""
-        return [Transactions.step(origin, deletions) for deletions in range(_ATTEMPTS_MAX)]
-
-    @staticmethod
-    def step(origin: Origin, deletions: int) -> Origin:
-        """Returns an attempt's origin, by how often the path's repository was deleted meanwhile."""
-        return origin if deletions == 0 else origin.step(f"transaction {deletions}")
-
     async def kept(
         self, path: str, view: RepositoryView | None, origin: Origin
     ) -> log_pb2.TransactionResult | None:
@@ -113,10 +102,9 @@ class Transactions:
         `view` is the repository at the path. Take it before this call, so that a caller that finds
         no result can't be refused for the request's own effect.
         """
-        group = GROUP_STORAGE if view is None else view.group
         scope = None if view is None else view.repository_id
-        for step in self.steps(origin):
-            found = await self._reads.kept(group, step.request_id, scope)
+        for deletions in range(_ATTEMPTS_MAX):
+            found = await self._reads.results.of(origin.at(Step.TRANSACTION, deletions), scope)
             if found is not None and found.transaction.refs:
                 answer = found.transaction.answer
                 if view is not None or answer in self._first_answers(path):
@@ -234,7 +222,7 @@ class Transactions:
                 reservation = await self.reserve_path(verified.target, origin, attempt)
             # A verdict is stored under its request id: asking again needs a new one. Only REVERIFY
             # is not, so that a request that was verified again stays one request.
-            step = self.step(origin, deletions)
+            step = origin.at(Step.TRANSACTION, deletions)
             proposal = Proposal(
                 step,
                 reservation,

@@ -80,5 +80,7 @@ def test_the_audit_pages_through_an_entry(client, monkeypatch):
 def test_a_kept_answer_has_its_own_actor(node):
     for member in node.core.commands[-1].shared_entry.members:
         asked = member.command.request_id
-        kept = node.edge.states.reader(1).read(lambda state, a=asked: caller_lookups.kept(state, a))
+        kept = node.edge.states.reader(1).read(
+            lambda state, a=asked: caller_lookups.stored_results(state, [a])
+        )
         assert [one.actor for one in kept] == [member.command.actor]

@@ -33,6 +33,7 @@ from quorepo.rpc.cli.repo import import_export
 from quorepo.rpc.edge.grpc.webhook_service import WebhookService
 from quorepo.rpc.edge.health.judgement import judge
 from quorepo.rpc.edge.webhooks import deliverer, dispatch, outbox, records, slots
+from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.types import RefUpdate
 from quorepo.v1.cluster_pb2 import GetStatusRequest, GetStatusResponse
 from quorepo.v1.cluster_pb2_grpc import ClusterServiceStub
@@ -378,7 +379,12 @@ def test_a_skip_holds_for_no_other_webhook_of_the_same_id(
         push(path, "main")
         with delivering(api):
             [failing] = until(lambda: own.webhooks.deliveries(path))
-        own.webhooks.skip(path, delivery=failing.id)
+        skip = {"delivery": failing.id, "request_id": new_request_uuid()}
+        own.webhooks.skip(path, **skip)
+        rename(api, path, f"{path}-moved")
+        with pytest.raises(errors.AppliedBefore):
+            own.webhooks.skip(path, **skip)
+        rename(api, f"{path}-moved", path)
     receiver.status = lambda _: 202
     with delivering(api):
         assert names(receiver.wait(1)) == ["main"]

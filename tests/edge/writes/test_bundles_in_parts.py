@@ -16,7 +16,7 @@ from support.raw_http import blob_entry, blob_id, pack
 
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.writes.staged_repositories import STAGING_PREFIX
+from quorepo.rpc.edge.reads.stored_results import STAGING_PREFIX
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import OutcomeUnknown, Unavailable
 from quorepo.v1 import import_pb2, repository_pb2

@@ -525,14 +525,16 @@ def test_a_prune_in_between_makes_the_landing_verify_again(project, server):
     assert (server.core.results, project.log()) == ([], ["mine", "other", "first"])
 
 
-def test_a_repeated_call_gets_its_first_answer(project, client):
+@pytest.mark.parametrize("more", [[], [b"refs/heads/side"]], ids=["alone", "with a branch"])
+def test_a_retried_call_gets_its_first_answer(project, client, more):
     other = project.moved()
     mine = project.fork("mine")
     packed = subprocess.run(
         ["git", "pack-objects", "--revs", "--stdout"],
         cwd=project.work.path, input=mine.encode(), capture_output=True, check=True,
     ).stdout  # fmt: skip
-    body = commands(f"{ZERO} {mine} refs/land/main", f"{ZERO} {mine} refs/heads/side") + packed
+    refs = [b"refs/land/main", *more]
+    body = commands(*(f"{ZERO} {mine} {ref.decode()}" for ref in refs)) + packed
     request_id = str(uuid.uuid4())
 
     def report():
@@ -541,8 +543,14 @@ def test_a_repeated_call_gets_its_first_answer(project, client):
     assert b"ok refs/land/main" in report()
     assert project.log()[0] == "mine"
     project.work.git("push", "--force", project.url, f"{other}:main")
-    assert re.findall(rb"ok (refs/\S+)", report()) == [b"refs/land/main", b"refs/heads/side"]
+    assert re.findall(rb"ok (refs/\S+)", report()) == refs
     assert refs_of(project.url)["HEAD"] == other
+    client.repositories.rename(project.path, f"{project.path}-moved")
+    with pytest.raises(errors.AppliedBefore):
+        report()
+    client.repositories.rename(f"{project.path}-moved", project.path)
+    client.repositories.delete(project.path)
+    assert re.findall(rb"ok (refs/\S+)", report()) == refs
 
 
 def test_a_landing_tells_its_phases(project):

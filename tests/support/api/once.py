@@ -70,6 +70,18 @@ def request_of(name: str, client: quorepo.Client, path: str, demo: Demo) -> Call
     return Call(name.partition(" ")[0], request)
 
 
+def lasting_part(call: Call, answer: Any) -> Any:
+    """Returns the part of an answer that a retry gets even after other changes."""
+    match call.method:
+        case "MirrorService/SyncMirrors":  # the rest describes the latest run
+            return [mirror.url for mirror in answer.mirrors]
+        case "RepositoryService/PurgeRepository":  # the list of shared packs is erased
+            return answer.repository_id, answer.path, answer.revision
+        case "AccessService/SetBinding":  # the others warn of paths that are missing now
+            return answer.warnings[0]
+    return (CASES | MEMBERS | ACCESS)[call.method].told(answer)
+
+
 def _commit(client: quorepo.Client, path: str, branch: str) -> str:
     """A commit of a branch's own."""
     name = f"{branch}-{uuid.uuid4().hex}"

@@ -82,9 +82,9 @@ def test_the_first_command_of_level_6_migrates(old_format, body):
 def test_a_storage_group_of_format_4_knows_the_actor_of_a_request(machine):
     machine.apply(TIMELINE)
     machine.apply(transaction(update(MAIN, 1)), request=7)
-    assert [kept.actor for kept in caller_lookups.kept(machine.connection, request_id(7))] == [
-        "alice"
-    ]
+    assert [
+        kept.actor for kept in caller_lookups.stored_results(machine.connection, [request_id(7)])
+    ] == ["alice"]
 
 
 def test_one_batch_and_a_snapshot_give_the_same_state(machine, store, tmp_path):

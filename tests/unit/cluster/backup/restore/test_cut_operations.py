@@ -8,7 +8,7 @@ from support.backup.lost_cluster import id_of
 from support.state.state_log import transaction, update
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.writes.staged_repositories import STAGING_PREFIX
+from quorepo.rpc.edge.reads.stored_results import STAGING_PREFIX
 from quorepo.storage.logs import request_text
 
 

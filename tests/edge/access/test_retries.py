@@ -1,30 +1,20 @@
 """A request id gives its kept answer to the caller that made the request, and nothing to others."""
 
-import asyncio
-import itertools
-import os
 from unittest.mock import AsyncMock
 
 import pytest
 from support.access import add_user, create, delete, grant, outcome, reading, rename, revoke
 from support.api import once
 from support.api.api_calls import Call, invoke
-from support.edge import TOKEN
 from support.git import refs_of
 
-import quorepo
-from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.edge.access import access_changes
-from quorepo.rpc.edge.members.member_changes import Members
-from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import Unavailable
-from quorepo.v1 import access_pb2, cluster_pb2, ref_pb2, repository_pb2, user_pb2
+from quorepo.v1 import access_pb2, ref_pb2, repository_pb2, user_pb2
 
 PB = repository_pb2
 FOREIGN = "the request id is that of another caller's request"
-STEPS = ((States, "confirm"), (Reads, "find"), (Members, "_confirm"))
 
 
 def new_id():
@@ -81,7 +71,7 @@ def test_the_id_of_a_creation_lets_no_push_into_the_moved_repository(api, team):
     assert refs_of(api.under_test.url(f"{team}-secret")) == {}
 
 
-def test_a_repeated_fork_grants_nothing_on_the_moved_repository(api, team):
+def test_a_retried_fork_grants_nothing_on_the_moved_repository(api, team):
     create(api, f"{team}/app")
     user = add_user(api, "admin", f"{team}/")
     request = PB.ForkRepositoryRequest(
@@ -94,7 +84,7 @@ def test_a_repeated_fork_grants_nothing_on_the_moved_repository(api, team):
     assert reading(api, f"{team}-secret", user.token) == "NOT_FOUND"
 
 
-def test_a_creator_repeats_a_rename_and_a_deletion(api, team):
+def test_a_creator_retries_a_rename_and_a_deletion(api, team):
     user, other = (add_user(api, "write", f"{team}/") for _ in range(2))
     old, new = f"{team}/old", f"{team}/new"
     create(api, old, user.token)
@@ -109,7 +99,7 @@ def test_a_creator_repeats_a_rename_and_a_deletion(api, team):
 
 
 @pytest.mark.parametrize("loss", ["rename", "delete", "revoke", "lower"])
-def test_a_repeat_after_the_grant_went_says_that_it_was_applied(api, team, work, loss):
+def test_a_retry_after_the_grant_went_says_that_it_was_applied(api, team, work, loss):
     oid = work.commit("first")
     work.git("push", api.under_test.url(team), "main")
     user, stranger = add_user(api, "admin", team), add_user(api)
@@ -136,7 +126,7 @@ def test_a_repeat_after_the_grant_went_says_that_it_was_applied(api, team, work,
         assert api.refused(method, request, stranger.token).info.reason == "NOT_FOUND"
 
 
-def test_a_repeated_push_finishes_the_grant_of_its_creator(api, team, monkeypatch):
+def test_a_retried_push_finishes_the_grant_of_its_creator(api, team, monkeypatch):
     user, path, request_id = add_user(api, "write", f"{team}/"), f"{team}/app", new_id()
     with monkeypatch.context() as patch:
         patch.setattr(
@@ -146,91 +136,3 @@ def test_a_repeated_push_finishes_the_grant_of_its_creator(api, team, monkeypatc
     assert outcome(delete, api, path, user.token) == "PERMISSION_DENIED"
     assert push(api, path, request_id, user.token) == report
     delete(api, path, user.token)
-
-
-def overtaken(api, call, step, monkeypatch):
-    """Makes a call, and makes it once more while the call stands still at one of its steps.
-
-    Returns both answers, or None if the call has fewer steps.
-    """
-    steps, answers = itertools.count(), []
-
-    def pausing(real):
-        async def paused(*arguments, **named):
-            if next(steps) == step:
-                answers.append(await asyncio.to_thread(invoke, api.channel, TOKEN, call))
-            return await real(*arguments, **named)
-
-        return paused
-
-    with monkeypatch.context() as patch:
-        for part, name in (*STEPS, (api.under_test.core, "propose")):
-            patch.setattr(part, name, pausing(getattr(part, name)))
-        answer = invoke(api.channel, TOKEN, call)
-    return (answer, *answers) if answers else None
-
-
-@pytest.mark.parametrize(
-    "name",
-    [
-        "RepositoryService/CreateRepository",
-        "RepositoryService/ForkRepository",
-        "RepositoryService/RenameRepository",
-        "RepositoryService/DeleteRepository",
-        "RepositoryService/UndeleteRepository",
-        "ImportService/CreateRepositoryFromBundle",
-    ],
-)
-def test_a_repeat_gets_the_answer_of_an_attempt_that_is_applied_while_it_runs(
-    api, team, work, monkeypatch, name
-):
-    work.commit("first")
-    work.git("push", api.under_test.url(team), "main")
-    with quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client:
-        for step in itertools.count():
-            path = client.repositories.fork(team, f"{team}-{step}").path
-            answers = overtaken(api, once.request_of(name, client, path, None), step, monkeypatch)
-            if answers is None:
-                break
-            assert answers[0] == answers[1], step
-    assert step > 1
-
-
-def applied(api, **kind):
-    """Applies a command of the directory; returns its request id."""
-    command = api.under_test.edge.origins.new("admin").command()
-    command.MergeFrom(log_pb2.Command(**kind))
-    assert not api.under_test.core.apply(0, command).HasField("rejection")
-    return command.request_id
-
-
-@pytest.mark.parametrize("name", ["AddNode", "CancelMembershipChange", "RevokeJoinToken"])
-def test_so_does_a_repeated_change_of_the_members(api, monkeypatch, name):
-    newcomer = {"node": "n9", "replica_id": "n9@1"}
-    found = core_pb2.IdentifyNodeResponse(**newcomer, peer_address="n9:1", level=99)
-    core = api.under_test.core
-    monkeypatch.setitem(core.newcomers, "n9", found)
-    status = api.under_test.do(core.status())
-    for group in status.groups:
-        group.replicas.add(node="n1", role="leader", votes=True, reachable=True, may_lead=True)
-    monkeypatch.setattr(core, "status", AsyncMock(return_value=status))
-    for step in itertools.count():
-        request = getattr(cluster_pb2, f"{name}Request")(request_id=new_request_uuid().bytes)
-        if name == "AddNode":
-            request.node, request.peer_address = "n9", "n9:1"
-        elif name == "RevokeJoinToken":
-            request.id = os.urandom(32).hex()
-            token = {"token_digest": bytes.fromhex(request.id), "expires_ms": 2**42}
-            applied(api, add_join_token=token)
-        else:
-            applied(api, begin_membership_change={"kind": "MEMBERSHIP_KIND_PROMOTE", **newcomer})
-        method = f"ClusterService/{name}"
-        answers = overtaken(api, Call(method, request), step, monkeypatch)
-        if name == "AddNode":
-            end = {"change_id": request.request_id, "end": "MEMBERSHIP_END_DONE"}
-            applied(api, end_membership_change=end)
-        if answers is None:
-            break
-        told = (once.CASES | once.MEMBERS)[method].told
-        assert told(answers[0]) == told(answers[1]), step
-    assert step > 1

@@ -1,0 +1,170 @@
+"""Answers a retried API call whose earlier attempt was applied; see rpc/DESIGN.md, "Retries".
+
+Events and logs show request ids, so an id proves nothing: the stored result's actor decides who
+learns of it. Must not know any single call.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
+
+from quorepo.cluster.state.caller_lookups import StoredResult
+from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.core_client.rejections import foreign_request
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.request.origin import Origin, Step, parse_request_id
+from quorepo.rpc.edge.request.rights import Identity
+from quorepo.rpc.edge.request.visits import Visit
+from quorepo.storage.errors import (
+    AppliedBefore,
+    InvalidArgument,
+    NotFound,
+    OutcomeUnknown,
+    PermissionDenied,
+    QuorepoError,
+    Rejected,
+    RepositoryNotFound,
+    StaleReference,
+    Unauthenticated,
+    Unavailable,
+)
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class Retries:
+    """Keeps a retry from being refused when its earlier attempt was applied."""
+
+    core: Core
+    reads: Reads
+    visible_repositories: VisibleRepositories
+
+    async def serve(self, handler: Callable[[], Awaitable[_T]], request: Any, visit: Visit) -> _T:
+        """Runs the handler of a request with a client's id, and again if it refuses a retry.
+
+        The earlier attempt may have been applied while the handler ran, so the second run can give
+        the first answer. If that run refuses too, this raises AppliedBefore.
+        """
+        is_second_run = False
+        while True:
+            try:
+                return await handler()
+            except (Unavailable, Unauthenticated, StaleReference):  # no retry causes these
+                raise
+            except Rejected as error:
+                found = []
+                with contextlib.suppress(Unavailable):  # the refusal stands
+                    if not isinstance(error, NotFound | PermissionDenied | InvalidArgument):
+                        await self.reads.states.confirm_directory()  # it may rest on a peer's state
+                    found = await self._applied(visit.identity, request.request_id)
+                if found and not is_second_run:
+                    is_second_run = True
+                elif any(_is_retry_of(one, request, visit) for one in found):
+                    raise _applied_before(error) from error
+                else:
+                    raise
+
+    async def final_error(
+        self,
+        error: QuorepoError,
+        identity: Identity | None,
+        request_id: str | bytes,
+        *,
+        may_be_retry: bool,
+        in_storage: bool = True,
+    ) -> QuorepoError:
+        """Returns the error to report for a failed change, with the request id in its metadata.
+
+        That is AppliedBefore if the caller's request was applied, and its repository or right is
+        gone since. `in_storage` is false for a call that changes only the directory.
+        """
+        if identity is not None and isinstance(
+            error, (RepositoryNotFound if identity.reads_all else NotFound, PermissionDenied)
+        ):
+            if not (may_be_retry or identity.reads_all):
+                return error  # a hidden and a missing repository answer with the same bytes
+            states = self.reads.states
+            try:
+                if not identity.reads_all:
+                    await (states.confirm() if in_storage else states.confirm_directory())
+                if may_be_retry and await self._applied(identity, request_id):
+                    error = _applied_before(error)
+            except Unavailable as unavailable:
+                error = error if identity.reads_all else unavailable
+        if request_id and isinstance(request_id, str):
+            with contextlib.suppress(InvalidArgument):
+                error.metadata["request_id"] = str(parse_request_id(request_id))
+        return error
+
+    async def _applied(self, identity: Identity, request_id: str | bytes) -> list[StoredResult]:
+        try:
+            origin = Origin(identity.user, parse_request_id(request_id).bytes, 0)
+        except InvalidArgument:
+            return []
+        actors = (identity.user, None) if identity.reads_all else (identity.user,)
+        return [one for one in await self.reads.results.applied(origin) if one.actor in actors]
+
+    async def leave_receipt(self, origin: Origin, path: str) -> None:
+        """Stores a result for a finished request whose step ids a retry cannot derive."""
+        if origin.visit is None or not origin.visit.has_proposed:
+            return
+        try:
+            view = await self.reads.open(path, consistency="local")
+            command = origin.at(Step.RECEIPT).command()
+            command.end_retention.repository_id = view.repository_id
+            command.end_retention.only_time = True  # so it changes nothing
+            await self.core.propose(view.group, command, PROPOSE_TIMEOUT_S)
+        except QuorepoError as error:  # the work is done, and doing it again is harmless
+            log.info("could not store a request's receipt", extra=fields(error=str(error)))
+
+    async def may_have_answer(self, origin: Origin, repository_id: str) -> bool:
+        """Returns whether the caller may read an answer's repository, or made the request."""
+        if origin.visit is None or self.visible_repositories.may_read(
+            origin.visit.identity, repository_id
+        ):
+            return True
+        await self.reads.states.confirm()
+        return repository_id in [one.repository_id for one in await self.reads.results.own(origin)]
+
+    async def check_answer(self, origin: Origin, repository_id: str) -> None:
+        """Checks that the caller may see a request's answer. It may be called after a write.
+
+        It also refuses the answer to a different request of another caller. Raises Rejected,
+        OutcomeUnknown.
+        """
+        try:
+            applied = await self.reads.results.applied(origin)
+            found = [one.result for one in applied if one.repository_id == repository_id]
+            is_foreign = origin.visit and found and all(map(origin.visit.is_foreign, found))
+            if is_foreign or not await self.may_have_answer(origin, repository_id):
+                raise foreign_request()
+        except Unavailable as error:  # as it is, this would say that nothing happened
+            raise OutcomeUnknown(
+                f"the answer cannot be given now ({error.message})",
+                next_step="repeat it with the same request id",
+            ) from error
+
+
+def _is_retry_of(stored: StoredResult, request: Any, visit: Visit) -> bool:
+    """Returns whether the result belongs to this very request, and to the same repository.
+
+    For a new repository at the old path it is a new request. A fork's result is not its source's.
+    """
+    is_elsewhere = stored.scope and visit.used and stored.scope not in visit.used.values()
+    return stored.result.asker.request_digest == visit.request_digest and (
+        not is_elsewhere or hasattr(request, "new_path")
+    )
+
+
+def _applied_before(error: QuorepoError) -> AppliedBefore:
+    refusal = error.message.removesuffix("; nothing was changed")
+    return AppliedBefore(f"this request was applied before; by now {refusal}")

@@ -1,0 +1,89 @@
+"""Looks up the results that apply has stored for earlier attempts of a request.
+
+This is the edge's only reader of them. It must not know any API call.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+from collections.abc import Sequence
+from sqlite3 import Connection
+
+from quorepo.cluster.state.caller_lookups import StoredResult, stored_results
+from quorepo.cluster.state.lookups import result_in
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.core_client.rejections import foreign_request
+from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
+from quorepo.rpc.edge.request.origin import Origin, Step
+from quorepo.rpc.edge.request.visits import current_visit
+
+STAGING_PREFIX = ".importing/"  # of the path of a repository that is still being filled
+_NUMBERS_AT_ONCE = 4  # also the gap that ends a search: a purge may erase an attempt's result
+
+
+class StoredResults:
+    """Reads stored results from this node's state. Wait for the read index first."""
+
+    def __init__(self, states: States) -> None:
+        self._states = states
+
+    async def of(
+        self, step: Origin, repository_id: str | None = None, group: int = GROUP_STORAGE
+    ) -> log_pb2.Result | None:
+        """Returns one command's result, which may be a rejection, in that repository or in any.
+
+        Raises Rejected if another caller has used the id for a different request.
+        """
+        key, reader = (step.request_id, repository_id), self._states.reader(group)
+        found = self._states.right_now(group, lambda state: [result_in(state, *key)])
+        [result] = found or [await self._states.in_thread(lambda: reader.result_of(*key))]
+        if result is not None and (visit := current_visit()) and visit.is_foreign(result):
+            raise foreign_request()
+        return result
+
+    async def applied(
+        self, origin: Origin, *steps: Step, groups: Sequence[int] = ()
+    ) -> list[StoredResult]:
+        """Returns the results of a request's successful steps (by default all), of any caller."""
+
+        def look(connection: Connection) -> list[StoredResult]:
+            found: list[StoredResult] = []
+            seen: set[bytes] = set()
+            for start in itertools.count(0, _NUMBERS_AT_ONCE):
+                numbers = range(start, start + _NUMBERS_AT_ONCE)
+                ids = {origin.id_at(step, n) for step in steps or Step for n in numbers} - seen
+                if not (more := stored_results(connection, ids)):
+                    break
+                found += more
+                seen |= ids
+            return found
+
+        def look_in_all() -> list[StoredResult]:
+            readers = map(self._states.reader, groups or self._states.groups)
+            return [one for each in readers for one in each.read(look) if self._took_effect(one)]
+
+        return await self._states.in_thread(look_in_all)
+
+    async def own(self, origin: Origin, *steps: Step) -> list[StoredResult]:
+        """Returns those results of `applied` that belong to the origin's actor."""
+        return [one for one in await self.applied(origin, *steps) if one.actor == origin.actor]
+
+    def path_of(self, repository_id: str) -> str:
+        """Returns a repository's path, or its last path; empty while it is staged. Blocks."""
+        row = self._states.reader(GROUP_STORAGE).repository(repository_id)
+        if row is not None and row.deleted:
+            paths = [row.deleted_path or STAGING_PREFIX]
+        else:
+            paths = [r.path for r in self._states.reader(GROUP_DIRECTORY).paths_of(repository_id)]
+        return next((path for path in paths if not path.startswith(STAGING_PREFIX)), "")
+
+    def _took_effect(self, stored: StoredResult) -> bool:
+        result = stored.result
+        if result.HasField("lfs_lock"):
+            return result.lfs_lock.changed
+        if not result.HasField("transaction"):
+            return not result.HasField("rejection")
+        if "filled" in json.loads(result.transaction.answer or b"{}"):
+            return bool(self.path_of(stored.scope))  # a staged repository counts once published
+        return any(ref.status == log_pb2.REF_STATUS_OK for ref in result.transaction.refs)

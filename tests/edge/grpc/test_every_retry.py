@@ -1,0 +1,277 @@
+"""Every call with a request id is applied once, and none of its retries says "nothing happened"."""
+
+import asyncio
+import copy
+import itertools
+import os
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import grpc
+import pytest
+from support.access import add_user, revoke, unique
+from support.api import once
+from support.api.api_calls import METHODS, Call, invoke, takes_request_id
+from support.edge import TOKEN
+from support.grpc_api import Refused, serving_api
+from support.levels import raise_level
+from support.load.operators import ADA
+
+import quorepo
+from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.rpc.edge.members.member_changes import Members
+from quorepo.rpc.edge.mirrors import runner
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.states import States
+from quorepo.rpc.edge.request.record import current_change
+from quorepo.rpc.request_ids import new_request_uuid
+from quorepo.types import FileAction
+from quorepo.v1 import cluster_pb2
+
+CASES = once.CASES | once.ACCESS | once.MEMBERS
+LEFT_OUT = {
+    "TransferService/UploadPack": "it shares the header of a push, and refuses an id",
+    "WebhookService/SendDelivery": "it stores nothing",
+    "WebhookService/SkipDelivery": "it needs a failing receiver; see test_deliveries.py",
+}
+APPLIED = "APPLIED_BEFORE"
+# These wait in a queue or for a background task, so their two attempts just start together.
+QUEUED = (
+    "OperationService",
+    "Refs",
+    "ReceivePack",
+    "Optimize",
+    "Prune",
+    "ImportRepository",
+    "Sync",
+)
+PAUSES = (
+    (States, "confirm"),
+    (States, "confirm_directory"),
+    (Reads, "find"),
+    (Members, "_confirm"),
+)
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    imports = {"allow_http": True, "allow_private": True}
+    with serving_api(tmp_path_factory.mktemp("retries"), imports=imports) as api:
+        raise_level(api.under_test)
+        yield api
+
+
+@pytest.fixture(scope="module")
+def client(api):
+    with quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client:
+        client.repositories.create("template", default_branch="main")
+        files = [FileAction("create", "file", b"content")]
+        client.operations.commit_files("template", "main", files, message="m", author=ADA)
+        yield client
+
+
+@pytest.fixture
+def prepare(api, client, monkeypatch, request):
+    """Returns a function that gives a new repository's path, and a call that is ready."""
+    address = api.under_test.edge.config.listen.grpc
+    node = SimpleNamespace(
+        http=f"http://{api.under_test.address}", grpc=address, alive=lambda: True
+    )
+    demo = SimpleNamespace(nodes={"n1": node, "n2": node}, token=TOKEN)
+
+    def prepared(name):
+        path = client.repositories.fork("template", unique("app")).path
+        if name.startswith("ClusterService"):
+            return path, Call(name, cluster_request(api, name.partition("/")[2], monkeypatch))
+        return path, once.request_of(name, client, path, demo)
+
+    for tick in ("_TICK_S", "_IDLE_TICK_S"):
+        monkeypatch.setattr(runner, tick, 0.03)
+    jobs = [api.under_test.edge.mirror_runner.job()] if "SyncMirrors" in request.node.name else []
+    with api.under_test.running(*jobs):
+        yield prepared
+
+
+def apply(api, **kind):
+    command = api.under_test.edge.origins.new("admin").command()
+    command.MergeFrom(log_pb2.Command(**kind))
+    result = api.under_test.core.apply(0, command)
+    assert not result.HasField("rejection"), result
+
+
+def cluster_request(api, name, monkeypatch):
+    """Gives the fake core three voters, and a node n4 to which the call can be applied."""
+    core, n4 = api.under_test.core, {"node": "n4", "replica_id": "n4@1"}
+    if running := api.under_test.do(api.under_test.edge.members.desired_members()).running:
+        apply(
+            api,
+            end_membership_change={"change_id": running.change_id, "end": "MEMBERSHIP_END_DONE"},
+        )
+    status = api.under_test.do(core.status())
+    for group in status.groups:
+        del group.replicas[:]
+        roles = ["leader", "voter", "voter", "learner" if name == "PromoteNode" else "voter"]
+        for n, role in enumerate(roles[:3] if name == "AddNode" else roles, 1):
+            replica = group.replicas.add(node=f"n{n}", replica_id=f"n{n}@1", role=role)
+            replica.votes = replica.may_lead = role != "learner"
+            replica.reachable = not (n == 4 and name == "ReplaceNode")
+    monkeypatch.setattr(core, "status", AsyncMock(return_value=status))
+    found = core_pb2.IdentifyNodeResponse(
+        node="n4", replica_id="n4@2", peer_address="n4:1", level=99
+    )
+    monkeypatch.setitem(core.newcomers, "n4", found)
+    request = getattr(cluster_pb2, f"{name}Request")(request_id=new_request_uuid().bytes)
+    if name == "RevokeJoinToken":
+        request.id = os.urandom(32).hex()
+        apply(api, add_join_token={"token_digest": bytes.fromhex(request.id), "expires_ms": 2**42})
+    elif name == "CancelMembershipChange":
+        apply(api, begin_membership_change={"kind": "MEMBERSHIP_KIND_PROMOTE", **n4})
+    else:
+        request.node = "n4"
+        apply(api, register_node={"name": "n4", "replica_id": "n4@1", "version": "9+level.99"})
+    return request
+
+
+def answer_to(api, call, token=TOKEN):
+    """Returns what must be the same in each answer to a call, or `APPLIED`."""
+    try:
+        answer = invoke(api.channel, token, call)
+    except grpc.RpcError as error:
+        reason = Refused(error).info.reason
+        return reason if reason == APPLIED else pytest.fail(f"{reason}: {error.details()}")
+    if call.method.endswith("BatchUpdateRefs") and all(
+        APPLIED in str(i.error) for i in answer.items
+    ):
+        return APPLIED
+    return once.lasting_part(call, answer)
+
+
+def raced(api, call, pause, monkeypatch):
+    """Makes a call, and makes it again while the first attempt stands still at one of its waits.
+
+    Returns both answers, or only one if the call has fewer waits.
+    """
+    if any(word in call.method for word in QUEUED):
+        with ThreadPoolExecutor() as pool:
+            return list(pool.map(answer_to, [api] * (1 if pause else 2), itertools.repeat(call)))
+    waits, answers = itertools.count(), []
+
+    def pausing(real):
+        async def paused(*arguments, **named):
+            if (change := current_change()) and change.via == "grpc" and next(waits) == pause:
+                answers.append(pool.submit(answer_to, api, call))
+                await asyncio.to_thread(answers[0].exception)
+            return await real(*arguments, **named)
+
+        return paused
+
+    with ThreadPoolExecutor() as pool, monkeypatch.context() as patch:
+        for part, name in (*PAUSES, (api.under_test.core, "propose")):
+            patch.setattr(part, name, pausing(getattr(part, name)))
+        return [answer_to(api, call), *(answer.result() for answer in answers)]
+
+
+def history_size(api):
+    """Counts the rows of the history in both groups, without the node's own."""
+
+    def count(state):
+        tables = {name for (name,) in state.execute("SELECT name FROM sqlite_schema")}
+        return sum(
+            state.execute(f"SELECT count(*) FROM {table} WHERE actor NOT LIKE '%:%'").fetchone()[0]
+            for table in tables & {"transactions", "access_history", "membership_changes"}
+        )
+
+    return sum(reader.read(count) for reader in api.under_test.edge.states.readers.values())
+
+
+def test_no_call_is_missing():
+    with_id = {name for name, method in METHODS.items() if takes_request_id(method)}
+    assert with_id - CASES.keys() == LEFT_OUT.keys()
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_call_is_retried_concurrently_after_a_rename_and_after_a_deletion(
+    api, client, prepare, monkeypatch, name
+):
+    growths = set()
+    for pause in itertools.count():
+        path, call = prepare(name)
+        before = history_size(api)
+        first, *second = raced(api, call, pause, monkeypatch)
+        growths.add(history_size(api) - before)
+        assert first != APPLIED
+        if not second:
+            break
+        assert second == [first], pause
+    assert pause > 0
+    assert len(growths) == 1, "two attempts changed more than one attempt"
+
+    def check_retry(call, *expected):
+        before = history_size(api)
+        assert answer_to(api, call) in expected
+        assert history_size(api) == before
+
+    check_retry(call, first)
+    paths = [one.path for one in client.repositories.list(path_prefix=path)]  # and new ones
+    for one in paths:
+        client.repositories.rename(one, f"moved/{one}")
+    check_retry(call, first, APPLIED)
+    if hasattr(call.request, "repository"):
+        moved = copy.deepcopy(call)
+        moved.request.repository = f"moved/{path}"
+        check_retry(moved, first)
+    for one in paths:
+        client.repositories.delete(f"moved/{one}")
+    check_retry(call, first, APPLIED)
+
+
+@pytest.mark.parametrize("name", ["ResumeMirror", "SyncMirrors"])
+def test_a_retry_after_the_removal_of_its_mirror_was_applied_before(api, client, prepare, name):
+    path, call = prepare(f"MirrorService/{name}")
+    answer_to(api, call)
+    client.mirrors.remove(path)
+    assert answer_to(api, call) == APPLIED
+
+
+def test_a_retried_drain_gets_its_plan(api, prepare):
+    _, call = prepare("ClusterService/DrainNode")
+    first = invoke(api.channel, TOKEN, call).plan
+    assert first.steps
+    assert invoke(api.channel, TOKEN, call).plan == first
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "OperationService/CommitFiles",
+        "RepositoryService/PurgeRepository",
+        "ClusterService/DrainNode",
+    ],
+)
+def test_only_the_first_caller_learns_of_its_request_without_access(api, prepare, name):
+    _, call = prepare(name)
+    user, other = add_user(api, "admin", "/"), add_user(api)
+    answer_to(api, call, user.token)
+    revoke(api, user.user, "/")
+    assert answer_to(api, call, user.token) == APPLIED
+    with pytest.raises(grpc.RpcError) as refusal:
+        invoke(api.channel, other.token, call)
+    assert Refused(refusal.value).info.reason in ("NOT_FOUND", "PERMISSION_DENIED")
+
+
+def test_a_refusal_by_a_new_repository_at_the_path_stays_a_refusal(api, client, prepare):
+    path, call = prepare("OperationService/CreateBranch")
+    answer_to(api, call)
+    client.repositories.delete(path)
+    client.repositories.create(path)
+    assert api.refused(api.operations.CreateBranch, call.request).info.reason == "NOT_FOUND"
+
+
+def test_an_unlock_that_was_refused_does_not_count_as_applied(api, client, prepare):
+    path, call = prepare("LfsService/DeleteLfsLock")
+    user = add_user(api, "write", path)
+    for _ in range(2):
+        with pytest.raises(grpc.RpcError) as refusal:
+            invoke(api.channel, user.token, call)
+        assert Refused(refusal.value).info.reason == "PERMISSION_DENIED"

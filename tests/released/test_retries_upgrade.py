@@ -1,0 +1,64 @@
+"""A request is applied once, whichever release gets its first attempt and its retries."""
+
+import grpc
+import pytest
+from support.access import unique
+from support.api.api_calls import changes, everything_allowed, invoke
+from support.api.once import ACCESS, CASES, lasting_part, request_of
+from support.grpc_api import Refused
+from support.load.operators import ADA
+from support.waiting import eventually
+
+from quorepo.cluster.state.levels import LEVEL
+from quorepo.types import FileAction
+from released.mixed import MixedDemo
+from released.program import OURS, RELEASES, provide
+
+pytestmark = pytest.mark.system
+
+CALLS = CASES | ACCESS
+# 0.8.0 refused these after a rename, although it had stored their results.
+AFTER_A_RENAME = ("AccessService/SetGrant", "RuleService/SetRule", "LfsService/DeleteLfsLock")
+
+
+def answer_to(demo, node, call):
+    with grpc.insecure_channel(demo.nodes[node].grpc) as channel:
+        return lasting_part(call, invoke(channel, demo.token, call))
+
+
+def test_a_retry_applies_once_across_a_rolling_upgrade(pytestconfig, tmp_path):
+    last = provide(RELEASES[-1], pytestconfig.cache.mkdir("released"))
+    with everything_allowed(tmp_path / "demo"), MixedDemo(tmp_path / "demo", last) as demo:
+        eventually(lambda: demo.levels("n1")[0] == RELEASES[-1].level, what="the old level")
+        demo.switch("n1", OURS)
+        made = []
+        with demo.client("n1") as client:
+            client.repositories.create("template", default_branch="main")
+            files = [FileAction("create", "file", b"content")]
+            client.operations.commit_files("template", "main", files, message="m", author=ADA)
+
+            def changes_so_far():
+                list(client.repositories.list(path_prefix="template"))  # waits for the read index
+                return changes(demo, "n1")
+
+            for name, case in CALLS.items():
+                for first_node, second_node in (("n3", "n1"), ("n1", "n3")):
+                    path = client.repositories.fork("template", unique("app")).path
+                    call, before = request_of(name, client, path, demo), changes_so_far()
+                    first = answer_to(demo, first_node, call)
+                    assert answer_to(demo, second_node, call) == first, (name, first_node)
+                    assert changes_so_far() - before == case.changes, (name, first_node)
+                    made.append((path, call, first))
+
+            demo.switch("n2", OURS)
+            demo.switch("n3", OURS)
+            eventually(lambda: demo.levels("n2")[0] == LEVEL, what="the new level")
+            before = changes_so_far()
+            for path, call, first in made:
+                assert answer_to(demo, "n2", call) == first, call.method
+                if call.method in AFTER_A_RENAME:
+                    client.repositories.rename(path, f"moved/{path}")
+                    with pytest.raises(grpc.RpcError) as refusal:
+                        answer_to(demo, "n2", call)
+                    assert Refused(refusal.value).info.reason == "APPLIED_BEFORE"
+            assert changes_so_far() == before
