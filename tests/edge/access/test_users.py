@@ -167,7 +167,8 @@ def test_a_token_revoked_during_a_cut_makes_no_token_when_the_cut_ends(api, monk
     monkeypatch.setattr(core, "has_leader", False)
     api.under_test.do(edge.directory.confirm())
     monkeypatch.setattr(core, "propose", outwaiting_the_cut(core.propose))
-    monkeypatch.setattr(edge.states, "confirm", outwaiting_the_cut(edge.states.confirm))
+    confirm = outwaiting_the_cut(edge.states.confirm_directory)
+    monkeypatch.setattr(edge.states, "confirm_directory", confirm)
     assert outcome(call, api, "CreateToken", user.token, user=user.user) == "UNAUTHENTICATED"
     assert not call(api, "GetUser", user=user.user).tokens
     eventually(lambda: not edge.directory.is_cut_off, what="the majority is heard")
