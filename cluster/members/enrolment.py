@@ -39,6 +39,7 @@ from quorepo.cluster.peer.certificates import (
 )
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.storage.disk.layout import write_durably
+from quorepo.storage.disk.ownership import owned_like
 from quorepo.storage.errors import ConfigError, FatalError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
@@ -61,6 +62,10 @@ class TlsFiles:
     key: Path
     ca_key: Path | None
 
+    @property
+    def lock(self) -> Path:
+        return self.certificate.resolve().with_suffix(".lock")
+
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
         """Locks the certificate files. Raises ConfigError if another process holds the lock."""
@@ -68,7 +73,7 @@ class TlsFiles:
             if path is not None:
                 path.resolve().parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         try:
-            lock = DirectoryLock(self.certificate.resolve().with_suffix(".lock"), _LOCK_WAIT_S)
+            lock = DirectoryLock(self.lock, _LOCK_WAIT_S)
         except Unavailable as error:
             raise ConfigError(
                 f"{error}; nothing was changed", next_step="stop the other process of this node"
@@ -244,7 +249,8 @@ def _signing(
             next_step=f"run `quorepo certificate {command}` where the CA's key is, and "
             f"bring {result} here",
         )
-    with files.locked():
+    written = (files.lock, files.ca, files.certificate, files.key)
+    with owned_like(files.ca_key, written), files.locked():
         authority = load_authority(files.ca, files.ca_key)
         try:
             yield authority, x509.load_pem_x509_certificate(authority.certificate_pem)

@@ -9,6 +9,7 @@ import contextlib
 import os
 import shlex
 import tempfile
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from quorepo.storage.errors import ConfigError
@@ -70,6 +71,24 @@ def refuse_root(data_dir: Path) -> None:
             next_step=f"run this command with sudo -u {name}; only if the node is to run as root "
             f"from now on, give it the directory {shlex.quote(str(data_dir))} and all files in it",
         )
+
+
+@contextlib.contextmanager
+def owned_like(model: Path, paths: Sequence[Path]) -> Iterator[None]:
+    """Gives those of `paths` that root creates or replaces in the block to the owner of `model`."""
+    if os.geteuid() != 0 or not model.exists():
+        yield
+        return
+    uid = model.stat().st_uid
+    inodes = {path: path.exists() and path.stat().st_ino for path in map(Path.resolve, paths)}
+    try:
+        yield
+    finally:
+        for path, inode in inodes.items():
+            if uid and path.exists() and path.stat().st_ino != inode:
+                # Root in a container may lack CAP_CHOWN, and then runs the node itself.
+                with contextlib.suppress(PermissionError):
+                    os.chown(path, uid, -1, follow_symlinks=False)
 
 
 def _nearest(path: Path) -> Path:

@@ -6,6 +6,8 @@ import pwd
 import pytest
 from support.commands import run_quorepo
 
+from quorepo.rpc.config.node_config import load_config
+from quorepo.rpc.node.enrol import enrol
 from quorepo.storage.disk.ownership import refuse_root
 from quorepo.storage.errors import ConfigError
 
@@ -35,3 +37,15 @@ def test_a_new_node_in_the_folder_of_a_service_account_is_that_accounts(tmp_path
     assert {path.stat().st_uid for path in tmp_path.rglob("*")} == {uid}
     with pytest.raises(ConfigError, match="sudo -u daemon"):
         refuse_root(tmp_path / "n1/data")
+
+
+@pytest.mark.parametrize("command", ["renew", "extend-ca"])
+def test_certificates_that_root_signs_stay_with_the_nodes_user(tmp_path, command):
+    run_quorepo("init", tmp_path, "--bootstrap", "--name=n1", "--advertise=127.0.0.1")
+    enrol(load_config(config := tmp_path / "quorepo.toml"), config)
+    for name in ("node.lock", "node.key"):
+        (tmp_path / "tls" / name).unlink()
+    for path in tmp_path.rglob("*"):
+        os.chown(path, 43210, -1)
+    run_quorepo("certificate", command, "--config", config)
+    assert {path.stat().st_uid for path in tmp_path.rglob("*")} == {43210}
