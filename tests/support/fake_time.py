@@ -48,7 +48,9 @@ class FakeClock:
         """Sets the distance from the real time. Returns when running processes see it."""
         self._write(round(days * DAY_S + seconds))
         # The library keeps the file's content until its own count of whole seconds has passed.
-        time.sleep(_CACHE_S + 1)
+        cached_until = int(time.time()) + _CACHE_S + 1
+        while (left_s := cached_until - time.time()) > 0:
+            time.sleep(left_s)
 
     def now(self):
         """The time that those processes see."""
