@@ -27,6 +27,7 @@ from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome, PackNeed, Proposal
 from quorepo.cluster.state.member_levels import Levels
+from quorepo.cluster.state.shared_entries import results_in
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.certainty import Certainty
 from quorepo.storage.errors import InvalidArgument, QuorepoError, Rejected, Unavailable
@@ -197,6 +198,9 @@ class ProposalDriver:
                     self._host.propose(group, payload, min(left, _ATTEMPT_TIMEOUT_S))
                 )
             if attempt.outcome is Outcome.APPLIED:
+                if not certainty.is_certain() and _has_expired(attempt.result):
+                    # A jump of log time may have dropped the answer of the earlier attempt.
+                    return Answer(Outcome.UNKNOWN, reason=reason)
                 return Answer(Outcome.APPLIED, attempt.result, attempt.index)
             reason = attempt.reason
             if attempt.outcome is Outcome.UNKNOWN:
@@ -371,3 +375,8 @@ class ProposalDriver:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _has_expired(result: log_pb2.Result) -> bool:
+    expired = log_pb2.REJECTION_REASON_REQUEST_EXPIRED
+    return any(one.rejection.reason == expired for one in results_in(result))

@@ -75,3 +75,12 @@ def _parse(text: str) -> Moment:
         return Moment((time.astimezone(UTC) - _EPOCH) // _MS)
     except (ValueError, OverflowError) as error:
         raise InvalidArgument(f"{shown} is no time: {error}", next_step=_EXAMPLE) from None
+
+
+def undated_period(after_ms: int, until_ms: int) -> tuple[str, str]:
+    """Returns the cause and the advice for a moment during which the cluster's clock was wrong."""
+    return (
+        f"the cluster's time was wrong, so the changes between {Moment(after_ms)} and "
+        f"{Moment(until_ms)} have no reliable date",
+        "use one of these two times, or a revision from `quorepo ref log`",
+    )

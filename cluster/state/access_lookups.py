@@ -262,6 +262,13 @@ def revocations(connection: Connection, name: str, sub: str) -> list[int]:
     return [revoked_ms for (revoked_ms,) in connection.execute(query, (name, sub))]
 
 
+def revocations_ahead(connection: Connection, name: str, sub: str) -> list[int]:
+    """The times that such revocations had before log time was set back. They still cover the
+    tokens that were valid at those times, which an issuer with the same wrong clock has signed."""
+    query = "SELECT revoked_ms FROM revocations WHERE issuer > ? AND issuer < ? AND sub IN ('', ?)"
+    return [row[0] for row in connection.execute(query, (f"{name} ", f"{name}!", sub))]
+
+
 def signing_key(connection: Connection) -> list[bytes]:
     """The cluster's key for tokens and bundle URLs."""
     return [key for (key,) in connection.execute("SELECT key FROM signing_key")]

@@ -53,6 +53,7 @@ CommandKind = Literal[
     "begin_timeline",
     "purge_repository",
     "cut_history",
+    "rewind_time",
     "shared_entry",
     "add_lfs_files",
     "lock_lfs_path",
@@ -64,8 +65,8 @@ CommandKind = Literal[
     "end_retention",
     "empty_tombstones",
 ]
-_EVERY_GROUP_KINDS = ("begin_timeline", "cut_history")
 _UNSCOPED_KINDS = ("enable_tier", "stored", "release", "empty_tombstones")
+_EVERY_GROUP_KINDS = ("begin_timeline", "cut_history", "rewind_time")
 _JOIN_KINDS = ("add_join_token", "use_join_token", "revoke_join_token")
 _MEMBERSHIP_KINDS = ("begin_membership_change", "end_membership_change", "set_node_draining")
 _DIRECTORY_KINDS = (

@@ -33,7 +33,7 @@ def history_from(
 ) -> Iterator[list[Row]]:
     """The rows of each log entry, from the first for which `is_wanted(time_ms, log_index)` holds.
 
-    Log time never goes back, so bisection over the log index needs no index on the time.
+    The rows' times never fall, so bisection over the log index needs no index on the time.
     """
 
     def rows(index: int, count: int) -> list[Row]:

@@ -33,6 +33,7 @@ SINCE: Mapping[str, int] = {
     "release": 10,
     "end_retention": 13,
     "empty_tombstones": 14,
+    "rewind_time": 14,
 }
 
 # Why a member keeps the cluster from rising to its level.

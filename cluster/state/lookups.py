@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import sqlite3
 
+from quorepo.cluster.state.commands import FIRST_SEEN_AHEAD_MS_MAX
 from quorepo.cluster.state.recovery_schema import repository_cut
+from quorepo.cluster.state.rewind_records import last_rewind
 from quorepo.cluster.state.rows import (
     KnownPacks,
     PackRow,
@@ -94,8 +96,10 @@ def lost_races_in(
     rows = connection.execute(
         "SELECT request_id, result FROM requests"
         " WHERE age_ms > (SELECT log_time_ms FROM position) - ? AND scope = ?"
+        # The answers from before a rewind may be dated far ahead.
+        " AND age_ms <= (SELECT log_time_ms FROM position) + ? AND log_index > ?"
         " ORDER BY age_ms DESC LIMIT ?",
-        (age_ms, repository_id, limit),
+        (age_ms, repository_id, FIRST_SEEN_AHEAD_MS_MAX, last_rewind(connection).log_index, limit),
     )
     return [
         request_id

@@ -25,7 +25,8 @@ A kept answer names its asker from level 7 on. Another actor gets it only for th
 
 The members of a shared entry pass through all of this one by one; the entry itself keeps no answer.
 
-Log time is max(previous, the entry's): retention and expiry use nothing else.
+Log time is max(previous, the entry's): retention and expiry use nothing else. Only `RewindTime`
+sets it back.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ from quorepo.cluster.state import (
     machine_membership,
     machine_packs,
     machine_repositories,
+    machine_rewind,
     machine_settings,
     machine_tier,
     machine_timelines,
@@ -69,6 +71,7 @@ from quorepo.cluster.state.effects import Applied, Context
 from quorepo.cluster.state.machine_batch import Batch
 from quorepo.cluster.state.machine_packs import pack_problem
 from quorepo.cluster.state.machine_transactions import NO_PACKS, SharedPacks, transact
+from quorepo.cluster.state.rewind_records import CLOCKS_AGREE_MS
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import FatalError
 
@@ -178,7 +181,11 @@ def _advance(
     )
     applied = _NOTHING
     if entry.kind == "command":
-        applied = _apply_command(connection, batch, position, decode_command(entry.data))
+        command = decode_command(entry.data)
+        if command.HasField("rewind_time"):
+            position, applied = _rewind(connection, batch, position, command, entry.time_ms)
+        else:
+            applied = _apply_command(connection, batch, position, command)
     elif entry.kind == "configuration":
         _check_configuration(entry)
         batch.settle()
@@ -201,6 +208,22 @@ def _advance(
     requests = 1 if applied.result is None else len(applied.result.shared_entry.results) or 1
     batch.forget(position.log_time_ms - REQUEST_WINDOW_MS, requests * _FORGOTTEN_PER_REQUEST_MAX)
     return position, applied
+
+
+def _rewind(
+    connection: sqlite3.Connection,
+    batch: Batch,
+    at: Position,
+    command: log_pb2.Command,
+    entry_ms: int,
+) -> tuple[Position, Applied]:
+    context = Context(
+        connection, batch, at.applied_index, at.log_time_ms, command.actor, command.request_id
+    )
+    batch.defer(on=True)  # writes the buffered rows, and drops the cached ones
+    time_ms, applied = machine_rewind.rewind(context, command.rewind_time, entry_ms)
+    batch.read_window()
+    return dataclasses.replace(at, log_time_ms=time_ms), applied
 
 
 def _check_configuration(entry: Entry) -> None:
@@ -260,7 +283,7 @@ def _apply_once(
             problem = "the request id is that of another caller's request"
             return Applied(result=rejection(log_pb2.REJECTION_REASON_FOREIGN_REQUEST, problem))
         return Applied(result=first)
-    if (expired := _outside_window(command, position.log_time_ms)) is not None:
+    if (expired := _outside_window(command, position.log_time_ms, batch.rewind)) is not None:
         return Applied(result=rejection(log_pb2.REJECTION_REASON_REQUEST_EXPIRED, expired))
     context = Context(
         connection=connection,
@@ -294,7 +317,7 @@ def _dispatch(context: Context, kind: CommandKind, command: log_pb2.Command) -> 
             return machine_repositories.create(context, command.create_repository)
         case "delete_repository":
             return machine_repositories.delete(context, command.delete_repository)
-        case "transaction" | "shared_entry":
+        case "transaction" | "shared_entry" | "rewind_time":
             raise AssertionError(f"{kind} is applied by the caller")
         case "add_lfs_files":
             return machine_lfs.add_files(context, command.add_lfs_files)
@@ -360,7 +383,13 @@ def _dispatch(context: Context, kind: CommandKind, command: log_pb2.Command) -> 
             return machine_erasure.cut_history(context, command.cut_history)
 
 
-def _outside_window(command: log_pb2.Command, log_time_ms: int) -> str | None:
+def _outside_window(
+    command: log_pb2.Command, log_time_ms: int, rewind: log_pb2.Rewind
+) -> str | None:
+    seen_ms = command.first_seen_ms
+    may_be_forgotten = rewind.number and seen_ms < rewind.forgotten_ms
+    if may_be_forgotten and not rewind.to_ms <= seen_ms <= log_time_ms + CLOCKS_AGREE_MS:
+        return f"request first seen at {seen_ms} ms may be from before log time was set back"
     if command.first_seen_ms < log_time_ms - REQUEST_WINDOW_MS:
         return (
             f"request first seen at {command.first_seen_ms} ms, before the window of"

@@ -14,6 +14,7 @@ import sqlite3
 from typing import Any
 
 from quorepo.cluster.state.repository_row import UPDATE_REPOSITORY, Repository
+from quorepo.cluster.state.rewind_records import last_rewind
 
 _Row = tuple[Any, ...]
 
@@ -40,8 +41,13 @@ class Batch:
         self._results: dict[tuple[bytes, str], bytes] = {}  # of the requests in `_rows`
         self._repositories: dict[str, Repository] = {}
         self._changed: dict[str, _Row] = {}  # values for UPDATE_REPOSITORY
-        row = connection.execute("SELECT min(age_ms) FROM requests").fetchone()
+        self.read_window()
+
+    def read_window(self) -> None:
+        """Reads the age of the oldest answer, and the last time that log time was set back."""
+        row = self._connection.execute("SELECT min(age_ms) FROM requests").fetchone()
         self._oldest_ms: int | None = row[0]
+        self.rewind = last_rewind(self._connection)
 
     def defer(self, *, on: bool) -> None:
         """Writes the buffered rows, then turns buffering on or off."""

@@ -189,7 +189,7 @@ class StateStore:
 
     @property
     def log_time_ms(self) -> int:
-        """Log time, Unix ms; never goes back."""
+        """Log time, Unix ms."""
         return self._position.log_time_ms
 
     @property

@@ -9,9 +9,10 @@ import json
 from collections.abc import Collection, Iterator
 from sqlite3 import Connection
 
-from quorepo.cluster.state.commands import REQUEST_WINDOW_MS
+from quorepo.cluster.state.commands import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
 from quorepo.cluster.state.formats import LFS_FORMAT, PATH_FORMAT, has_format
 from quorepo.cluster.state.machine import Position
+from quorepo.cluster.state.rewind_records import last_rewind
 
 _AMONG = "repository_id IN (SELECT value FROM json_each(?))"
 
@@ -67,9 +68,11 @@ def changed_since(storage: Connection, then: Position, now: Position) -> set[str
 
     It reads the stored request results, because the history lacks the uploads of LFS files.
     """
+    if 0 < then.applied_index < last_rewind(storage).log_index:
+        return None
     rows = storage.execute(
-        "SELECT log_index, scope FROM requests WHERE age_ms >= ? AND log_index > ?",
-        (then.log_time_ms, then.applied_index),
+        "SELECT log_index, scope FROM requests WHERE age_ms BETWEEN ? AND ? AND log_index > ?",
+        (then.log_time_ms, now.log_time_ms + FIRST_SEEN_AHEAD_MS_MAX, then.applied_index),
     ).fetchall()
     # Log time also leaps after a quiet night, but then the next entry's answer is still there.
     is_long_ago = now.log_time_ms - then.log_time_ms > REQUEST_WINDOW_MS

@@ -86,6 +86,115 @@ class FinishUpgradeResponse(_message.Message):
 Global___FinishUpgradeResponse: _TypeAlias = FinishUpgradeResponse  # noqa: Y015
 
 @_typing.final
+class RewindTimeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NOW_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    dry_run: _builtins.bool
+    @_builtins.property
+    def now(self) -> _timestamp_pb2.Timestamp:
+        """the caller's clock; the node's must agree within five minutes"""
+
+    def __init__(
+        self,
+        *,
+        now: _timestamp_pb2.Timestamp | None = ...,
+        dry_run: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["now", b"now"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "now", b"now"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RewindTimeRequest: _TypeAlias = RewindTimeRequest  # noqa: Y015
+
+@_typing.final
+class RewindTimeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WAS_AHEAD_FIELD_NUMBER: _builtins.int
+    FROM_TIME_FIELD_NUMBER: _builtins.int
+    TO_TIME_FIELD_NUMBER: _builtins.int
+    TRUSTED_TIME_FIELD_NUMBER: _builtins.int
+    ISSUED_FIELD_NUMBER: _builtins.int
+    RECOVERABLE_FIELD_NUMBER: _builtins.int
+    UNRECOVERABLE_FIELD_NUMBER: _builtins.int
+    was_ahead: _builtins.bool
+    """False: this call had nothing to do. The times and `issued` are then those of the last rewind, if any."""
+    @_builtins.property
+    def from_time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def to_time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def trusted_time(self) -> _timestamp_pb2.Timestamp:
+        """of the last change before the jump"""
+
+    @_builtins.property
+    def issued(self) -> _containers.RepeatedCompositeFieldContainer[Global___IssuedCredential]:
+        """since then; they may expire too late"""
+
+    @_builtins.property
+    def recoverable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The paths of the deleted repositories whose retention the jump has ended, up to 20,000 in all.
+        they can be undeleted again
+        """
+
+    @_builtins.property
+    def unrecoverable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """their data may be gone"""
+
+    def __init__(
+        self,
+        *,
+        was_ahead: _builtins.bool = ...,
+        from_time: _timestamp_pb2.Timestamp | None = ...,
+        to_time: _timestamp_pb2.Timestamp | None = ...,
+        trusted_time: _timestamp_pb2.Timestamp | None = ...,
+        issued: _abc.Iterable[Global___IssuedCredential] | None = ...,
+        recoverable: _abc.Iterable[_builtins.str] | None = ...,
+        unrecoverable: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["from_time", b"from_time", "to_time", b"to_time", "trusted_time", b"trusted_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_time", b"from_time", "issued", b"issued", "recoverable", b"recoverable", "to_time", b"to_time", "trusted_time", b"trusted_time", "unrecoverable", b"unrecoverable", "was_ahead", b"was_ahead"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RewindTimeResponse: _TypeAlias = RewindTimeResponse  # noqa: Y015
+
+@_typing.final
+class IssuedCredential(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    EXPIRE_TIME_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    kind: _builtins.str
+    """token or key"""
+    id: _builtins.str
+    @_builtins.property
+    def expire_time(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        kind: _builtins.str = ...,
+        id: _builtins.str = ...,
+        expire_time: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "id", b"id", "kind", b"kind", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___IssuedCredential: _TypeAlias = IssuedCredential  # noqa: Y015
+
+@_typing.final
 class CutHistoryRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

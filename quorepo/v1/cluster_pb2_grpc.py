@@ -129,6 +129,11 @@ class ClusterServiceStub:
                 request_serializer=quorepo_dot_v1_dot_cluster__pb2.CutHistoryRequest.SerializeToString,
                 response_deserializer=quorepo_dot_v1_dot_cluster__pb2.CutHistoryResponse.FromString,
                 _registered_method=True)
+        self.RewindTime = channel.unary_unary(
+                '/quorepo.v1.ClusterService/RewindTime',
+                request_serializer=quorepo_dot_v1_dot_cluster__pb2.RewindTimeRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_cluster__pb2.RewindTimeResponse.FromString,
+                _registered_method=True)
         self.FinishUpgrade = channel.unary_unary(
                 '/quorepo.v1.ClusterService/FinishUpgrade',
                 request_serializer=quorepo_dot_v1_dot_cluster__pb2.FinishUpgradeRequest.SerializeToString,
@@ -274,6 +279,14 @@ class ClusterServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RewindTime(self, request, context):
+        """Sets log time back to the clocks, after they were ahead for a while. Changes that are dated in
+        the future get the present time. Needs level 14. Only for admins. A retry finishes the work.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def FinishUpgrade(self, request, context):
         """Raises a held level to the one that all members know. Older releases then no longer start on the
         cluster's data. All members must serve. Only for admins. A repeat changes nothing.
@@ -379,6 +392,11 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.CutHistory,
                     request_deserializer=quorepo_dot_v1_dot_cluster__pb2.CutHistoryRequest.FromString,
                     response_serializer=quorepo_dot_v1_dot_cluster__pb2.CutHistoryResponse.SerializeToString,
+            ),
+            'RewindTime': grpc.unary_unary_rpc_method_handler(
+                    servicer.RewindTime,
+                    request_deserializer=quorepo_dot_v1_dot_cluster__pb2.RewindTimeRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_cluster__pb2.RewindTimeResponse.SerializeToString,
             ),
             'FinishUpgrade': grpc.unary_unary_rpc_method_handler(
                     servicer.FinishUpgrade,
@@ -899,6 +917,33 @@ class ClusterService:
             '/quorepo.v1.ClusterService/CutHistory',
             quorepo_dot_v1_dot_cluster__pb2.CutHistoryRequest.SerializeToString,
             quorepo_dot_v1_dot_cluster__pb2.CutHistoryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RewindTime(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.ClusterService/RewindTime',
+            quorepo_dot_v1_dot_cluster__pb2.RewindTimeRequest.SerializeToString,
+            quorepo_dot_v1_dot_cluster__pb2.RewindTimeResponse.FromString,
             options,
             channel_credentials,
             insecure,

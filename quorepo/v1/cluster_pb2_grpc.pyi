@@ -77,6 +77,10 @@ class ClusterServiceStub:
     """Removes the ref logs, events and audited changes before a time, for good. It keeps the last
     storage.prune_grace_s, and at least 26 hours. Only for admins. A repeat goes on with the rest.
     """
+    RewindTime: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.RewindTimeRequest, _cluster_pb2.RewindTimeResponse]
+    """Sets log time back to the clocks, after they were ahead for a while. Changes that are dated in
+    the future get the present time. Needs level 14. Only for admins. A retry finishes the work.
+    """
     FinishUpgrade: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.FinishUpgradeRequest, _cluster_pb2.FinishUpgradeResponse]
     """Raises a held level to the one that all members know. Older releases then no longer start on the
     cluster's data. All members must serve. Only for admins. A repeat changes nothing.
@@ -130,6 +134,10 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     CutHistory: _aio.UnaryUnaryMultiCallable[_cluster_pb2.CutHistoryRequest, _cluster_pb2.CutHistoryResponse]  # type: ignore[assignment]
     """Removes the ref logs, events and audited changes before a time, for good. It keeps the last
     storage.prune_grace_s, and at least 26 hours. Only for admins. A repeat goes on with the rest.
+    """
+    RewindTime: _aio.UnaryUnaryMultiCallable[_cluster_pb2.RewindTimeRequest, _cluster_pb2.RewindTimeResponse]  # type: ignore[assignment]
+    """Sets log time back to the clocks, after they were ahead for a while. Changes that are dated in
+    the future get the present time. Needs level 14. Only for admins. A retry finishes the work.
     """
     FinishUpgrade: _aio.UnaryUnaryMultiCallable[_cluster_pb2.FinishUpgradeRequest, _cluster_pb2.FinishUpgradeResponse]  # type: ignore[assignment]
     """Raises a held level to the one that all members know. Older releases then no longer start on the
@@ -295,6 +303,16 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_cluster_pb2.CutHistoryResponse, _abc.Awaitable[_cluster_pb2.CutHistoryResponse]]:
         """Removes the ref logs, events and audited changes before a time, for good. It keeps the last
         storage.prune_grace_s, and at least 26 hours. Only for admins. A repeat goes on with the rest.
+        """
+
+    @_abc_1.abstractmethod
+    def RewindTime(
+        self,
+        request: _cluster_pb2.RewindTimeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.RewindTimeResponse, _abc.Awaitable[_cluster_pb2.RewindTimeResponse]]:
+        """Sets log time back to the clocks, after they were ahead for a while. Changes that are dated in
+        the future get the present time. Needs level 14. Only for admins. A retry finishes the work.
         """
 
     @_abc_1.abstractmethod

@@ -208,7 +208,7 @@ class Event(_message.Message):
     new_path: _builtins.str
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp:
-        """log time, never goes back within a group"""
+        """log time, which only RewindTime sets back"""
 
     @_builtins.property
     def revision(self) -> _common_pb2.Revision:

@@ -159,6 +159,7 @@ from quorepo.rpc.edge.upkeep.pack_switch import PackSwitch
 from quorepo.rpc.edge.upkeep.pruning import Pruning
 from quorepo.rpc.edge.upkeep.repacks import Repacks
 from quorepo.rpc.edge.upkeep.retentions import Retentions
+from quorepo.rpc.edge.upkeep.time_rewind import TimeRewind
 from quorepo.rpc.edge.web.cluster_page import ClusterPage
 from quorepo.rpc.edge.web.downloads import Downloads
 from quorepo.rpc.edge.web.file_pages import FilePages
@@ -503,6 +504,7 @@ class Edge:
         self.retentions = Retentions(
             self.core, self.directory, self.states, self.clock, config.node, config.storage
         )
+        self.time_rewind = TimeRewind(self.core, self.directory, self.states, self.clock)
         self.history_cuts = HistoryCuts(
             self.core, self.states, self.origins, self.clock, config.node, config.storage
         )
@@ -686,7 +688,7 @@ class Edge:
             BackupService(self.core, self.guard, config.backup, config),
             ClusterService(
                 self.cluster_status, self.core, self.directory, self.guard, self.history_cuts,
-                self.members, self.own_status, self.tasks, self.origins,
+                self.members, self.own_status, self.tasks, self.time_rewind, self.origins,
             ),
         ]
 

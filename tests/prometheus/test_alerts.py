@@ -54,6 +54,14 @@ def test_two_clusters_in_two_jobs_are_two_clusters_and_one_that_is_down_is_one(t
     check_alerts(tmp_path, series, {"QuorepoClusterDown": (MINUTE, None)})
 
 
+def test_a_wrong_time_on_all_nodes_is_told(tmp_path):
+    name = "quorepo_background_job_success_timestamp_seconds"
+    name += '{instance="n1",job="quorepo",name="health"}'
+    series = node("n1") | problem("n1", "log_time_ahead") | {name: f"90000{ALWAYS}"}
+    expected = {"QuorepoClockJumped": (MINUTE, None), "QuorepoLogTimeAhead": (5 * MINUTE, None)}
+    check_alerts(tmp_path, series, expected)
+
+
 def test_fenced_nodes_are_told(tmp_path):
     series = node("n1") | problem("n1", "superseded") | problem("n1", "no_lease")
     check_alerts(

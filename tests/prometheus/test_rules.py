@@ -18,7 +18,7 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 ALERTS = [r for group in yaml.safe_load(RULES.read_text())["groups"] for r in group["rules"]]
 # An operator chose it, and nobody has to act. A learner that ought to vote and does not is a change
 # of the members that stands still, which has an alert.
-INTENDED = {"learner", "link_long", "removed_member", "tier_one_copy"}
+INTENDED = {"deletion_paused", "learner", "link_long", "removed_member", "tier_one_copy"}
 
 
 @pytest.fixture(scope="module")

@@ -102,9 +102,9 @@ class Clients:
                 body = self._replacement(node, number) or body
         return self._request(node, group, body)
 
-    def ask(self, node: Node, body: Any) -> Request:
-        """A command of the storage group that somebody else has made."""
-        request = self._request(node, 1, body)
+    def ask(self, node: Node, body: Any, group: int = 1) -> Request:
+        """A command that somebody else has made."""
+        request = self._request(node, group, body)
         self.attempt(request, node)
         return request
 

@@ -42,7 +42,7 @@ class Cluster:
         self.groups = setting.groups
         self.rules = Rules(setting.groups)
         vars(snapshot_source)["KEPT_S"] = setting.snapshot_kept_s
-        self.rules.may_expire = setting.large_clock_steps
+        self.rules.may_expire = setting.large_clock_steps or setting.wrong_time_server
         self.network = Network(events)
         self.network.delay_s = setting.delay_s
         self.network.patience_s = setting.patience_s

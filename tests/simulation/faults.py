@@ -137,7 +137,9 @@ class Faults:
             return False
         large = self.cluster.setting.large_clock_steps
         limit_ms = self.rng.choice(_LARGE_STEPS_MS) if large else _STEP_MS
-        node.step_clock(self.rng.choice((-limit_ms, -5000, 5000, limit_ms, 0)))
+        # No real admin sets log time back before a clock's lead of seconds has passed.
+        lead_ms = 120_000 if self.cluster.setting.wrong_time_server else 5000
+        node.step_clock(self.rng.choice((-limit_ms, -5000, lead_ms, limit_ms, 0)))
         return True
 
     # ---- the network

@@ -39,7 +39,7 @@ from quorepo.cluster.raft import (
     votes,
 )
 from quorepo.cluster.snapshot import staging
-from quorepo.cluster.state import machine, machine_tier, store
+from quorepo.cluster.state import machine, machine_rewind, machine_tier, store
 from quorepo.cluster.tier import cached_disk, eviction, expiry, loading, stores, storing
 from quorepo.rpc.edge.writes import backlog_limit
 from quorepo.storage.disk import layout
@@ -383,6 +383,12 @@ MUTATIONS: dict[str, Change] = {
     ),
     "one clock is enough": source(
         _Commands, "_append", "self._log_time.entry_time_ms()", "engine.clock_ms()"
+    ),
+    "a rewind reopens the window of requests": source(
+        machine, "_outside_window", "seen_ms < rewind.forgotten_ms", "False"
+    ),
+    "a rewind needs no majority's clocks": source(
+        machine_rewind, "rewind", "abs(entry_ms - to_ms) > CLOCKS_AGREE_MS", "False"
     ),
     "log time follows the leader's clock back": source(
         machine, "_advance", "max(position.log_time_ms, entry.time_ms)", "entry.time_ms"

@@ -323,11 +323,10 @@ class Node(Ledger):
 
     def _apply_batch(self, group: int, batch: Sequence[Entry]) -> None:
         state = self.states[group]
-        log_time_ms = state.position.log_time_ms
+        before = state.position
         results = state.apply(batch, self.packs.actions(group))
-        if state.position.log_time_ms < log_time_ms:
-            raise Violation(f"clocks: log time of {self} goes back at {state.position}")
         rules = self.world.rules
+        rules.check_log_time(self, before, state.position)
         rules.note_results(group, batch[0].index, results)
         if self.world.tier and group == GROUP:
             self.world.tier.note_applied(self)

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any
 from quorepo.cluster.raft.configuration import voters_of
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.commands import command_scope
+from quorepo.cluster.state.machine import Position
+from quorepo.cluster.state.rewind_records import CLOCKS_AGREE_MS
 from quorepo.cluster.state.shared_entries import commands_in, results_in
 from quorepo.internal.v1 import log_pb2
 from simulation.events import Violation
@@ -49,6 +51,8 @@ class Rules:
         self.requests_of: dict[tuple[int, int], list[bytes]] = {}
         self.results: dict[tuple[int, int], bytes] = {}
         self.answers: dict[tuple[int, int], dict[bytes, log_pb2.Result]] = {}  # by request id
+        self.late_answers: dict[tuple[int, bytes], log_pb2.Result] = {}
+        self.counted_requests: set[tuple[int, bytes]] = set()
         self.revisions: dict[tuple[int, str], int] = {}
         self.counted = dict.fromkeys(groups, 1)  # up to where revisions were counted
         self.digests: dict[tuple[int, int], bytes] = {}
@@ -169,6 +173,21 @@ class Rules:
                 self._check_answer(group, index, request_id, answer)
         self._check_revisions(group)
 
+    def check_log_time(self, node: Node, before: Position, after: Position) -> None:
+        """Log time goes back only by the admin's command, and only to a majority's time."""
+        if after.log_time_ms >= before.log_time_ms:
+            return
+        group, last = after.group, after.applied_index
+        if not any(self._rewinds(group, at) for at in range(before.applied_index + 1, last + 1)):
+            raise Violation(f"clocks: log time of {node} goes back at {after}")
+        if after.log_time_ms < self.committed[group, last].time_ms - CLOCKS_AGREE_MS:
+            raise Violation(f"clocks: log time of {node} is behind a majority's at {after}")
+
+    def _rewinds(self, group: int, index: int) -> bool:
+        entry = self.committed[group, index]
+        is_command = entry.kind == "command"
+        return is_command and log_pb2.Command.FromString(entry.data).HasField("rewind_time")
+
     def first_answer(self, group: int, request_id: bytes) -> log_pb2.Result | None:
         """What the first entry with this request gave it, if any replica has told of that."""
         return self.answers.get((group, self.first_index[group, request_id]), {}).get(request_id)
@@ -181,7 +200,9 @@ class Rules:
                 raise Violation(f"clocks: entry {index} was refused as expired")
             return
         first = self.first_answer(group, request_id) or answer
-        if first != answer and first.rejection.reason != _EXPIRED:
+        if first.rejection.reason == _EXPIRED:  # it may come inside the window later
+            first = self.late_answers.setdefault((group, request_id), answer)
+        if first != answer and not self._rewinds(group, index):
             original = self.first_index[group, request_id]
             raise Violation(f"exactly once: entry {index} repeats {original}, otherwise")
 
@@ -197,8 +218,10 @@ class Rules:
             if answers is None:
                 return
             for command in commands_in(log_pb2.Command.FromString(entry.data)):
-                if self.first_index[group, command.request_id] == index:
-                    self._note_revision(group, index, command, answers[command.request_id])
+                key, answer = (group, command.request_id), answers[command.request_id]
+                if key not in self.counted_requests and answer.rejection.reason != _EXPIRED:
+                    self.counted_requests.add(key)
+                    self._note_revision(group, index, command, answer)
             self.counted[group] = index
 
     def _note_revision(

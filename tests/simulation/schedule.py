@@ -17,6 +17,7 @@ from simulation.events import Events, Violation
 from simulation.faults import Faults
 from simulation.operator import Operator
 from simulation.setting import Setting
+from simulation.time_server import TimeServer
 
 SAFETY_S = 20.0
 PROPOSALS_MIN = 200
@@ -69,6 +70,8 @@ def _run(cluster: Cluster, story: Story) -> None:
     events, rng = cluster.events, cluster.rng
     faults = Faults(cluster)
     _plan(cluster, faults, Operator(cluster))
+    if cluster.setting.wrong_time_server:
+        TimeServer(cluster).plan()
     (cluster.tier or events).run(SAFETY_S)
     while cluster.clients.proposals < PROPOSALS_MIN or faults.done < FAULTS_MIN:
         faults.strike(rng.choice(("kill", "lose_power", "drop_stream")))
@@ -77,6 +80,9 @@ def _run(cluster: Cluster, story: Story) -> None:
     story.faults = faults.done
     cluster.heal()
     cluster.settle()
+    if cluster.setting.wrong_time_server:
+        TimeServer(cluster).check_recovery()
+        cluster.settle()
 
 
 def _plan(cluster: Cluster, faults: Faults, operator: Operator) -> None:

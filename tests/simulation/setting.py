@@ -71,11 +71,14 @@ class Setting:
     share_odds: float  # that an attempt at a transaction shares its entry with others
     replace_odds: float = 0.05  # that a request without a pack is a consolidation
     tier: bool = False
+    wrong_time_server: bool = False
 
     @classmethod
     def of_seed(cls, seed: int, rng: random.Random) -> Setting:
-        """The tier takes no draw, so that the other seeds keep their schedules."""
+        """The tier and the time server take no draw, so that other seeds keep their schedules."""
         drawn = cls.draw(rng)
+        if seed % 20 == 17:
+            return dataclasses.replace(drawn, wrong_time_server=True, large_clock_steps=False)
         if seed % TIER_EVERY:
             return drawn
         return dataclasses.replace(

@@ -24,6 +24,7 @@ from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.snapshot import sender as source_module
 from quorepo.cluster.snapshot.sender import SnapshotSource
 from quorepo.cluster.snapshot.staging import StagedSnapshot
+from quorepo.cluster.state.machine import Position
 from quorepo.cluster.state.pack_table import PackLocation
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.errors import FatalError, NotFound, QuorepoError, Unavailable
@@ -329,17 +330,16 @@ class Snapshots:
         staged.put_into_force()
         state.open_switched()
         node.packs.resume(group, state.store)
-        self._check_switched(pull, before.log_time_ms)
+        self._check_switched(pull, before)
         # What apply had reported comes before: one thread posts them.
         self._later(self._finish, pull, max(0.0, node.reported_at - node.events.now))
 
-    def _check_switched(self, pull: _Pull, log_time_ms: int) -> None:
+    def _check_switched(self, pull: _Pull, before: Position) -> None:
         node, group, manifest = self._node, pull.group, pull.manifest
         position = node.states[group].position
         if (position.applied_index, position.applied_term) != (manifest.index, manifest.term):
             raise Violation(f"snapshots: {node} has {position} after the switch to {manifest}")
-        if position.log_time_ms < log_time_ms:
-            raise Violation(f"clocks: log time of {node} goes back by a snapshot")
+        node.world.rules.check_log_time(node, before, position)
         node.world.rules.note_digest(node, group, manifest.index, node.states[group].digest())
 
     def _finish(self, pull: _Pull) -> None:

@@ -14,7 +14,7 @@ from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.vault import Archive, parallel_map
 from quorepo.cluster.raft.interface import Entry, EntryKind
 from quorepo.cluster.state.effects import next_checksum
-from quorepo.internal.v1 import archive_pb2
+from quorepo.internal.v1 import archive_pb2, log_pb2
 
 SEGMENT_ENTRIES_MAX = 10_000  # part of the format: a reader looks this far back for an entry
 _ENTRIES_PER_FOLDER = 100_000
@@ -41,6 +41,11 @@ class Hole(NamedTuple):
     first_index: int
     why: str
     segment: int = 0  # the first index of the segment that is damaged or missing; 0: a gap
+
+
+def corrected_ms(rewinds: Iterable[Stamp], index: int, time_ms: int) -> int:
+    """Returns the time of a log index after the later entries that set log time back."""
+    return min([time_ms, *(one.made_ms for one in rewinds if index <= one.log_index)])
 
 
 def segment_digest(segment: archive_pb2.Segment) -> bytes:
@@ -120,6 +125,16 @@ class ArchivedLog:
     def floors(self) -> list[Stamp]:
         """Lists the records of the oldest base that each expiry kept. They reveal a lost base."""
         return self._stamps("floors", 0)
+
+    def note_rewind(self, rewind: log_pb2.Rewind) -> None:
+        """Records an entry that set log time back, so that a reader finds it without the log."""
+        dated_ms = rewind.trusted_ms if rewind.has_changes else rewind.to_ms
+        stamp = Stamp(rewind.log_index, dated_ms, rewind.to_ms)
+        self.archive.create(f"{self.folder}/rewinds/{stamp}")
+
+    def rewinds(self) -> list[Stamp]:
+        """Lists those notes. Changes between `time_ms` and `made_ms` have no reliable date."""
+        return self._stamps("rewinds", 0)
 
     def _stamps(self, kind: str, from_index: int) -> list[Stamp]:
         names = (n.split("-") for n in self._names(kind, f"{self.folder}/{kind}/{from_index:020}"))

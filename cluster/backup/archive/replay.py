@@ -8,11 +8,12 @@ import contextlib
 import dataclasses
 import itertools
 import sqlite3
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp, corrected_ms
 from quorepo.cluster.backup.archive.blob_copies import Blob, download
 from quorepo.cluster.backup.archive.catalog import Catalog
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveTooNew, ArchiveUnusable
@@ -25,8 +26,10 @@ from quorepo.cluster.state.machine import Position, apply_entries, load_position
 from quorepo.cluster.state.shared_entries import share_entry
 from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.errors import FatalError, NotFound
+from quorepo.storage.moments import undated_period
 
 _NEVER = 1 << 62
+_SKEW_MS_MAX = 3_600_000  # between the cluster's clocks and this machine's
 _LIST = "quorepo backup list shows the moments and timelines that can be restored"
 EMPTY = Stamp(0, 0, 0)  # a log that begins at index 1 needs no base
 
@@ -37,6 +40,7 @@ class Moment:
 
     time_ms: int = _NEVER
     index: int = _NEVER
+    rewinds: tuple[Stamp, ...] = ()  # of the log that is replayed
 
     @classmethod
     def at(cls, time: datetime) -> Moment:
@@ -44,7 +48,7 @@ class Moment:
         return cls((time - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1))
 
     def includes(self, index: int, time_ms: int) -> bool:
-        return index <= self.index and time_ms <= self.time_ms
+        return index <= self.index and corrected_ms(self.rewinds, index, time_ms) <= self.time_ms
 
 
 LATEST = Moment()
@@ -65,6 +69,7 @@ class Rebuilt:
     # The archive cannot know what was acknowledged after this time. None: it went past the moment.
     known_until_ms: int | None = None
     passed_over: list[str] = dataclasses.field(default_factory=list)  # damage that cost nothing
+    doubt: str = ""  # why changes from before the moment may be dated after it
 
     @property
     def position(self) -> Position:
@@ -108,7 +113,9 @@ def oldest_moment(archive: Archive, from_timeline: int = 0) -> tuple[int, int] |
 
 
 def _first_ms(log: ArchivedLog) -> int:
-    return min(filter(None, (start_ms(log, start) for start in starts(log))), default=0)
+    rewinds = log.rewinds()
+    times = (corrected_ms(rewinds, one.log_index, start_ms(log, one)) for one in starts(log))
+    return min(filter(None, times), default=0)
 
 
 def refuse_too_old(archive: Archive, timeline: int, moment: Moment) -> None:
@@ -138,7 +145,8 @@ def timeline_at(archive: Archive, moment: Moment = LATEST) -> int:
 def _begun_ms(archive: Archive, number: int) -> int:
     with contextlib.suppress(ArchiveDamaged):  # the bases tell nearly the same
         if record := read_timeline(archive, number):
-            return record.begun_ms
+            rewinds = ArchivedLog(archive, number, DIRECTORY_GROUP).rewinds()
+            return corrected_ms(rewinds, 0, record.begun_ms)
     logs = (ArchivedLog(archive, number, group) for group in groups_of(archive, number))
     return min((stamp.time_ms for log in logs for stamp in log.bases()), default=_NEVER)
 
@@ -147,12 +155,14 @@ def rebuild(log: ArchivedLog, folder: Path, moment: Moment = LATEST) -> Rebuilt:
     """The state at the moment, in files in `folder`. It stops at a hole, and says so in `missing`.
 
     Raises:
-        NotFound: the archive does not reach back to the moment.
+        NotFound: the archive does not reach back to the moment, or cannot date it.
         ArchiveDamaged: no base before the moment is sound.
         ArchiveTooNew: the moment needs a newer release.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     state, catalog = (folder / f"{kind}-{log.group}.sqlite3" for kind in ("state", "catalog"))
+    moment = dataclasses.replace(moment, rewinds=tuple(log.rewinds()))
+    _refuse_undated(log, moment)
     known, faults = starts(log), []
     for stamp in reversed([one for one in known if moment.includes(one.log_index, one.time_ms)]):
         try:
@@ -175,6 +185,28 @@ def rebuild(log: ArchivedLog, folder: Path, moment: Moment = LATEST) -> Rebuilt:
         f"group {log.group} in timeline {log.timeline} of the archive {reach}",
         next_step=f"the oldest moment is {time_text(oldest[1])}; {_LIST}" if oldest else _LIST,
     )
+
+
+def _refuse_undated(log: ArchivedLog, moment: Moment) -> None:
+    """Raises NotFound if changes with a wrong date may lie on either side of the moment."""
+    for _, trusted_ms, to_ms in moment.rewinds:
+        if trusted_ms < moment.time_ms < to_ms:
+            # Receipts tell how long the log was quiet after its last change before the jump.
+            made = (one.made_ms for one in log.receipts() if one.time_ms <= trusted_ms)
+            quiet_ms = max([trusted_ms, *(made_ms for made_ms in made if made_ms < to_ms)])
+            if quiet_ms < moment.time_ms:
+                cause, advice = undated_period(quiet_ms, to_ms)
+                raise NotFound(cause, next_step=advice)
+
+
+def receipt_times(rewinds: Sequence[Stamp], receipts: Iterable[Stamp], index: int) -> list[int]:
+    """Returns the times at which the log ended at `index`, except those of a clock ahead."""
+    latest_ms = corrected_ms(rewinds, index + 1, _latest_ms())
+    return [one.made_ms for one in receipts if one.log_index == index and one.made_ms <= latest_ms]
+
+
+def _latest_ms() -> int:
+    return time.time_ns() // 1_000_000 + _SKEW_MS_MAX
 
 
 def fetch_base(log: ArchivedLog, stamp: Stamp, state: Path, catalog: Path) -> archive_pb2.Base:
@@ -233,6 +265,13 @@ def _apply_log(rebuilt: Rebuilt, moment: Moment, hint: int) -> bool:
             apply_entries(rebuilt.state, due)
             rebuilt.catalog.add_segment(log.timeline, segment)
             if len(due) < len(entries):
+                left_out = entries[len(due)]
+                if corrected_ms(moment.rewinds, left_out.index, left_out.time_ms) > _latest_ms():
+                    rebuilt.doubt = (
+                        f"changes after {time_text(rebuilt.position.log_time_ms)} are left out, "
+                        f"because group {log.group} dates them in the future; a restore without "
+                        "--at has them"
+                    )
                 return True
     return False
 
@@ -270,7 +309,7 @@ def _judge_end(rebuilt: Rebuilt, moment: Moment) -> None:
         return
     position = rebuilt.position
     reached = position.applied_index
-    confirmed_ms = max((one.made_ms for one in receipts if one.log_index == reached), default=0)
+    confirmed_ms = max(receipt_times(moment.rewinds, receipts, reached), default=0)
     if confirmed_ms > moment.time_ms or reached >= moment.index:
         rebuilt.passed_over += filter(None, [rebuilt.missing])
         rebuilt.missing = ""

@@ -23,6 +23,7 @@ from quorepo.cluster.backup.archiver.needed_objects import NeededObjects, Object
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
 from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.state.machine import load_position
+from quorepo.cluster.state.rewind_records import last_rewind
 from quorepo.cluster.state.tier_lookups import holder_of, stored_among
 from quorepo.internal.v1 import archiver_pb2
 from quorepo.storage.errors import Rejected
@@ -208,6 +209,8 @@ class LedGroup:
         assert self._needed is not None
         if any(request.base for request in requests):
             return "it was asked for"
+        if self._node.read(self._log.group, last_rewind).log_index > self._needed.stamp.log_index:
+            return "log time was set back"  # the last base may lack a deleted repository's packs
         verified_ms, passed = last_verification(self._log.archive)
         if not passed and verified_ms > max(self._base[1], self._answered_failure_ms):
             return "a verification failed"
@@ -224,7 +227,7 @@ class LedGroup:
         if needed is None or (entries := self._upload.index - needed.stamp.log_index) <= 0:
             return False
         is_cheap = needed.base_bytes <= max(_SMALL_BASE_BYTES, needed.log_bytes)
-        is_old = now_ms() - needed.stamp.made_ms >= config.base_interval_s * 1000
+        is_old = abs(now_ms() - needed.stamp.made_ms) >= config.base_interval_s * 1000
         return is_old or (entries >= config.base_entries_min and is_cheap)
 
     def _write_base(self, why: str) -> None:

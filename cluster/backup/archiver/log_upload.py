@@ -21,6 +21,8 @@ from quorepo.cluster.backup.archive.rivals import LOOK_INTERVAL_S, OtherHistory
 from quorepo.cluster.backup.archiver.archiver_node import OwnNode
 from quorepo.cluster.state.machine import load_position
 from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, purged_repositories
+from quorepo.cluster.state.rewind_records import rewinds
+from quorepo.cluster.state.timeline_lookups import timeline_starts
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
@@ -49,6 +51,7 @@ class LogUpload:
         self._chain: Chain | None = None
         self._lock = threading.RLock()
         self._purged: set[str] = set()
+        self._rewind_index = 0  # of the last rewind that was noted
         self._round_at = self._receipt_at = self._looked_at = -math.inf
         self._receipt_index = 0
 
@@ -83,6 +86,7 @@ class LogUpload:
             made_ms = now_ms()
             self._node.read_index(group)
             position = self._node.read(group, load_position)
+            self._rewind_index = 0  # the store may have lost a note
             self.archive_up_to(position.applied_index)
             if self._purged:  # the store may have lost a note
                 self._purged = archive.purged()
@@ -100,6 +104,7 @@ class LogUpload:
         with self._lock:
             self._note_purges()
             with self._open_chain() as chain:
+                self._note_rewinds()
                 while chain.last_index < index:
                     self._append(chain, index)
                     self.index = chain.last_index
@@ -181,6 +186,16 @@ class LogUpload:
             "backup.url here; only if this cluster is the copy and the original is gone, restore "
             "the cluster from the archive",
         )
+
+    def _note_rewinds(self) -> None:
+        """Records this timeline's rewinds, before the segments that hold them."""
+        for rewind in self._node.read(self.log.group, rewinds):
+            if rewind.log_index > self._rewind_index:
+                if rewind.log_index > max(
+                    self._node.read(self.log.group, timeline_starts).values()
+                ):
+                    self.log.note_rewind(rewind)
+                self._rewind_index = rewind.log_index
 
     def _note_purges(self) -> None:
         """Records new purges in the archive. Every restore obeys these notes, so it first checks

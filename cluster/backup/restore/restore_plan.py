@@ -76,6 +76,7 @@ class Plan:
         }
         self.missing += [one.missing for one in self.groups.values() if one.missing]
         self.notes += [text for one in self.groups.values() for text in one.passed_over]
+        self.notes += [one.doubt for one in self.groups.values() if one.doubt]
         later = list(self._later_directories())
         newest = later[-1] if later else self.groups[DIRECTORY_GROUP]
         self.revocations_known_until_ms = newest.known_until_ms or newest.position.log_time_ms

@@ -292,6 +292,7 @@ class Command(_message.Message):
     BEGIN_TIMELINE_FIELD_NUMBER: _builtins.int
     PURGE_REPOSITORY_FIELD_NUMBER: _builtins.int
     CUT_HISTORY_FIELD_NUMBER: _builtins.int
+    REWIND_TIME_FIELD_NUMBER: _builtins.int
     SHARED_ENTRY_FIELD_NUMBER: _builtins.int
     ADD_LFS_FILES_FIELD_NUMBER: _builtins.int
     LOCK_LFS_PATH_FIELD_NUMBER: _builtins.int
@@ -377,6 +378,10 @@ class Command(_message.Message):
     @_builtins.property
     def cut_history(self) -> Global___CutHistory: ...
     @_builtins.property
+    def rewind_time(self) -> Global___RewindTime:
+        """level 14"""
+
+    @_builtins.property
     def shared_entry(self) -> Global___SharedEntry:
         """level 8"""
 
@@ -451,6 +456,7 @@ class Command(_message.Message):
         begin_timeline: Global___BeginTimeline | None = ...,
         purge_repository: Global___PurgeRepository | None = ...,
         cut_history: Global___CutHistory | None = ...,
+        rewind_time: Global___RewindTime | None = ...,
         shared_entry: Global___SharedEntry | None = ...,
         add_lfs_files: Global___AddLfsFiles | None = ...,
         lock_lfs_path: Global___LockLfsPath | None = ...,
@@ -462,11 +468,11 @@ class Command(_message.Message):
         end_retention: Global___EndRetention | None = ...,
         empty_tombstones: Global___EmptyTombstones | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "empty_tombstones", b"empty_tombstones", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "end_retention", b"end_retention", "fork_repository", b"fork_repository", "kind", b"kind", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "empty_tombstones", b"empty_tombstones", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "end_retention", b"end_retention", "fork_repository", b"fork_repository", "kind", b"kind", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "rewind_time", b"rewind_time", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "empty_tombstones", b"empty_tombstones", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "end_retention", b"end_retention", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_digest", b"request_digest", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "empty_tombstones", b"empty_tombstones", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "end_retention", b"end_retention", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_digest", b"request_digest", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "rewind_time", b"rewind_time", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["create_repository", "delete_repository", "transaction", "replace_packs", "prune", "set_head", "update_repository", "undelete_repository", "fork_repository", "bury_repository", "reserve_path", "release_path", "register_node", "add_join_token", "use_join_token", "revoke_join_token", "rename_path", "begin_membership_change", "end_membership_change", "set_node_draining", "raise_level", "change_access", "begin_timeline", "purge_repository", "cut_history", "shared_entry", "add_lfs_files", "lock_lfs_path", "unlock_lfs_path", "set_end", "enable_tier", "stored", "release", "end_retention", "empty_tombstones"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["create_repository", "delete_repository", "transaction", "replace_packs", "prune", "set_head", "update_repository", "undelete_repository", "fork_repository", "bury_repository", "reserve_path", "release_path", "register_node", "add_join_token", "use_join_token", "revoke_join_token", "rename_path", "begin_membership_change", "end_membership_change", "set_node_draining", "raise_level", "change_access", "begin_timeline", "purge_repository", "cut_history", "rewind_time", "shared_entry", "add_lfs_files", "lock_lfs_path", "unlock_lfs_path", "set_end", "enable_tier", "stored", "release", "end_retention", "empty_tombstones"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -1649,6 +1655,87 @@ class BeginTimeline(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BeginTimeline: _TypeAlias = BeginTimeline  # noqa: Y015
+
+@_typing.final
+class RewindTime(_message.Message):
+    """Sets a group's log time back. It is exempt from the window of request ids, and stores no answer."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    FROM_MS_FIELD_NUMBER: _builtins.int
+    TO_MS_FIELD_NUMBER: _builtins.int
+    TRUSTED_MS_FIELD_NUMBER: _builtins.int
+    INTACT_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """from 1, the same in all groups. A group that has reached it changes nothing"""
+    from_ms: _builtins.int
+    """the latest log time of any group"""
+    to_ms: _builtins.int
+    """NOT_DUE unless the entry's own time agrees"""
+    trusted_ms: _builtins.int
+    """of the last change before the jump"""
+    @_builtins.property
+    def intact(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """deleted repositories of which the proposer has found all files"""
+
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        from_ms: _builtins.int = ...,
+        to_ms: _builtins.int = ...,
+        trusted_ms: _builtins.int = ...,
+        intact: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_ms", b"from_ms", "intact", b"intact", "number", b"number", "to_ms", b"to_ms", "trusted_ms", b"trusted_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RewindTime: _TypeAlias = RewindTime  # noqa: Y015
+
+@_typing.final
+class Rewind(_message.Message):
+    """The record of an applied RewindTime, in the state and in the archive."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    FROM_MS_FIELD_NUMBER: _builtins.int
+    TO_MS_FIELD_NUMBER: _builtins.int
+    TRUSTED_MS_FIELD_NUMBER: _builtins.int
+    LOG_INDEX_FIELD_NUMBER: _builtins.int
+    HAS_CHANGES_FIELD_NUMBER: _builtins.int
+    FORGOTTEN_MS_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    from_ms: _builtins.int
+    to_ms: _builtins.int
+    trusted_ms: _builtins.int
+    log_index: _builtins.int
+    has_changes: _builtins.bool
+    """the group's history has changes whose true time is unknown"""
+    forgotten_ms: _builtins.int
+    """a request that was first seen earlier may have lost its answer; at most a day after `to_ms`"""
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        from_ms: _builtins.int = ...,
+        to_ms: _builtins.int = ...,
+        trusted_ms: _builtins.int = ...,
+        log_index: _builtins.int = ...,
+        has_changes: _builtins.bool = ...,
+        forgotten_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["forgotten_ms", b"forgotten_ms", "from_ms", b"from_ms", "has_changes", b"has_changes", "log_index", b"log_index", "number", b"number", "to_ms", b"to_ms", "trusted_ms", b"trusted_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Rewind: _TypeAlias = Rewind  # noqa: Y015
 
 @_typing.final
 class PurgeRepository(_message.Message):

@@ -9,6 +9,7 @@ import click
 
 from quorepo.rpc.cli.cluster.debug_bundle import debug_bundle
 from quorepo.rpc.cli.cluster.recover import recover
+from quorepo.rpc.cli.cluster.rewind_time import rewind_time
 from quorepo.rpc.cli.cluster.take_over import promote, take_over
 from quorepo.rpc.cli.cluster.verify import verify
 from quorepo.rpc.cli.common.client import api_client, ca_file_warning
@@ -233,6 +234,7 @@ def _cell(value: Any) -> Any:
 
 command.add_command(verify)
 command.add_command(recover)
+command.add_command(rewind_time)
 command.add_command(take_over)
 command.add_command(promote)
 command.add_command(debug_bundle)

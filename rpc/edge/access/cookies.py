@@ -120,7 +120,7 @@ class Cookies:
         if directory.is_due:
             await directory.confirm()
         if directory.is_in_use and (keys := directory.rows(access_lookups.signing_key)):
-            return keys[0]
+            return directory.session_key(keys[0])
         if directory.is_cut_off or directory.level < SINCE["change_access"]:
             return self._users_file.users.derived_key(_PURPOSE)
         return None

@@ -49,6 +49,7 @@ HEADER_CHARACTERS_MAX = 7168  # GitLab lists a user's groups; aiohttp and gRPC t
 _NEXT_STEP = "pass a token as the password (HTTP Basic) or as a bearer token"
 _GRACE_MS = 60_000  # for the clock of an issuer
 _DAY_MS = 86_400_000
+_USUAL_LIFE_S = 3600  # assumed for a minted token that does not say when it was issued
 _NAME_CHARACTERS_MAX = 19  # a longer login name may be a token
 
 
@@ -327,10 +328,9 @@ class Logins:
     def _issued(self, proof: Proof, claims: Issued | Job, key_id: str) -> _Judged:
         issuer = access_pb2.Issuer.FromString(self._issuer(claims.iss))
         actor = f"{issuer.name}:{claims.sub}"
-        revoked = self._directory.rows(access_lookups.revocations, issuer.name, claims.sub)
-        if issuer.url:  # in an incident, people paste the name that the audit shows
-            revoked = revoked + self._directory.rows(access_lookups.revocations, issuer.name, actor)
-        is_revoked = any(claims.iat * 1000 <= revoked_ms for revoked_ms in revoked)
+        # In an incident, people paste the name that the audit shows.
+        subs = (claims.sub, actor) if issuer.url else (claims.sub,)
+        is_revoked = any(self._is_revoked(claims, issuer.name, sub) for sub in subs)
         if is_revoked or key_id not in map(_key_id, issuer.public_keys):
             raise Unauthenticated(
                 "the token was revoked", next_step="get a new token, with a later claim 'iat'"
@@ -353,6 +353,13 @@ class Logins:
         begins_s = max(claims.nbf, claims.iat, claims.exp - issuer.life_max_s)
         return _Judged(identity, int(begins_s * 1000) - _GRACE_MS)
 
+    def _is_revoked(self, claims: Issued | Job, issuer: str, sub: str) -> bool:
+        rows = self._directory.rows
+        ahead = rows(access_lookups.revocations_ahead, issuer, sub)
+        ahead = [time_ms for time_ms in ahead if time_ms < claims.exp * 1000 + _GRACE_MS]
+        revoked = rows(access_lookups.revocations, issuer, sub) + ahead
+        return any(claims.iat * 1000 <= revoked_ms for revoked_ms in revoked)
+
     def _limits(self, issuer: access_pb2.Issuer, claims: Issued | Job) -> tuple[Limit, ...]:
         if isinstance(claims, Job):
             return (bound_limit(self._directory, issuer.name, dict(claims)),)
@@ -368,6 +375,12 @@ class Logins:
 
     def _minted(self, proof: Proof, file_users: FileUsers) -> _Judged:
         claims = self._minted_claims(proof.value)
+        issued_ms = 1000 * (claims.iat or claims.exp - _USUAL_LIFE_S)
+        if any(issued_ms > one.to_ms for one in self._directory.rewinds[claims.rewinds :]):
+            raise Unauthenticated(
+                "the token was minted while the cluster's time was ahead",
+                next_step="mint a new one",
+            )
         made_with = Proof("token", bytes.fromhex(claims.maker_id))
         try:
             if isinstance(claims.maker, Issued):
@@ -386,7 +399,7 @@ class Logins:
             is_replicated=True,
             proof=proof,
         )
-        return _Judged(identity)
+        return _Judged(identity, claims.iat * 1000 - _DAY_MS)  # one node's clock may have jumped
 
 
 def _key_id(pem: str) -> str:

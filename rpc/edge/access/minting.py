@@ -115,11 +115,13 @@ class Minter:
             await self._check_refs(maker, options, refs)
         also_read = await self._readable(maker, options.also_read)
         key = await self._access_changes.signing_key()
-        exp = int(self._directory.now_ms() / 1000 + ttl_s) + 1
+        now_s = self._directory.now_ms() / 1000
+        exp = int(now_s + ttl_s) + 1
         if maker.expires_ms:
             exp = min(exp, maker.expires_ms // 1000)
         actor = f"{maker.user}:{name}" if name else maker.user
-        claims = self._logins.as_maker(maker).model_copy(update={"sub": actor, "exp": exp})
+        own = {"sub": actor, "exp": exp, "iat": int(now_s), "rewinds": len(self._directory.rewinds)}
+        claims = self._logins.as_maker(maker).model_copy(update=own)
         minting = Minting(claims, key, options.write, refs, also_read, self._advertise.base_url)
         if (
             len(minting.token(Resource(resource.path, new_repository_id())).token)

@@ -180,6 +180,8 @@ class Minted(BaseModel):
     # The first maker: a user and the id of a token, or an issuer's token and the id of its key.
     maker: str | Issued
     maker_id: str
+    iat: int = 0  # 0: minted by 0.8.0 or earlier
+    rewinds: int = 0  # how often log time had been set back by then
 
 
 @functools.lru_cache(maxsize=_VERIFIED_MAX)

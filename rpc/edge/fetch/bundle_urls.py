@@ -67,7 +67,7 @@ class BundleUrls:
         query = {"expires": str(self._clock.now_ms() // 1000 + int(self._limits.bundle_url_s))}
         try:
             async with asyncio.timeout(_NEW_KEY_S):
-                secret = await self._access_changes.signing_key()
+                secret = self._directory.session_key(await self._access_changes.signing_key())
         except MembersTooOld:
             key = self._users_file.users.derived_key(_PURPOSE)
         except (Rejected, TimeoutError) as error:
@@ -88,7 +88,7 @@ class BundleUrls:
         Raises PermissionDenied: the cluster did not give this URL, or its time is over.
         """
         directory = self._directory
-        secrets = directory.rows(access_lookups.signing_key)
+        secrets = list(map(directory.session_key, directory.rows(access_lookups.signing_key)))
         keys = [derived_key(secret, _PURPOSE) for secret in secrets]
         if not keys and directory.level < SINCE["change_access"]:
             keys = [self._users_file.users.derived_key(_PURPOSE)]

@@ -30,6 +30,7 @@ from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.upkeep.history_cuts import HistoryCuts
+from quorepo.rpc.edge.upkeep.time_rewind import TimeRewind
 from quorepo.storage.errors import InvalidArgument, NotFound, Unavailable
 from quorepo.v1 import cluster_pb2, cluster_pb2_grpc
 
@@ -59,6 +60,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         members: Members,
         own_status: OwnStatus,
         tasks: Tasks,
+        time_rewind: TimeRewind,
         origins: Origins,
     ) -> None:
         self._cluster_status = cluster_status
@@ -69,6 +71,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         self._members = members
         self._own_status = own_status
         self._tasks = tasks
+        self._time_rewind = time_rewind
         self._origins = origins
 
     async def GetStatus(
@@ -288,6 +291,14 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         return cluster_pb2.CutHistoryResponse(
             rows=rows, before=timestamp(before_ms) if before_ms else None
         )
+
+    async def RewindTime(
+        self, request: cluster_pb2.RewindTimeRequest, context: Context
+    ) -> cluster_pb2.RewindTimeResponse:
+        """Sets log time back; continues when the client disconnects."""
+        await self._guard.authorize("admin")
+        work = self._time_rewind.run(request, self._origins.new(caller().user))
+        return await self._tasks.finish(work, "rewind time")
 
     async def FinishUpgrade(
         self, request: cluster_pb2.FinishUpgradeRequest, context: Context

@@ -11,6 +11,7 @@ from sqlite3 import Connection
 from quorepo.cluster.state import undo_lookups
 from quorepo.cluster.state.history_lookups import ref_changes
 from quorepo.cluster.state.recovery_schema import repository_cut
+from quorepo.cluster.state.rewind_lookups import rewind_over
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.access.guard import Guard
@@ -48,6 +49,7 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.moments import undated_period
 from quorepo.v1.common_pb2 import Consistency
 from quorepo.v1.ref_pb2 import RestoreRefsRequest, RestoreRefsResponse
 
@@ -206,6 +208,9 @@ def _counter(connection: Connection, view: RepositoryView, request: RestoreRefsR
         if request.time.seconds > now_s + _CLOCK_SKEW_S:
             raise InvalidArgument("that time is in the future", next_step="check the time zone")
         time_ms = max(0, request.time.seconds) * 1000 + request.time.nanos // 1_000_000
+        if rewind := rewind_over(connection, row.repository_id, time_ms):
+            cause, advice = undated_period(rewind.trusted_ms, rewind.to_ms)
+            raise InvalidArgument(cause, next_step=advice)
         counter = undo_lookups.counter_at(connection, row.repository_id, time_ms)
     elif request.HasField("before"):
         before = request.before

@@ -8,6 +8,7 @@ Owns the rules and the words. Must not know how the status was taken or how prob
 from __future__ import annotations
 
 import dataclasses
+import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal
@@ -49,6 +50,7 @@ Verdict = Literal["healthy", "degraded", "unavailable"]
 KINDS = (
     *("no_group", "no_majority", "no_leader", "out_of_service", "second_cluster"),
     *("superseded", "no_lease", "majority_behind", "nothing_served"),
+    *("log_time_ahead", "deletion_paused"),
     *("next_failure", "node_silent", "node_not_ready", "disk_full", "disk_stalled", "clock_off"),
     *("packs_missing", "replica_behind", "learner_behind", "disconnected", "versions"),
     *("certificate_expires", "ca_expires", "certificate_unusable", "handshake_failed"),
@@ -87,6 +89,7 @@ _NOT_SERVED = frozenset(
         "out_of_service",
         "superseded",
         "no_lease",
+        "log_time_ahead",
         "tier_full",
     }
 )
@@ -176,6 +179,7 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
         *_of_fences(status),
         *_of_clocks(offsets_s),
         *certificate_problems(list(filter(_member, status.nodes))),
+        *_of_log_time(status),
         *(problem for node in status.nodes for problem in _of_node(node, status)),
         *dead_links(status),
         *slow_links(status),
@@ -197,6 +201,11 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
     if services and not any(one.clones for one in services) and _verdict(problems) != "unavailable":
         step = "after a start or an election, wait a few seconds; otherwise see the other problems"
         problems.insert(0, Problem("nothing_served", "critical", "no node serves", step))
+    if is_refused(-_log_time_ahead_s(status)):
+        services = [
+            dataclasses.replace(one, pushes=False, why="log time is ahead") if one.pushes else one
+            for one in services
+        ]
     refusing = refusing_pushes(status.tier)
     return Judgement(
         _verdict(problems),
@@ -489,13 +498,13 @@ def is_refused(offset_s: float) -> bool:
     return not -_CLOCK_BEHIND_S_MAX < offset_s < _CLOCK_AHEAD_S_MAX
 
 
-def clock_text(offset_s: float) -> str:
+def clock_text(offset_s: float, whose: str = "the other members") -> str:
     """How far a clock is off, for people."""
     for unit, seconds in (("days", 86_400), ("hours", 3600), ("minutes", 60), ("seconds", 1)):
         if abs(offset_s) >= 2 * seconds or unit == "seconds":
             break
     direction = "ahead of" if offset_s > 0 else "behind"
-    return f"{abs(offset_s) / seconds:.1f} {unit} {direction} the clocks of the other members"
+    return f"{abs(offset_s) / seconds:.1f} {unit} {direction} the clocks of {whose}"
 
 
 def _of_clocks(offsets_s: Mapping[str, float]) -> Iterator[Problem]:
@@ -509,6 +518,36 @@ def _of_clocks(offsets_s: Mapping[str, float]) -> Iterator[Problem]:
             + (": pushes there are refused" if is_refused(offset_s) else ""),
             f"compare it with a clock that you trust: timedatectl on {name}; is chrony or "
             "systemd-timesyncd running?",
+        )
+
+
+def _log_time_ahead_s(status: cluster_pb2.GetStatusResponse) -> float:
+    """Returns how far the answering node's log time is ahead of the members' fastest clock."""
+    conditions = {node.name: node.condition for node in status.nodes if _member(node)}
+    if (own := conditions.get(status.answered_by)) is None:
+        return 0.0
+    fastest_ms = max(one.clock_offset_ms for one in conditions.values()) - own.clock_offset_ms
+    return max(0, own.log_time_ahead_ms - fastest_ms) / 1000
+
+
+def _of_log_time(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    pauses = {n.name: left_s for n in status.nodes if (left_s := n.condition.deletion_pause_s)}
+    if (ahead_s := _log_time_ahead_s(status)) > _CLOCK_OFF_S:
+        yield Problem(
+            "log_time_ahead",
+            "critical" if is_refused(-ahead_s) else "warning",
+            f"log time is {clock_text(ahead_s, 'all nodes')}: tokens expire early"
+            + (", and writes are refused" if is_refused(-ahead_s) else ""),
+            "check timedatectl on each node, and correct a clock that is behind. If the clocks are "
+            "right, use an admin token from auth.tokens_file for: quorepo cluster rewind-time",
+        )
+    elif pauses:
+        yield Problem(
+            "deletion_paused",
+            "info",
+            f"time-based deletion pauses on {', '.join(pauses)} for up to "
+            f"{math.ceil(max(pauses.values()) / 60)} more minutes, after a downtime or a time jump",
+            "nothing if timedatectl shows the right date there; otherwise correct the clock now",
         )
 
 

@@ -83,7 +83,7 @@ class TransferTokens:
             raise PermissionDenied(f"{identity.user!r} cannot transfer LFS files")
         try:
             async with asyncio.timeout(_NEW_KEY_S):
-                secret = await self._access_changes.signing_key()
+                secret = self._directory.session_key(await self._access_changes.signing_key())
         except TimeoutError as error:
             raise Unavailable("could not make a signing key", next_step="try again") from error
         ends_s = self._directory.now_ms() // 1000 + _LIFE_S
@@ -125,7 +125,7 @@ class TransferTokens:
     def _opened(self, header: str) -> _Claims | None:
         for secret in self._directory.rows(access_lookups.signing_key):
             with contextlib.suppress(InvalidToken):
-                return _decrypted(header, secret)
+                return _decrypted(header, self._directory.session_key(secret))
         return None
 
     def _names(self, claims: _Claims, path: str) -> bool:

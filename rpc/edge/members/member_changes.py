@@ -26,6 +26,7 @@ from quorepo.cluster.state.members import (
     join_tokens,
 )
 from quorepo.cluster.state.rows import NodeRow
+from quorepo.cluster.state.undo_lookups import log_time_ms
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.config.config_types import NODE_NAME
 from quorepo.rpc.edge.core_client.client import Core
@@ -354,6 +355,11 @@ class Members:
         if level > wanted.level:
             _refuse_rise(level, nodes, status, wanted)
             if not asked.dry_run:
+                # Setting log time back needs the new level, so this must work while it is ahead.
+                # The command is idempotent, and has no client's request id.
+                log_ms = await self._read(GROUP_DIRECTORY, log_time_ms)
+                own_id = new_request_uuid(max(log_ms, time.time_ns() // 1_000_000)).bytes
+                asked = MemberRequest(asked.actor, own_id)
                 await self._propose(asked, raise_level=log_pb2.RaiseLevel(level=level))
         return wanted.level, level
 

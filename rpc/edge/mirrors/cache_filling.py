@@ -370,7 +370,7 @@ class Fill:
             return [RefChange(name, None, view.refs[name]) for name in old]
 
         await self._set(view, deletions)
-        if self._mirror.state.error_ms < now_ms - _DAY_MS:
+        if abs(now_ms - self._mirror.state.error_ms) > _DAY_MS:
             await self.note(lambda state: replace(_with_refused(state, ()), is_failing=False))
 
     async def _set(self, view: RepositoryView, plan: Callable[[], list[RefChange]]) -> None:

@@ -164,7 +164,7 @@ class CacheRead:
             return
         count("fresh").inc()
         mirror = self._mirror
-        is_old = 0 < mirror.state.success_ms < now_ms - _NOTE_READ_MS
+        is_old = mirror.state.success_ms and abs(now_ms - mirror.state.success_ms) > _NOTE_READ_MS
         if is_old or mirror.state.is_failing or mirror.is_unread(now_ms, READ_PRECISION):
             self._note(lambda state: used(state, now_ms))
 
@@ -172,7 +172,7 @@ class CacheRead:
         """Shows an error in the status. Only a refused credential needs an admin here."""
         state, now_ms, text = self._mirror.state, self._caches.clock.now_ms(), error.message
         fails = state.is_failing or (error.is_refusal and error.status in (401, 403))
-        if fails != state.is_failing or state.error_ms < now_ms - _NOTE_ERROR_MS:
+        if fails != state.is_failing or abs(now_ms - state.error_ms) > _NOTE_ERROR_MS:
             self._note(lambda s: replace(s, is_failing=fails, last_error=text, error_ms=now_ms))
 
     def _note(self, change: Callable[[State], State]) -> None:

@@ -465,7 +465,7 @@ class MirrorRunner:
         if mirror.record.inherits and (new.answered != old.answered or not old.read_ms):
             new = msgspec.structs.replace(new, read_ms=now_ms)
         has_changed = isinstance(result, Outcome) and result.changed
-        age_ms = now_ms - max(old.success_ms, old.error_ms)
+        age_ms = abs(now_ms - (old.error_ms if old.is_failing else old.success_ms))
         if new == old and age_ms < (_NOTE_CHANGE_MS if has_changed else _NOTE_IDLE_MS):
             return
         when = {"error_ms" if new.is_failing else "success_ms": now_ms}

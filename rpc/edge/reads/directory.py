@@ -21,6 +21,8 @@ from quorepo.cluster.state.nonblocking_reader import Moment, NonblockingReader
 from quorepo.cluster.state.path_lookups import renamed_from
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.recovery_schema import current_timeline, uses_access
+from quorepo.cluster.state.rewind_records import rewinds
+from quorepo.internal.v1.log_pb2 import Rewind
 from quorepo.rpc.config.sections import AuthSection, NodeSection
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.core_client.client import Core
@@ -150,14 +152,27 @@ class Directory:
         """The number of the cluster's timeline, which each restore and recovery increases."""
         return self.remembered(self._timeline)
 
+    @property
+    def rewinds(self) -> list[Rewind]:
+        """The times when an admin set log time back, oldest first."""
+        return self.remembered(self._read, rewinds)
+
+    def session_key(self, secret: bytes) -> bytes:
+        """Returns the key for cookies and links. It changes when log time is set back, because
+        those issued by a wrong clock would last too long."""
+        return b"%s %d" % (secret, self.rewinds[-1].to_ms) if self.rewinds else secret
+
     def now_ms(self) -> int:
         """Returns the later of clock and log time, so that a slow clock keeps no token alive."""
         return max(self._clock.now_ms(), self._log_time_ms)
 
     @property
     def age_ms(self) -> int:
-        """How long this node has not heard a majority; 0 while it does."""
-        return max(1, self._clock.now_ms() - self._seen_ms) if self.is_cut_off else 0
+        """How long this node has not heard a majority; 0 while it does.
+
+        If the clock was set back since, the age is unknown, and the distance counts.
+        """
+        return max(1, abs(self._clock.now_ms() - self._seen_ms)) if self.is_cut_off else 0
 
     @property
     def is_stale(self) -> bool:
@@ -237,7 +252,7 @@ class Directory:
         number = self._states.change_number
         if number is None or number != self._timed_number:
             log_time_ms = await asyncio.to_thread(self._states.newest_log_time_ms)
-            self._log_time_ms, self._timed_number = max(self._log_time_ms, log_time_ms), number
+            self._log_time_ms, self._timed_number = log_time_ms, number
 
     def _seen_before(self) -> int:
         try:

@@ -13,10 +13,11 @@ from sqlite3 import Connection
 from quorepo.cluster.state import moment_lookups, undo_lookups
 from quorepo.cluster.state.moment_lookups import Step
 from quorepo.cluster.state.recovery_schema import group_cut, repository_cut
+from quorepo.cluster.state.rewind_lookups import rewind_over
 from quorepo.cluster.state.timeline_lookups import last_counters
 from quorepo.rpc.edge.reads.repository_view import RepositoryView, Then
 from quorepo.storage.errors import Rejected
-from quorepo.storage.moments import Moment
+from quorepo.storage.moments import Moment, undated_period
 
 
 class MomentNotKept(Rejected):
@@ -83,6 +84,8 @@ class MomentHistory:
         state, time_ms = self._state, self._moment.time_ms
         if time_ms >= undo_lookups.log_time_ms(state):
             raise NotYet
+        if rewind := rewind_over(state, self._id, time_ms):
+            raise self._error(*undated_period(rewind.trusted_ms, rewind.to_ms))
         incarnation, following = moment_lookups.timeline_at(state, time_ms)
         counter = undo_lookups.counter_at(state, self._id, time_ms)
         if counter is None:

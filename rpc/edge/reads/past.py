@@ -15,6 +15,7 @@ from sqlite3 import Connection
 
 from quorepo.cluster.state.moment_lookups import path_taken_until
 from quorepo.cluster.state.recovery_schema import repository_cut
+from quorepo.cluster.state.rewind_records import last_rewind
 from quorepo.cluster.state.undo_lookups import log_time_ms
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.reads.moment_history import MomentHistory, NotYet
@@ -79,7 +80,8 @@ class Past:
     async def _then(self, present: RepositoryView, moment: Moment) -> Then:
         """Returns the repository as of a moment. It is cached, since pushes change no past."""
         row = present.row
-        key = (present.path, row.repository_id, row.incarnation, row.prune_epoch, moment)
+        rewinds = (await self._reads.states.quickly(present.group, last_rewind)).number
+        key = (present.path, row.repository_id, row.incarnation, row.prune_epoch, rewinds, moment)
         if (known := self._cached.get(key)) is not None:
 
             def is_kept(state: Connection) -> bool:

@@ -112,7 +112,7 @@ class StaleReads:
     @property
     def age_ms(self) -> int | None:
         """The time since a majority was last seen, while reads are stale; else None."""
-        return max(0, self._clock.now_ms() - self._seen_ms) if self._is_old else None
+        return abs(self._clock.now_ms() - self._seen_ms) if self._is_old else None
 
     @property
     def learner_fresh_ms(self) -> int:
@@ -122,7 +122,7 @@ class StaleReads:
     @property
     def behind_ms(self) -> int | None:
         """How old this learner's state may be; None on other nodes, or if unknown."""
-        return max(0, self._clock.now_ms() - self._seen_ms) if self.learner_fresh_ms else None
+        return abs(self._clock.now_ms() - self._seen_ms) if self.learner_fresh_ms else None
 
     def job(self) -> BackgroundJob:
         """Returns the job that notes when a majority was last there. That time has to be known
@@ -179,7 +179,8 @@ class StaleReads:
             read.cancel()
 
     def _note_confirmed(self, asked_ms: int) -> None:
-        self._seen_ms = max(self._seen_ms, asked_ms)
+        is_ahead = self._seen_ms > self._clock.now_ms()  # the clock was set back
+        self._seen_ms = asked_ms if is_ahead else max(self._seen_ms, asked_ms)
         if self._is_old:
             self._is_old = False
             log.info("a majority is there again: clones are up to date")

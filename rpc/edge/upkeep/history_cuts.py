@@ -6,6 +6,7 @@ import logging
 import math
 from datetime import UTC, datetime
 
+from quorepo.cluster.state.rewind_records import CLOCKS_AGREE_MS
 from quorepo.rpc.config.sections import NodeSection, StorageSection
 from quorepo.rpc.edge.background import BackgroundJob, is_deletion_paused
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
@@ -104,6 +105,8 @@ class HistoryCuts:
             return
         before_ms = now_ms - int(self._storage_config.history_retention_s * 1000)
         waiting = await self._states.in_group(GROUP_DIRECTORY, waiting_since)
+        if any(since_ms > now_ms + CLOCKS_AGREE_MS for since_ms in waiting):
+            return  # log time was set back, so that event's age is unknown
         before_ms = min([before_ms, *waiting])  # keeps the events that webhooks need
         rows, _ = await self.cut(self._origins.new(f"node:{self._node.name}"), before_ms)
         if rows:

@@ -112,6 +112,8 @@ def problem_of(state: WebhookState, skips: Container[str], now_ms: int) -> str:
         return state.stopped
     if state.lost.id and state.lost.id not in skips:
         return state.lost.error
+    if state.waiting_since_ms > now_ms + STUCK_MS:
+        return "an event has waited since before log time was set back"
     if 0 < state.waiting_since_ms <= now_ms - STUCK_MS:
         why = state.failing[0].delivery.error if state.failing else "it does not keep up"
         return f"an event has waited for {(now_ms - state.waiting_since_ms) // 60_000} min: {why}"

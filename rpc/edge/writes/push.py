@@ -108,8 +108,8 @@ _DELETED = (
     "it, or push again to send all objects"
 )
 _CLOCK_OFF = (
-    "the clock of this node is off by hours, so the cluster rejects its writes; nothing "
-    "was changed; use another node, and tell its operator: quorepo cluster health"
+    "the clock of this node is off by hours, or the cluster's time is, so its writes are "
+    "rejected; nothing was changed; use another node, and tell an admin: quorepo cluster health"
 )
 _WARNINGS_MAX = 20
 _PACKING_MS_MAX = 600_000  # that a client may take between the advertisement and its push

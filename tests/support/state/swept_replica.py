@@ -51,6 +51,7 @@ class SweptReplica:
         self.log = Log(GROUP)
         self.log.noop()  # the founding entry, which is in every journal
         self.wanted: frozenset[bytes] = frozenset()
+        self.pause = None
         self.later_s = 0.0
         self.is_pinned = False  # a snapshot or the backup needs the whole log
         self.before_last_look: Callable[[], None] = lambda: None
@@ -114,6 +115,7 @@ class SweptReplica:
                 cut_log=self._cut_log,
                 clock=lambda: time.time() + self.later_s,
             )
+            sweeper.pause = self.pause
             if merged:
                 return (await sweeper.sweep_merged(GROUP, *merged))[0]
             return await sweeper.sweep(GROUP)

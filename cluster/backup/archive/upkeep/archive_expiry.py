@@ -167,7 +167,9 @@ class _Planner:
 
     def _kept(self, log: ArchivedLog, stamps: list[Stamp]) -> list[Stamp]:
         """The last sound start before the horizon, and all starts after the horizon."""
-        young = [stamp for stamp in stamps if stamp.time_ms > self._plan.horizon_ms]
+        # From the end, because an older base may be dated by a clock that was ahead.
+        horizon_ms = self._plan.horizon_ms
+        young = [*itertools.takewhile(lambda one: one.time_ms > horizon_ms, reversed(stamps))][::-1]
         for stamp in reversed(stamps[: len(stamps) - len(young)]):
             with contextlib.suppress(ArchiveDamaged):  # the start before stands in
                 fetch_base(log, stamp, *self._files)

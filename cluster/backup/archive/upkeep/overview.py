@@ -12,12 +12,13 @@ import functools
 import itertools
 from pathlib import Path
 
-from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp, corrected_ms
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.replay import (
     EMPTY,
     Moment,
     rebuild,
+    receipt_times,
     refuse_too_old,
     start_ms,
     starts,
@@ -95,7 +96,7 @@ def paths_at(archive: Archive, moment: Moment, scratch: Path) -> tuple[dict[str,
 
 
 def _spans(log: ArchivedLog, view: TimelineView, marks: set[str], small: set[str]) -> list[Span]:
-    known, listed = starts(log), log.segment_indexes()
+    known, listed, rewinds = starts(log), log.segment_indexes(), log.rewinds()
     view.bases += [(log.group, stamp) for stamp in known if stamp != EMPTY]
     doubtful = _indexes(log, marks) + [i for i in _indexes(log, small) if _lacks_entries(log, i)]
     spans: list[Span] = []
@@ -106,15 +107,25 @@ def _spans(log: ArchivedLog, view: TimelineView, marks: set[str], small: set[str
         if end and count > _READ_SEGMENTS_MAX and not any(index in within for index in doubtful):
             last_ms = end.time_ms
         else:
-            last_ms = _reach_ms(log, listed, view, start, end)
+            last_ms = _reach_ms(log, listed, view, start, end, rewinds)
+        first_ms = corrected_ms(rewinds, start.log_index, first_ms)
+        last_ms = corrected_ms(rewinds, end.log_index, last_ms) if end else last_ms
         if spans and spans[-1][1] >= first_ms:
             first_ms = spans.pop()[0]
         spans.append((first_ms, last_ms))
+    for _, dated_ms, to_ms in rewinds:
+        if dated_ms < to_ms:
+            spans = _common(spans, [(0, dated_ms), (to_ms, _OPEN)])
     return spans
 
 
 def _reach_ms(
-    log: ArchivedLog, listed: list[int], view: TimelineView, start: Stamp, end: Stamp | None
+    log: ArchivedLog,
+    listed: list[int],
+    view: TimelineView,
+    start: Stamp,
+    end: Stamp | None,
+    rewinds: list[Stamp],
 ) -> int:
     index, time_ms, is_whole = start.log_index, start.time_ms, True
     for segment in segments_between(log, listed, start, end):
@@ -122,10 +133,13 @@ def _reach_ms(
             view.gaps.append(segment.why)
             is_whole = False
             break
-        index, time_ms = segment.last_index, max(time_ms, segment.entries[-1].time_ms)
+        time_ms = max(corrected_ms(rewinds, index, time_ms), segment.entries[-1].time_ms)
+        index = segment.last_index
     if end and is_whole:
         return end.time_ms
-    time_ms = max([time_ms, *(r.made_ms for r in log.receipts(index) if r.log_index == index)])
+    time_ms = max(
+        [corrected_ms(rewinds, index, time_ms), *receipt_times(rewinds, log.receipts(index), index)]
+    )
     view.last_ms = max(view.last_ms, time_ms)
     return _OPEN if is_whole else time_ms  # an idle group does not end the timeline
 

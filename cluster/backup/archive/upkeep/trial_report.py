@@ -13,6 +13,7 @@ from quorepo.cluster.backup.archive.vault import Archive
 
 VERIFICATIONS = "verifications"
 _NAME = re.compile(VERIFICATIONS + r"/([0-9]{1,14})-(?:passed|failed)")
+_AHEAD_MS_MAX = 86_400_000  # a report from a wrong clock must not hide all later reports
 _RECORDED_FINDINGS_MAX = 1000
 
 
@@ -95,5 +96,7 @@ def verification_times(archive: Archive) -> list[tuple[int, str]]:
 
 def last_verification(archive: Archive) -> tuple[int, bool]:
     """Returns the last verification's Unix time in ms, or 0, and whether it passed."""
-    time_ms, name = max(verification_times(archive), default=(0, ""))
+    latest_ms = time.time_ns() // 1_000_000 + _AHEAD_MS_MAX
+    known = (one for one in verification_times(archive) if one[0] <= latest_ms)
+    time_ms, name = max(known, default=(0, ""))
     return time_ms, name.endswith("passed")

@@ -54,6 +54,7 @@ WITHOUT_REQUEST_ID = {
     "ClusterService/CreateJoinToken": "each call makes a secret of its own; an unused one expires",
     "ClusterService/CutHistory": "a repeat cuts what is left",
     "ClusterService/FinishUpgrade": "a repeat finds the level reached",
+    "ClusterService/RewindTime": "a retry finds log time correct",
     "ClusterService/TransferLeader": "changes who leads, and nothing that is stored",
     "BackupService/BackupNow": "only waits for the archive; see test_archiving_nodes.py",
     "ClusterService/Verify": "joins the pass that runs",

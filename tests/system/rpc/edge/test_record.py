@@ -392,6 +392,7 @@ def test_every_method_that_changes_something_is_tried_here() -> None:
         "CancelMembershipChange", "CutHistory", "DemoteNode",
     )} | {"ImportService/CancelOperation", "LfsService/UploadLfsFile"}  # fmt: skip
     tried.add("ObservationService/CancelRequest")  # in tests/edge/health/test_activity.py
+    tried.add("ClusterService/RewindTime")  # in tests/system/cluster/raft/test_wrong_time.py
     tried.add("ClusterService/FinishUpgrade")  # in tests/released/test_going_back.py
     # They need a receiver, which tests/edge/webhooks/test_deliveries.py has.
     tried |= {"WebhookService/SendDelivery", "WebhookService/SkipDelivery"}

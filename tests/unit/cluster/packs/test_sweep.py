@@ -23,6 +23,7 @@ import quorepo.cluster.packs.sweep
 import quorepo.storage.disk.inventory
 import quorepo.storage.disk.layout
 from quorepo.cluster.apply import DiskActions
+from quorepo.cluster.deletion_pause import DeletionPause
 from quorepo.cluster.packs.sweep import sweep_uploads
 from quorepo.cluster.raft.entries import COMMAND, NO_OP
 from quorepo.cluster.raft.interface import Entry
@@ -98,6 +99,28 @@ def test_a_staged_pack_whose_transaction_never_came_goes_after_its_retention(
     assert not replica.staged(digest)
     assert not replica.held.has(GROUP, digest)
     assert list(replica.layout.quarantine.iterdir()) == []
+
+
+def test_a_pause_keeps_all_but_what_was_purged(replica: Replica, tmp_path: Path) -> None:
+    push(replica, 1)
+    staged = replica.stage(2)
+    replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY))
+    replica.wait(2 * max(RETIRED_S, QUARANTINE_S))
+    replica.cut()
+    replica.pause = DeletionPause(tmp_path, log_time_ms=lambda: 2**50)
+    assert replica.sweep() == 0
+    replica.commit(log_pb2.PurgeRepository(repository_id=REPOSITORY))
+    replica.cut()
+    assert replica.sweep() == 1
+    assert replica.staged(staged)
+
+
+def test_a_file_from_the_future_starts_to_age(replica: Replica) -> None:
+    for path in replica.layout.quarantine_paths(replica.stage(1)):
+        os.utime(path, (2**32, 2**32))
+    assert replica.sweep() == 0
+    replica.wait(2 * QUARANTINE_S)
+    assert replica.sweep() == 2
 
 
 def test_half_a_pack_goes_too(replica: Replica) -> None:

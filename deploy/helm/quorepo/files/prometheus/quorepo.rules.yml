@@ -195,6 +195,21 @@ groups:
         annotations:
           summary: "the clock of a node of {{ $labels.job }} is off by more than a minute; by hours, and pushes there are refused"
           action: "quorepo cluster health names it; timedatectl on it: is chrony or systemd-timesyncd running?"
+      - alert: QuorepoLogTimeAhead
+        expr: max by (job) (quorepo_health_problems{kind="log_time_ahead"}) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "the log time of {{ $labels.job }} is ahead of all clocks: tokens expire early, and from two hours on writes are refused"
+          action: "timedatectl on each node; if the clocks are right: quorepo cluster rewind-time"
+      - alert: QuorepoClockJumped
+        # The nodes may all agree on a wrong time, so this compares with the clock of Prometheus.
+        expr: max by (job, instance) (quorepo_background_job_success_timestamp_seconds{name="health"}) - time() > 3600
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "the clock of {{ $labels.instance }} is {{ humanizeDuration $value }} ahead; if a majority's is, retentions end early after a pause of one hour"
+          action: "correct the clock now (timedatectl); then quorepo cluster health"
       - alert: QuorepoSuperseded
         expr: max by (job) (quorepo_health_problems{kind="superseded"}) > 0
         labels: {severity: critical}

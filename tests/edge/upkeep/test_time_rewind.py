@@ -1,0 +1,146 @@
+"""After the clocks were far ahead, one command brings the cluster back."""
+
+import contextlib
+import json
+import shutil
+import time
+from datetime import UTC, datetime
+from unittest import mock
+
+import pytest
+from support.access import add_user, mint, reading
+from support.cli import runner
+from support.edge import TOKEN
+from support.issuers import Platform
+from support.levels import raise_level
+from support.pages import Browser
+from support.waiting import eventually
+
+from quorepo import errors
+from quorepo.internal.v1 import core_pb2
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.storage.errors import OutcomeUnknown, Unavailable
+from quorepo.v1.cluster_pb2 import RewindTimeRequest
+
+JUMP_S = 400 * 86_400
+
+
+@pytest.fixture(autouse=True)
+def paused(api):
+    raise_level(api.under_test)
+    api.under_test.core.condition = core_pb2.CoreCondition(deletion_pause_s=3600)
+
+
+@contextlib.contextmanager
+def clocks_ahead(api):
+    edge, real_ns = api.under_test.edge, time.time_ns
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time, "time_ns", lambda: real_ns() + JUMP_S * 10**9)
+        api.under_test.do(edge.history_cuts.cut(Origin.new("test"), 1))  # an entry in each group
+        api.under_test.do(edge.directory.confirm())
+        yield
+
+
+def rewind(client, off_s=0):
+    return client.call(RewindTimeRequest(now={"seconds": int(time.time()) + off_s}))
+
+
+def test_only_the_credentials_that_should_work_do(api, client, team, endpoint, tmp_path):
+    app = client.repositories.create(f"{team}/app").path
+    user, leaver, platform = add_user(api, "read"), add_user(api, "read"), Platform(api, team)
+    good = [user.token, mint(api, app), platform.token(sub="bob")]
+    bad = [leaver.token, platform.token(sub="ada")]
+    with clocks_ahead(api):
+        late = add_user(api, "read")
+        bad += [mint(api, app), platform.token(sub="ada", iat=JUMP_S, exp=JUMP_S + 600)]
+        assert [reading(api, app, token) for token in bad[2:]] == ["OK", "OK"]
+        client.users.revoke_token(leaver.user, leaver.id)
+        client.access.revoke_issued(platform.name, sub="ada")
+        browser = Browser(api.under_test.address).sign_in(TOKEN)
+        assert browser.get(f"/{app}.git/").status == 200
+    run = runner(tmp_path, endpoint)
+    assert late.id in run("cluster", "rewind-time", "--dry-run").stdout
+    assert run("cluster", "rewind-time").exit_code  # not confirmed
+    assert {reading(api, app, token) for token in good} == {"UNAUTHENTICATED"}
+    for was_ahead in (True, False):
+        report = json.loads(run("cluster", "rewind-time", "--yes", "-o", "json").stdout)
+        assert (report["was_ahead"], [one["id"] for one in report["issued"]]) == (
+            was_ahead,
+            [late.id],
+        )
+    good += [mint(api, app), platform.token(sub="ada", iat=2)]
+    assert {reading(api, app, token) for token in good} == {"OK"}
+    assert {reading(api, app, token) for token in bad} == {"UNAUTHENTICATED"}
+    assert browser.get(f"/{app}.git/").status != 200
+    with clocks_ahead(api):  # when their date really comes
+        assert {reading(api, app, token) for token in bad} == {"UNAUTHENTICATED"}
+    rewind(client)
+
+
+def test_nothing_expires_in_the_pause_and_what_is_whole_can_be_undeleted(api, client, team, work):
+    repositories, edge, ids = client.repositories, api.under_test.edge, {}
+    brief = repositories.create(f"{team}/brief", expires_in_s=3600)
+    for name in ("brief", "whole", "swept"):
+        work.commit(name)
+        work.git("push", api.under_test.url(f"{team}/{name}"), "main")
+        ids[name] = repositories.get(f"{team}/{name}").repository_id
+    repositories.delete(f"{team}/whole")
+    repositories.delete(f"{team}/swept")
+    swept = edge.states.layout(1).retired / f"{ids['swept']}.git"
+    eventually(swept.exists)
+    shutil.rmtree(swept)
+    with clocks_ahead(api):
+        api.under_test.do(edge.expiry.delete_due())
+        with pytest.raises(errors.ApiError, match="deletion is paused"):
+            repositories.prune(brief.path)
+    answer = rewind(client)
+    assert (answer.recoverable, answer.unrecoverable) == ([f"{team}/whole"], [f"{team}/swept"])
+    assert repositories.get(brief.path).expire_time == brief.expire_time
+    repositories.undelete(ids["whole"])
+    with pytest.raises(errors.ApiError, match="any more"):
+        repositories.undelete(ids["swept"])
+
+
+def test_a_moment_is_refused_only_where_changes_have_no_date(api, client, team, work):
+    def push(name):
+        work.commit("more")
+        work.git("push", api.under_test.url(f"{team}/{name}"), "main")
+
+    def listing(name, moment):
+        url = api.under_test.url(f"{team}/{name}.git/at/{moment}")
+        return work.git("ls-remote", url, check=False)
+
+    push("busy")
+    push("quiet")
+    with clocks_ahead(api):
+        during = f"{datetime.now(UTC):%FT%T.%f}"[:-3] + "Z"
+        push("busy")
+    answer = rewind(client)
+    assert "no reliable date" in listing("busy", during).stderr
+    assert "main" in listing("quiet", during).stdout
+    tip = work.git("rev-parse", "main").stdout.strip()
+    assert tip in listing("busy", answer.to_time.ToJsonString()).stdout
+
+
+def test_a_wrong_clock_is_refused_and_an_interrupted_run_is_finished(api, client):
+    core, propose = api.under_test.core, api.under_test.core.propose
+
+    async def without_directory(group, *rest):
+        if group == 0:
+            raise Unavailable("no leader")
+        return await propose(group, *rest)
+
+    with clocks_ahead(api):
+        late = add_user(api)
+    with pytest.raises(errors.ApiError, match="not the caller's time"):
+        rewind(client, off_s=3600)
+    with (
+        mock.patch.object(core, "ahead_ms", 10**7),
+        pytest.raises(errors.ApiError, match="majority"),
+    ):
+        rewind(client)
+    request = RewindTimeRequest(now={"seconds": int(time.time())})
+    with mock.patch.object(core, "propose", without_directory), pytest.raises(OutcomeUnknown):
+        api.under_test.do(api.under_test.edge.time_rewind.run(request, Origin.new("test")))
+    assert [one.id for one in rewind(client).issued] == [late.id]
+    assert not rewind(client).was_ahead

@@ -1,0 +1,35 @@
+"""A cluster whose log time got ahead under 0.8.0 recovers by an upgrade."""
+
+import pytest
+from support.fake_time import FakeClock
+from support.git import WorkTree
+from support.waiting import eventually
+
+from released.mixed import MixedDemo
+from released.program import OURS, RELEASES, provide
+
+pytestmark = pytest.mark.system
+
+
+@pytest.mark.parametrize("holds", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_the_level_rises_although_writes_are_refused(pytestconfig, tmp_path, holds):
+    release = next(one for one in RELEASES if one.level == 13)
+    former = provide(release, pytestconfig.cache.mkdir("released"))
+    clock, work = FakeClock(tmp_path / "clock"), WorkTree(tmp_path / "work")
+    work.commit("first")
+    with MixedDemo(tmp_path / "demo", former, nodes=1) as demo:
+        demo.cli("user", "add", "ada")  # waits for the first level
+        clock.set(days=30)
+        demo.kill("n1")
+        paths = {"PYTHONPATH": f"{former.tree}:{clock.environment['PYTHONPATH']}"}
+        demo.restart("n1", **clock.environment | former.environment | paths)
+        demo.wait_until_serving("n1")
+        demo.settings["QUOREPO_HOLD_LEVEL"] = str(int(holds))
+        demo.switch("n1", OURS)
+        assert work.git("push", demo.url("n1", "app"), "main", check=False).returncode
+        if holds:
+            assert "finish-upgrade" in demo.cli("cluster", "rewind-time", check=False).stderr
+            demo.cli("cluster", "finish-upgrade", "--yes")
+        eventually(lambda: demo.levels("n1")[0] > release.level)
+        demo.cli("cluster", "rewind-time", "--yes")
+        work.git("push", demo.url("n1", "app"), "main")

@@ -1,0 +1,131 @@
+"""What setting log time back does to a state."""
+
+import pytest
+from support.state.state_log import REPOSITORY, Machine, result_of, transaction, update
+
+from quorepo.cluster.state import machine_rewind
+from quorepo.cluster.state.database import FORMAT_VERSION
+from quorepo.cluster.state.machine import apply_entries
+from quorepo.cluster.state.migrations import migrate
+from quorepo.cluster.state.rewind_lookups import last_trusted_ms
+from quorepo.cluster.state.undo_lookups import log_time_ms
+from quorepo.internal.v1 import log_pb2
+
+HOUR = 3_600_000
+YEAR = 365 * 24 * HOUR
+EXPIRED = log_pb2.REJECTION_REASON_REQUEST_EXPIRED
+PUSH = transaction(update("refs/heads/main", 1, any_old=True))
+
+
+@pytest.fixture
+def machine():
+    with Machine() as made:
+        made.apply(PUSH)
+        yield made
+        with Machine() as replica:  # all entries in one batch
+            apply_entries(replica.connection, made.log.entries)
+            assert replica.export() == made.export()
+
+
+def step(machine, ms):
+    machine.log.now_ms += ms
+    machine.apply_entry(machine.log.noop())
+
+
+def rewind(machine, **fields):
+    return machine.rejection(
+        log_pb2.RewindTime(**{"number": 1, "to_ms": machine.log.now_ms, **fields})
+    )
+
+
+def test_log_time_goes_back_once_and_only_to_the_time_of_a_majority(machine):
+    step(machine, YEAR)
+    machine.apply(log_pb2.CreateRepository(repository_id="new", object_format=1, end={"in_ms": 9}))
+    step(machine, -YEAR)
+    for wrong_ms in (machine.log.now_ms - HOUR, 2**63 - 1, -(2**63)):
+        assert rewind(machine, to_ms=wrong_ms) == log_pb2.REJECTION_REASON_NOT_DUE
+    assert machine.rejection(PUSH) == EXPIRED
+    now_ms = machine.log.now_ms
+    assert not rewind(machine)
+    assert not machine.rejection(PUSH)
+    assert machine.repository("new")["created_ms"] == now_ms
+    assert machine.connection.execute("SELECT end_ms FROM ends").fetchone() == (now_ms + 9,)
+    step(machine, YEAR)
+    step(machine, -YEAR)
+    assert not rewind(machine)  # a late duplicate
+    assert log_time_ms(machine.connection) > now_ms + YEAR
+
+
+@pytest.mark.parametrize("jump_ms", [5 * HOUR, YEAR])
+def test_a_retry_gets_its_answer_or_expires_even_when_its_date_comes(machine, jump_ms):
+    seen = {}
+    for request, step_ms in enumerate((0, jump_ms, 3 * HOUR)):
+        step(machine, step_ms)
+        seen[request] = machine.log.now_ms
+        last = result_of(machine.apply(PUSH, request=request))
+        machine.push(update("refs/heads/main", 2, any_old=True))
+    step(machine, -jump_ms)
+    rewind(machine)
+    for step_ms in (0, jump_ms - 3 * HOUR):
+        step(machine, step_ms)
+        for request in (0, 1):
+            assert machine.rejection(PUSH, request=request, first_seen_ms=seen[request]) == EXPIRED
+        assert result_of(machine.apply(PUSH, request=2, first_seen_ms=seen[2])) == last
+    assert machine.refs() == {"main": 2}
+
+
+@pytest.mark.parametrize("lead_ms", [0, HOUR])
+def test_a_refused_request_is_not_applied_by_its_retry(machine, lead_ms):
+    stale, seen_ms = transaction(update("refs/heads/main", 3, old=2)), machine.log.now_ms + lead_ms
+    machine.apply(stale, request=1, first_seen_ms=seen_ms)
+    step(machine, YEAR)
+    step(machine, -YEAR)
+    rewind(machine)
+    assert machine.rejection(stale, request=1, first_seen_ms=seen_ms) == EXPIRED
+
+
+@pytest.mark.parametrize("story", ["intact", "not proven", "cut", "purged"])
+def test_an_ended_retention_resumes_only_if_all_data_remains(machine, story):
+    machine.apply(log_pb2.DeleteRepository(repository_id=REPOSITORY, retention_ms=HOUR))
+    step(machine, YEAR)
+    if story == "cut":
+        machine.apply(log_pb2.CutHistory(before_ms=machine.log.now_ms))
+    if story == "purged":
+        machine.apply(log_pb2.PurgeRepository(repository_id=REPOSITORY))
+    step(machine, -YEAR)
+    rewind(machine, intact=[REPOSITORY] * (story != "not proven"))
+    refusal = machine.rejection(log_pb2.UndeleteRepository(repository_id=REPOSITORY))
+    assert refusal == (0 if story == "intact" else log_pb2.REJECTION_REASON_RETENTION_OVER)
+
+
+def test_the_retention_of_a_deletion_during_the_jump_starts_again(machine):
+    step(machine, YEAR)
+    machine.apply(log_pb2.DeleteRepository(repository_id=REPOSITORY, retention_ms=HOUR))
+    step(machine, -YEAR)
+    rewind(machine)
+    assert machine.repository()["purge_ms"] == log_time_ms(machine.connection) + HOUR
+
+
+def test_the_start_of_a_jump_is_found_after_its_first_dates_have_passed(machine):
+    before_ms = log_time_ms(machine.connection)
+    for step_ms in (5 * HOUR, *[HOUR] * 8):
+        step(machine, step_ms)
+        machine.push(update("refs/heads/main", machine.log.now_ms, any_old=True))
+    assert last_trusted_ms(machine.connection, machine.log.now_ms - 5 * HOUR) == before_ms
+
+
+def test_no_column_with_a_time_is_forgotten():
+    with Machine() as machine:
+        migrate(machine.connection, FORMAT_VERSION)
+        columns = machine.connection.execute(
+            "SELECT t.name, c.name FROM sqlite_schema t, pragma_table_info(t.name) c"
+            " WHERE c.name GLOB '*_ms'"
+        ).fetchall()
+    others = {f"{t}.{c}" for t, c in columns if c not in machine_rewind._PAST.get(t, ())}
+    assert others == {
+        # by statements of their own
+        *("position.log_time_ms", "transactions.time_ms", "repositories.purge_ms", "ends.end_ms"),
+        *("revocations.revoked_ms", "join_tokens.expires_ms"),
+        # kept on purpose
+        *("requests.age_ms", "users.created_ms", "credentials.expires_ms", "landing_turns.turn_ms"),
+    }
