@@ -116,7 +116,8 @@ class Consistency(_message.Message):
 
     @_typing.final
     class Local(_message.Message):
-        """Shows what this node has; never waits, may be stale, and works without a leader. A learner
+        """Shows what this node has; may be stale, and works without a leader. It waits only if the node
+        has the rename of the repository, but lacks pushes from before it. A learner
         says how old the answer may be in the trailer `quorepo-state-age-ms`.
         """
 
