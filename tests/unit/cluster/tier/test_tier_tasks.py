@@ -507,7 +507,7 @@ def test_a_lost_stored_file_refuses_no_backup_request_and_is_reported_until_the_
 # ---- the check
 
 
-def test_the_check_replaces_missing_marked_and_damaged_copies_from_disk_or_archive(node, later):
+def test_the_check_replaces_missing_marked_and_damaged_copies_from_disk_or_archive(node):
     names = [make() for make in (node.push, node.upload) for _ in range(8)]
     node.enable(backup=True).run()
     node.evict(*names[::2])
@@ -521,7 +521,7 @@ def test_the_check_replaces_missing_marked_and_damaged_copies_from_disk_or_archi
         faults[number // 2 % 4](name)
     node.run()
     assert node.tasks.report().check.healed_files == 0  # it is not due
-    later(86_400)
+    node.tasks._schedule.finish(node.tasks._schedule.record.since_s - 86_400)
     assert not node.run()
     assert (node.tasks.report().check.healed_files, node.loaded) == (16, [])
     assert all(node.has(node.tier, name) for name in names)
