@@ -59,7 +59,8 @@ def paste(block, folder, environment, shell="bash"):
         start_new_session=True,  # an interactive shell would take over pytest's terminal
         check=False,
     )
-    done.stdout, survived, options = done.stdout.rpartition("shell options: ")
+    done.stdout, survived, rest = done.stdout.rpartition("shell options: ")
     assert survived, f"the block closes the terminal: {done.stderr}"
+    options = rest.splitlines()[0]  # a background job may print more
     assert not set(options) & set("euC"), "the block changes the options of the user's shell"
     return done
