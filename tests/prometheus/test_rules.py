@@ -13,6 +13,7 @@ from prometheus.series import RULES, metrics_in
 from prometheus.tools import promtool
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.rpc.edge.health.judgement import KINDS
+from quorepo.rpc.edge.health.process_metrics import ProcessMetrics
 from quorepo.rpc.edge.metrics import EdgeMetrics
 
 ALERTS = [r for group in yaml.safe_load(RULES.read_text())["groups"] for r in group["rules"]]
@@ -30,7 +31,7 @@ def metrics():
     for group in (0, 1):
         for kind in ("missing", "damaged"):
             core.scrub_faults.labels(group, kind)  # as the core does when it starts
-    return (generate_latest(registry) + EdgeMetrics().text()).decode()
+    return (generate_latest(registry) + EdgeMetrics().text() + ProcessMetrics().text()).decode()
 
 
 def test_prometheus_takes_the_rules():
@@ -50,7 +51,8 @@ def test_alerts_of_what_may_happen_once_see_the_first_time(metrics):
     counted = re.findall(r"increase\((quorepo_\w+)(?:\{(.*?)\})?", str(ALERTS))
     assert len(counted) >= 7
     for name, label in counted:
-        assert re.search(rf"^{name}\{{.*{label}.*\}} 0\.0$", metrics, re.MULTILINE), (name, label)
+        labels = rf"\{{.*{label}.*\}}" if label else r"(\{.*\})?"
+        assert re.search(rf"^{name}{labels} 0\.0$", metrics, re.MULTILINE), (name, label)
 
 
 def test_every_problem_that_a_node_can_see_has_an_alert():
