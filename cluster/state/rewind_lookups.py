@@ -5,7 +5,8 @@ from __future__ import annotations
 from sqlite3 import Connection
 
 from quorepo.cluster.state.access_lookups import CredentialRow
-from quorepo.cluster.state.rewind_records import history, rewinds
+from quorepo.cluster.state.commands import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
+from quorepo.cluster.state.rewind_records import CLOCKS_AGREE_MS, history, last_rewind, rewinds
 from quorepo.cluster.state.undo_lookups import counter_at, log_time_ms
 from quorepo.internal.v1.log_pb2 import Rewind
 
@@ -47,6 +48,14 @@ def issued_between(connection: Connection, after_ms: int, until_ms: int) -> list
     query = "SELECT * FROM credentials WHERE expires_ms AND created_ms > ? AND created_ms <= ?"
     rows = connection.execute(f"{query} ORDER BY user, digest", (after_ms, until_ms))
     return list(map(CredentialRow._make, rows))
+
+
+def predates_rewind(connection: Connection, seen_ms: int, now_ms: int) -> bool:
+    """Returns whether any group may have dropped the answer to a request of that time in a jump."""
+    last = last_rewind(connection)
+    lead_ms_max = CLOCKS_AGREE_MS if seen_ms < last.forgotten_ms else FIRST_SEEN_AHEAD_MS_MAX
+    is_current = last.to_ms <= seen_ms <= now_ms + lead_ms_max
+    return not is_current and seen_ms < last.from_ms - REQUEST_WINDOW_MS
 
 
 def rewind_over(connection: Connection, repository_id: str, time_ms: int) -> Rewind | None:

@@ -9,17 +9,22 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import logging
+import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, TypeVar
 
 from quorepo.cluster.state.caller_lookups import StoredResult
+from quorepo.cluster.state.rewind_lookups import predates_rewind
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
-from quorepo.rpc.edge.core_client.rejections import foreign_request
+from quorepo.rpc.edge.core_client.rejections import RequestExpired, foreign_request
 from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Origin, Step, parse_request_id
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.visits import Visit
+from quorepo.rpc.request_ids import made_at_ms
 from quorepo.storage.errors import (
     AppliedBefore,
     InvalidArgument,
@@ -54,6 +59,7 @@ class Retries:
         The earlier attempt may have been applied while the handler ran, so the second run can give
         the first answer. If that run refuses too, this raises AppliedBefore.
         """
+        await self.refuse_forgotten(visit.identity, request.request_id)
         is_second_run = False
         while True:
             try:
@@ -73,6 +79,19 @@ class Retries:
                 else:
                     raise
 
+    async def refuse_forgotten(self, identity: Identity, request_id: str | bytes) -> None:
+        """Raises RequestExpired if a jump of log time may have dropped the request's answer. The
+        handler would take the earlier attempt's effects for a reason to refuse."""
+        states, is_earlier = self.reads.states, False
+        with contextlib.suppress(InvalidArgument, Unavailable):  # the handler reports these
+            if made_ms := made_at_ms(parse_request_id(request_id).bytes):
+                question = partial(predates_rewind, seen_ms=made_ms, now_ms=int(1000 * time.time()))
+                is_earlier = await states.quickly(GROUP_STORAGE, question)
+        if is_earlier:
+            await states.confirm()
+            if not await self._applied(identity, request_id):
+                raise RequestExpired("the request may be from before log time was set back")
+
     async def final_error(
         self,
         error: QuorepoError,
@@ -87,6 +106,11 @@ class Retries:
         That is AppliedBefore if the caller's request was applied, and its repository or right is
         gone since. `in_storage` is false for a call that changes only the directory.
         """
+        if identity is not None and may_be_retry and isinstance(error, Rejected):
+            try:
+                await self.refuse_forgotten(identity, request_id)  # a stream skips `serve`
+            except (RequestExpired, Unavailable) as other:
+                error = other
         if identity is not None and isinstance(
             error, (RepositoryNotFound if identity.reads_all else NotFound, PermissionDenied)
         ):

@@ -67,7 +67,8 @@ class TimeRewind:
             if not request.dry_run:
                 await self._propose(body, origin)
             answer.was_ahead = True
-        shown = body or await self.states.in_group(GROUP_DIRECTORY, last_rewind)
+        last = await self.states.in_group(GROUP_DIRECTORY, last_rewind)
+        shown = body or last
         if shown.number:
             answer.from_time.FromMilliseconds(shown.from_ms)
             answer.to_time.FromMilliseconds(shown.to_ms)

@@ -448,6 +448,7 @@ class _Push:
             if problem is not None:
                 raise problem
             if self._may_be_repeated:
+                await self._pushes.retries.refuse_forgotten(self._identity, self._origin.request_id)
                 await self._check_retry(target)
                 target = await self._parts.replay_answers(target, self._origin)
                 await self._landings.replay_answers(target, self._origin)

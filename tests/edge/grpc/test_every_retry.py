@@ -4,6 +4,7 @@ import asyncio
 import copy
 import itertools
 import os
+import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
@@ -275,3 +276,28 @@ def test_an_unlock_that_was_refused_does_not_count_as_applied(api, client, prepa
         with pytest.raises(grpc.RpcError) as refusal:
             invoke(api.channel, user.token, call)
         assert Refused(refusal.value).info.reason == "PERMISSION_DENIED"
+
+
+def test_a_retry_expires_after_log_time_was_set_back(api, client, prepare):
+    needs_more = ("ClusterService", "MirrorService", "ImportService")
+    calls = []
+    for name in (name for name in CASES if not name.startswith(needs_more)):
+        calls.append(prepare(name)[1])
+        answer_to(api, calls[-1])
+    core, no_cut = api.under_test.core, api.under_test.edge.origins.new("admin").command()
+    no_cut.cut_history.SetInParent()
+    core.ahead_ms = 10**10
+    for group, reader in api.under_test.edge.states.readers.items():
+        while reader.read(lambda state: state.execute("SELECT 1 FROM requests").fetchall()):
+            core.apply(group, no_cut)
+    core.ahead_ms = 0
+    client.call(cluster_pb2.RewindTimeRequest(now={"seconds": int(time.time())}))
+    reasons = {}
+    for call in calls:
+        try:
+            reasons[call.method] = str(invoke(api.channel, TOKEN, call))
+        except grpc.RpcError as error:
+            reasons[call.method] = Refused(error).info.reason
+    # A push reports an unknown outcome by giving its ref no status.
+    assert r"unpack ok\n0000" in reasons.pop("TransferService/ReceivePack")
+    assert not {name: text for name, text in reasons.items() if "OUTCOME_UNKNOWN" not in text}

@@ -315,3 +315,10 @@ async def test_a_write_waits_only_as_long_as_a_voter_catches_up(monkeypatch, end
         later = SimpleNamespace(monotonic=lambda: time.monotonic() + proposals.CATCH_UP_S_MAX)
         monkeypatch.setattr(proposals, "time", later)
     assert (await writing).outcome is (Outcome.APPLIED if end == "applied" else Outcome.UNKNOWN)
+
+
+async def test_an_expiry_after_an_unknown_attempt_leaves_the_outcome_unknown() -> None:
+    result = log_pb2.Result(rejection={"reason": "REJECTION_REASON_REQUEST_EXPIRED"})
+    expired = dataclasses.replace(APPLIED, result=result)
+    for first, outcome in ((UNKNOWN, Outcome.UNKNOWN), (NO_LEADER, Outcome.APPLIED)):
+        assert (await driver(FakeHost(first, expired)).propose(1, command(), 5)).outcome is outcome
