@@ -379,6 +379,21 @@ def test_a_node_may_touch_its_record_and_nothing_else(release):
         assert "Forbidden" in release.kubectl(verb, thing, node, check=False).stderr
 
 
+def test_the_manual_puts_an_extended_ca_into_the_immutable_record(release, tmp_path):
+    release.helm("install")
+    release.fill_record()
+    (block,) = (one for one in page("expiry.md").split("```") if "replace --force" in one)
+    block = block.removeprefix("sh").replace("-n git ", f"-n {release.namespace} ")
+    script = f"cd {tmp_path} && {block.replace('~/git-quorepo/', '')}"
+    assert release.plane.run("sh", "-c", script, check=False).returncode, "ca.pem is missing"
+    assert release.data("configmap", "git-quorepo-cluster") == RECORD["data"]
+    (tmp_path / "ca.pem").write_text("extended\n")
+    release.plane.run("sh", "-c", script)
+    release.helm("upgrade")
+    extended = {**RECORD["data"], "ca.pem": "extended\n"}
+    assert release.data("configmap", "git-quorepo-cluster") == extended
+
+
 def test_the_node_reads_the_values_as_they_were_written(everything, tmp_path):
     config = node_config(everything, tmp_path, ordinal=4)
     assert config.node.name == "git-quorepo-4"

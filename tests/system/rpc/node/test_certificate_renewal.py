@@ -2,12 +2,13 @@
 
 import json
 import shutil
+import time
 
 import pytest
 from support.fake_time import FakeClock
 from support.git import ENVIRONMENT
 from support.nodes.machines import QUOREPO, Machines, can_make_machines
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.skipif(not can_make_machines(), reason="needs root and namespaces")
 
@@ -26,6 +27,7 @@ class Site:
             self.start(name)
         machines.wait_ready(*NAMES)
         shutil.copy(machines.ca(), self.ca)
+        machines.cli("n1", "repo", "create", "app")
         machines.git("init", "-q", "-b", "main", self.work)
 
     def start(self, name):
@@ -42,9 +44,9 @@ class Site:
     def wait_healthy(self, *kinds):
         def is_so():
             found = json.loads(self.cli("cluster", "health").stdout or "{}")
-            print(found)
             problems = {one["kind"] for one in found.get("problems", ())} & KINDS
-            return (found.get("verdict"), problems) == ("healthy", set(kinds))
+            assert (found.get("verdict"), problems) == ("healthy", set(kinds)), found
+            return True
 
         eventually(is_so, what=f"healthy with {kinds}")
 
@@ -74,12 +76,11 @@ def test_certificates_and_the_ca_are_renewed_while_the_cluster_runs(tmp_path):
         for name in NAMES:
             reloads = machines.log(name).count("listener=peer")
             machines.run_on(name, [*site.clock.wrapper, str(QUOREPO), "certificate", "extend-ca"])
-
-            def push_until_reloaded(name=name, reloads=reloads):
+            deadline, is_reloaded = time.monotonic() + PATIENCE_S, False
+            while not is_reloaded:  # not `eventually`, which would retry a failed push
+                is_reloaded = machines.log(name).count("listener=peer") > reloads
                 site.push(name)
-                return machines.log(name).count("listener=peer") > reloads
-
-            eventually(push_until_reloaded, what="the new certificate")
+                assert time.monotonic() < deadline
         site.wait_healthy()
         assert site.terms() == terms
         assert "is valid only until" in site.cli("cluster", "health").stderr
@@ -97,7 +98,11 @@ def test_certificates_and_the_ca_are_renewed_while_the_cluster_runs(tmp_path):
         machines.kill("n3")
         machines.run_on("n3", [str(QUOREPO), "certificate", "renew"])  # by the real clock
         machines.serve("n3")
-        causes = [f"{port} port of n3 fails: certificate has expired" for port in ("peer", "gRPC")]
-        eventually(
-            lambda: all(map(site.cli("cluster", "health").stdout.count, causes)), what=str(causes)
-        )
+
+        def names_the_cause():
+            said = site.cli("cluster", "health").stdout
+            for port in ("peer", "gRPC"):
+                assert f"{port} port of n3 fails: certificate has expired" in said, said
+            return True
+
+        eventually(names_the_cause)

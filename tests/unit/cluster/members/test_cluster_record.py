@@ -170,3 +170,10 @@ async def test_a_member_fills_a_record_that_was_made_anew(pods: Pods, api: Api, 
     api.put(RECORD)
     await asyncio.to_thread(eventually, lambda: api.objects[RECORD].get("data") == before)
     keeper.cancel()
+
+
+async def test_a_node_knows_the_records_copy_of_the_ca(api: Api, tmp_path: Path) -> None:
+    api.objects[RECORD]["data"] = {"cluster-id": "c1", "ca.pem": "the first CA"}
+    record = KubernetesRecord("git-cluster", tmp_path / "ca.pem")
+    await record.read()
+    assert record.ca_pem == b"the first CA"
