@@ -17,8 +17,7 @@ from pathlib import Path
 
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPrivateKeyTypes
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from quorepo.cluster.peer.authority import (
     authority_of_secret,
@@ -97,10 +96,10 @@ class TlsFiles:
         failpoint("enrolment.done")
 
 
-def _stored_key(files: TlsFiles) -> CertificateIssuerPrivateKeyTypes | None:
+def _stored_key(files: TlsFiles) -> ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey | None:
     with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
         key = serialization.load_pem_private_key(files.key.read_bytes(), password=None)
-        if isinstance(key, CertificateIssuerPrivateKeyTypes):
+        if isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
             return key
     return None
 
@@ -211,7 +210,7 @@ def renew(files: TlsFiles, now: datetime.datetime) -> None:
     """
     with _signing(files, "issue --node NAME", "the files") as (authority, ca):
         refuse_expired_authority(ca, files.ca, now)
-        # Another issuer's key stays, whatever its kind: the present certificate needs it.
+        # An RSA key from another issuer stays too: the present certificate needs it.
         key = _stored_key(files) or own_key(files)[0]
         signed = sign_node(authority, files.node, key.public_key(), now)
         write_durably(files.certificate.resolve(), signed, 0o644)

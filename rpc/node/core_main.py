@@ -48,6 +48,7 @@ def _run() -> int:
     freeze_imports()
     changes = None if arguments.changes_fd is None else Changes(arguments.changes_fd)
     url = config.backup.url and StoreUrl.parse(config.backup.url).location
+    files = tls_files(config)
     return core.run(
         CoreSettings(
             node=config.node.name,
@@ -55,12 +56,8 @@ def _run() -> int:
             socket_path=arguments.runtime_dir / "core.sock",
             peers=config.cluster.peers,
             credentials=load_peer_credentials(config),
-            tls_files=tls_files(config),
-            authority=AuthorityFiles(
-                ca=config.cluster.tls.ca_file,
-                ca_key=config.cluster.tls.ca_key_file,
-                user_tokens=config.auth.tokens_file,
-            ),
+            tls_files=files,
+            authority=AuthorityFiles(files.ca, files.ca_key, config.auth.tokens_file),
             formation=_formation_plan(config),
             peer_listen=config.listen.peer,
             raft_listen=config.listen.raft_address(),
