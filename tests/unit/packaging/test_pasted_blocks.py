@@ -53,7 +53,7 @@ command_not_found_handle() {
   local call="$*"; call=${call//"$PWD"}; call=${call//$'\n'}
   echo "$call" >> ../calls
   [[ $call != "$FAILING" ]] || return 2
-  trap '' PIPE  # the next stub of a pipeline may already have exited
+  set +e; trap '' PIPE  # the next stub of a pipeline may already have exited
   if [[ $1 = mktemp ]]; then echo temporary; else echo output; fi
   return 0
 }
@@ -103,6 +103,8 @@ def faults(block, *, is_a_sequence=True):
     """Yields what a block destroys when pasted twice, after a failure, or without a variable."""
     variables = set(re.findall(r"\$\{?([A-Z_]+)\b", block)) - {"PWD", "HOME"}
     calls, files = paste_with_stubs(block, variables)
+    if LOSES_DATA.search(block):
+        assert any(map(LOSES_DATA.search, destructive(calls))), "the stubs stop the block early"
 
     if files:
         for name, content in paste_with_stubs(block, variables, files)[1].items():
