@@ -147,6 +147,8 @@ def _of_lag(
 def _of_verification(
     survey: archiver_pb2.ArchiveSurvey, begun_ms: int, now_ms: int, config: BackupSection
 ) -> Iterator[backup_pb2.BackupProblem]:
+    if begun_ms > now_ms and survey.verified_ms:  # the timeline began under a clock that was ahead
+        begun_ms = 0
     age_s = (now_ms - (max(survey.verified_ms, begun_ms) or now_ms)) / 1000
     is_late = age_s > 2 * config.verify_interval_s + _VERIFICATION_GRACE_S
     if survey.verified_ms and not survey.verification_passed:

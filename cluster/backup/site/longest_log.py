@@ -16,7 +16,7 @@ from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole
 from quorepo.cluster.backup.archive.catalog import Catalog, Source
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.needed_files import needed_files
-from quorepo.cluster.backup.archive.replay import Rebuilt, rebuild, time_text
+from quorepo.cluster.backup.archive.replay import Rebuilt, rebuild, receipt_times, time_text
 from quorepo.cluster.backup.archive.unpacking import fetch_packs, fetched_paths, plan_packs
 from quorepo.cluster.packs.gate import packs_inside
 from quorepo.cluster.raft.interface import Entry
@@ -93,7 +93,7 @@ class LongestLog(ScratchState):
         end = extension.log_ends_at = self.position.applied_index
         extension.entries_added = end - self._agreed
         extension.entries_replaced = max(self._terms) - self._agreed
-        confirmed = (one.made_ms for one in receipts if one.log_index <= end)
+        confirmed = receipt_times(log.rewinds(), receipts, end) if log else []
         extension.not_known_after_ms = max([self.position.log_time_ms, *confirmed])
         last = max([*receipts, *bases], default=None)
         if last and last.log_index > end:

@@ -66,3 +66,11 @@ def test_a_verification_from_the_future_hides_no_failure(archive):
     archive.create(f"verifications/{now_ms() + 30 * DAY_MS}-passed")
     archive.create("verifications/7-failed")
     assert last_verification(archive) == (7, False)
+
+
+def test_a_receipt_from_the_future_promises_nothing(site):
+    moment = site.push("app", b"last")
+    site.pass_days(365)
+    site.flush()
+    with site.storage.rebuilt(Moment(moment.time_ms + DAY_MS)) as rebuilt:
+        assert rebuilt.known_until_ms == moment.time_ms + 1
