@@ -180,6 +180,8 @@ class _Core:
         self._space = DiskReserve(
             settings.data_dir, settings.reserve_bytes, settings.reserve_inodes
         )
+        self._disk: NodeDisk | None = None
+        self._pause = DeletionPause(settings.data_dir, self._log_time_ms)
         self._probe = DiskProbe(settings.data_dir)
         self._view = NodeReport(
             groups=GROUPS,
@@ -193,6 +195,7 @@ class _Core:
             probe=self._probe,
             certificates=self._tls.reports,
             failed_handshakes=self._clients.failed_handshakes,
+            pause=self._pause,
             wrong_disk=read_wrong_disk(settings.data_dir),
             serve_without_majority=settings.serve_without_majority,
             preferred_leaders=settings.preferred_leaders,
@@ -251,7 +254,7 @@ class _Core:
         founding = founding_configuration(identity)
         disk = await open_disk(settings.data_dir, GROUPS, self._space, self._metrics, stack)
         refuse_older_program(disk.stores, self._levels.own)
-        self._watch_clock(disk)
+        self._disk = disk
         roster = Roster(self._configurations)
         handshake = DiskHandshake(settings.data_dir, identity, GROUPS, self._clients, _end_process)
         self._handshake = handshake
@@ -311,11 +314,8 @@ class _Core:
         self._begin_work(handshake, upkeep, host, boot)
         self._rely_on(self._open_tier(stack, disk, apply, packs, upkeep), checks, gate, upkeep)
 
-    def _watch_clock(self, disk: NodeDisk) -> None:
-        self._view.pause = DeletionPause(
-            self._settings.data_dir, lambda: max(one.log_time_ms for one in disk.stores.values())
-        )
-        self._background.spawn(self._view.pause.run(), "watch the clock")
+    def _log_time_ms(self) -> int:
+        return max(store.log_time_ms for store in self._disk.stores.values()) if self._disk else 0
 
     def _open_tier(
         self,
@@ -406,6 +406,7 @@ class _Core:
                 self._transport, self._members.others, self._clients, places, me.peer_address
             )
             self._background.spawn(calls, "call the founders")
+        self._background.spawn(self._pause.run(), "watch the clock")
         self._background.spawn(handshake.disks.keep(), "known disks")
         self._background.spawn(
             watch_divergence(
@@ -424,7 +425,7 @@ class _Core:
         for name, work in upkeep.work(host).items():
             self._background.spawn(work, name)
         assert upkeep.sweeper is not None
-        upkeep.sweeper.pause = self._view.pause
+        upkeep.sweeper.pause = self._pause
 
     def _open_membership(
         self,

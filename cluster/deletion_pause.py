@@ -37,16 +37,16 @@ class DeletionPause:
         clock: Callable[[], float] = time.time,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Reads what the last process saved. Call it before this start is in `boots.json`."""
+        """Reads what the last process saved. Call it before the disk probe's first write."""
         self._file = data_dir / "clock-seen"
         self._log_time_ms, self._clock, self._monotonic = log_time_ms, clock, monotonic
         self._pause_s = _pause_s()
         seen_s, left_s = clock(), 0.0
         try:
             seen_s, left_s = map(float, self._file.read_text().split())
-        except (OSError, ValueError):  # releases up to 0.8.0 recorded only their last start
+        except (OSError, ValueError):  # releases up to 0.8.0 saved nothing, but probed the disk
             with contextlib.suppress(FileNotFoundError):  # a new disk has nothing to delete
-                seen_s = (data_dir / "boots.json").stat().st_mtime
+                seen_s = (data_dir / "disk-probe").stat().st_mtime
         self._offset_s = seen_s - monotonic()
         self._ends_at = monotonic() + min(left_s, self._pause_s)
 

@@ -63,8 +63,8 @@ def test_the_pause_lasts_while_log_time_is_ahead_of_the_clock(host):
 
 
 def test_the_first_start_after_an_upgrade_notices_a_jump(host):
-    (boots := host.folder / "boots.json").touch()
-    os.utime(boots, (host.wall_s, host.wall_s))
+    (probe := host.folder / "disk-probe").touch()
+    os.utime(probe, (host.wall_s, host.wall_s))
     assert host.start().left_s() == 0
     host.wall_s += YEAR_S
     assert host.start().left_s() == 3600
