@@ -270,6 +270,7 @@ def recover_command(lost, monkeypatch):
     lost.push("a")
     node = mock.Mock(limits=StorageLimits(), backup=BackupSection(url=lost.root.as_uri()))
     node.node.data_dir, node.advertise.peer_address = lost.survivor(), "elsewhere"
+    node.cluster.marker = None
     monkeypatch.setattr(node_config, "load_config", lambda path: node)
     monkeypatch.setattr(node_config, "load_peer_credentials", lambda node: None)
 
