@@ -62,7 +62,12 @@ def _run() -> int:
         threading.Thread(target=tier.run, name="tier", daemon=True).start()
     archiver = Archiver(config.backup, node, (lambda: stores.tier) if config.tier.url else None)
     trial = TrialProcess(arguments.config, data_dir)
-    schedule = TrialSchedule(data_dir, config.backup.verify_interval_s, trial.run)
+
+    def run_trial() -> None:
+        trial.run()
+        archiver.refresh_survey()
+
+    schedule = TrialSchedule(data_dir, config.backup.verify_interval_s, run_trial)
 
     def verify() -> None:
         if archiver.leads_directory():

@@ -163,6 +163,11 @@ class Archiver:
             )
         self._shared[group] = base_name, time.monotonic()
 
+    def refresh_survey(self) -> None:
+        """Makes health see a new verification now, and not a minute later."""
+        if scanner := self._scanner:
+            scanner.is_outdated = True
+
     def _look(self) -> None:
         if self.leads_directory():
             self._scanner = self._scanner or ArchiveScanner(self.archive())
@@ -244,14 +249,16 @@ class ArchiveScanner:
         self._survey = archiver_pb2.ArchiveSurvey()
         self._looked_at = self._listed_at = -math.inf
         self._pause_s = 0.0
+        self.is_outdated = False  # another thread may set it
 
     def look(self, requests: Sequence[archiver_pb2.BackupWish]) -> archiver_pb2.ArchiveSurvey:
         """Returns the archive's size, oldest moment and last verification. Asks the store only for
         a new request, or when the last answer is old."""
         now, last = time.monotonic(), self._survey
         is_asked = not {request.id for request in requests}.issubset(last.granted)
-        if not is_asked and now - self._looked_at < _INTERVAL_S:
+        if not (is_asked or self.is_outdated) and now - self._looked_at < _INTERVAL_S:
             return last
+        self.is_outdated = False
         survey = archiver_pb2.ArchiveSurvey(
             size_bytes=last.size_bytes,
             oldest_ms=last.oldest_ms,
