@@ -1,26 +1,18 @@
 """A wall clock for single processes, through libfaketime. `make clients` gets the library.
 
-The machine's clock, the monotonic clock and the times of files stay real.
+The machine's clock and the monotonic clock stay real. So do the times of files, except as
+`Path.stat` reports them (fake_time_site.py).
 """
 
+import shutil
 import sysconfig
 import time
+from pathlib import Path
 
 from support.other_clients import installed
 
 DAY_S = 86400
 _CACHE_S = 1
-# libfaketime 0.9.10 shifts the deadline of clock_nanosleep even for the monotonic clock, so that
-# time.sleep fails with EINVAL.
-_SITECUSTOMIZE = """\
-import select
-import time
-
-def sleep(seconds):
-    select.select((), (), (), seconds)
-
-time.sleep = sleep
-"""
 
 
 class FakeClock:
@@ -30,7 +22,7 @@ class FakeClock:
         platform = sysconfig.get_config_var("MULTIARCH")
         library = installed(f"libfaketime-0.9.10/usr/lib/{platform}/faketime/libfaketimeMT.so.1")
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / "sitecustomize.py").write_text(_SITECUSTOMIZE)
+        shutil.copy(Path(__file__).with_name("fake_time_site.py"), folder / "sitecustomize.py")
         self._file = folder / "offset"
         self._write(0)
         self.environment = {
@@ -58,6 +50,8 @@ class FakeClock:
 
     def _write(self, offset_s):
         self.offset_s = offset_s
+        with self._file.with_name("steps").open("a") as steps:
+            steps.write(f"{time.time()} {offset_s}\n")
         new = self._file.with_suffix(".new")
         new.write_text(f"{offset_s:+d}\n")
         new.replace(self._file)
