@@ -101,8 +101,11 @@ def test_a_push_during_the_rewrite_survives(run, leak, work):
 
 
 def test_the_original_stays_if_the_clean_copy_fails(run, leak, client, path):
+    block, original = block_with(LEAK, "backup purge"), client.repositories.get(path)
+    assert run(block).returncode != 0  # there is no backup
     client.repositories.create(f"{path}-clean")
-    assert run(block_with(LEAK, "backup purge")).returncode != 0
+    assert "exists" in run(block.replace("quorepo backup list", "true")).stderr
+    assert client.repositories.get(path).repository_id == original.repository_id
     assert refs_of(leak["URL"])["refs/heads/main"] == leak["COMMIT"]
 
 
@@ -115,10 +118,13 @@ def test_a_user_replaces_the_token_that_she_logs_in_with(run, path, tmp_path):
     as_alice = 'unset QUOREPO_TOKEN; alias quorepo="quorepo --token-file alice.token"\n'
     file = tmp_path / "alice.token"
     assert run(add).returncode == 0
+    assert run(replace.replace("alice.token", "missing.token")).returncode != 0
+    assert not list(tmp_path.glob("missing*"))
     first = file.read_text()
     assert run(add).returncode != 0
     assert run(replace, QUOREPO_TOKEN="wrong").returncode != 0
     assert file.read_text() == first
+    file.write_text(first, encoding="utf-8-sig", newline="\r\n")
     for _ in range(2):
         done = run(as_alice + replace)
         assert done.returncode == 0, done.stderr
