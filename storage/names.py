@@ -16,8 +16,9 @@ AT = ".git/at/"  # between a path and a moment; see moments.py
 
 # Controls, and the separators that break a line in logs and terminals.
 _REFUSED_CATEGORIES = frozenset({"Cc", "Zl", "Zp"})
-_NO_BREAK_SPACES = "\u00a0\u2007\u202f"
-_JOINERS = "\u200c\u200d"  # part of the spelling in Persian, Indic scripts and emoji
+_BLANKS = "\u00a0\u2007\u202f\u115f\u1160\u2800\u3164\uffa0"  # no-break spaces and fillers
+# Joiners and variation selectors are part of the spelling in Persian, Indic scripts and emoji.
+_JOINERS = "\u034f\u200c\u200d" + "".join(map(chr, range(0xFE00, 0xFE10)))
 
 
 @functools.lru_cache(maxsize=4096)  # every request names one; nearly always the same few
@@ -78,6 +79,6 @@ def invisible_part(component: str) -> str:
     for before, character in zip(f"/{component}", component, strict=False):
         if character in _JOINERS and not before.isascii():
             continue
-        if character in _NO_BREAK_SPACES or unicodedata.category(character) == "Cf":
+        if character in _BLANKS + _JOINERS or unicodedata.category(character) == "Cf":
             return f"the invisible character U+{ord(character):04X}"
     return ""

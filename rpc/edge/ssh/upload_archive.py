@@ -90,7 +90,8 @@ def _parse(arguments: Sequence[bytes], view: RepositoryView) -> Archive:
         elif option == b"--prefix":
             prefix = value
         elif option not in (b"-v", b"--verbose") and not argument[1:].isdigit():
-            raise InvalidArgument(f"git archive --remote has no {argument[:64]!a} here")
+            shown = argument[:64].decode("utf-8", "backslashreplace")
+            raise InvalidArgument(f"git archive --remote has no {shown!a} here")
     if not kind:
         raise InvalidArgument(f"the formats of archives are {', '.join(sorted(_KINDS))}")
     if not names:

@@ -246,10 +246,10 @@ class Pushes:
             raise PermissionDenied(
                 f"{path!r} mirrors {folder.url_for(path)}", next_step="push there"
             )
+        self.reads.check_new_path(path)
         if not self.push_config.create_on_push or self.directory.renamed_from(path):
             next_step = f"create it with: quorepo repo create {shlex.quote(path)}"
             raise RepositoryNotFound(path, next_step=next_step)
-        self.reads.check_new_path(path)
 
 
 async def _is_probe(incoming: Incoming) -> bool:

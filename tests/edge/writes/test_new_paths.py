@@ -7,7 +7,9 @@ from quorepo import errors
 from quorepo.rpc.edge.reads import reads
 
 
-@pytest.mark.parametrize("name", ["\ufeffa", "a ", " a/b", "a\u200b", "a\u00a0b", "a\u200d.git"])
+@pytest.mark.parametrize(
+    "name", ["\ufeffa", "a ", " a/b", "a\u200b", "a\u00a0b", "a\u200d.git", "a\ufe0f", "a\u3164"]
+)
 def test_invisible_characters_are_refused(client, team, name):
     with pytest.raises(errors.InvalidArgument, match=r"has (a space|the invisible character U\+)"):
         client.repositories.create(f"{team}/{name}")
