@@ -9,6 +9,8 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
+import click
+
 from quorepo.rpc.cli.common.failures import (
     EXIT_FAILED,
     EXIT_UNAVAILABLE,
@@ -60,7 +62,9 @@ def failure_of(error: ApiError, settings: Settings) -> Failure:
 
     cause, conclusion = split_message(error)
     next_step, exit_code = error.next_step, EXIT_FAILED
-    if error.conclusion == "rejected":
+    if isinstance(error, errors.NotFound | errors.PermissionDenied) and not error.request_id:
+        conclusion = conclusion_of_lookup(conclusion)
+    elif error.conclusion == "rejected":
         conclusion = conclusion or "nothing was changed"
     if isinstance(error, errors.OutcomeUnknown):
         exit_code = EXIT_UNKNOWN
@@ -80,6 +84,17 @@ def failure_of(error: ApiError, settings: Settings) -> Failure:
     elif isinstance(error, errors.NotFound):
         next_step = next_step or _listing_command(error.metadata, cause)
     return Failure(cause, conclusion=conclusion, next_step=next_step, exit_code=exit_code)
+
+
+def conclusion_of_lookup(usual: str = "") -> str:
+    """Returns the conclusion of a command whose read failed before it sent its change.
+
+    No node has seen the request id then, so a retry must not claim that nothing was changed.
+    """
+    context = click.get_current_context(silent=True)
+    if context and context.params.get("request_id"):
+        return "this attempt was not sent, but an earlier one with its id may have been applied"
+    return usual or "nothing was changed"
 
 
 def ca_file_warning(settings: Settings, *, days: int) -> str:

@@ -23,7 +23,7 @@ EXIT_INTERRUPTED = 130
 # What `quorepo --help` and docs/cli.md say; scripts depend on them, so they never change.
 EXIT_CODES = {
     0: "done; for a check: no problem found",
-    EXIT_FAILED: "failed; nothing was changed",
+    EXIT_FAILED: "failed; nothing was changed by this run",
     EXIT_USAGE: "wrong usage; nothing was tried",
     EXIT_UNAVAILABLE: "no node or no majority answers; nothing was changed, try again later",
     EXIT_UNKNOWN: "the outcome is not known; repeating with its request id is harmless",

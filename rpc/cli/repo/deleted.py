@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.client import api_client, conclusion_of_lookup
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_UNKNOWN, Failure
 from quorepo.rpc.cli.common.moments import PointInTime, moment_line
@@ -106,7 +106,8 @@ def _id_of(client: Client, path: str) -> str:
     ]
     if not found:
         raise Failure(
-            f"no deleted repository of the path {path!r} is kept; nothing was changed",
+            f"no deleted repository of the path {path!r} is kept",
+            conclusion=conclusion_of_lookup(),
             next_step="quorepo repo deleted",
         )
     if len(found) > 1:

@@ -143,6 +143,8 @@ def prune(
 def _erase(
     path: str, unnamed: bool, dry_run: bool, yes: bool, request_id: str | None, settings: Settings
 ) -> None:
+    from quorepo import errors
+
     with api_client(settings) as client:
         erase = functools.partial(
             client.repositories.erase,
@@ -150,8 +152,12 @@ def _erase(
             unnamed_lfs_files=unnamed,
             timeout_s=max(settings.timeout_s, _TIMEOUT_S_MIN),
         )
-        erasure, sentence = erase(dry_run=True), f"{path}: nothing was changed"
-        _tell_losses(erasure, unnamed)
+        sentence = f"{path}: nothing was changed"
+        try:
+            _tell_losses(erasure := erase(dry_run=True), unnamed)
+        except (errors.NotFound, errors.PermissionDenied):
+            if dry_run or not (request_id and yes):  # only the real call finds an earlier attempt
+                raise
         if not dry_run:
             confirm(f"Prune {path} for good?", yes=yes, again="repeat the command with --yes")
             erasure = erase(request_id=request_id)

@@ -324,3 +324,19 @@ def test_the_commands_of_the_manual_run(tmp_path):
             check=True,
         ).stdout
     assert "".join(re.findall(r"^# (.*\n)", script, re.MULTILINE)) in printed
+
+
+def test_a_retry_whose_lookup_fails_does_not_deny_the_change(run, api, app):
+    raise_level(api.under_test)
+    run(f"repo delete {app} --yes")
+    commands = {
+        f"repo undelete {app}": "may have been applied",
+        f"file put {app} f {__file__} --author 'A <a@example.org>'": "may have been applied",
+        f"repo prune {app} --erase --yes": "was applied before",
+    }
+    commands = {f"{words} --request-id {uuid.uuid4()}": said for words, said in commands.items()}
+    for words in commands:
+        run(words)
+    run(f"repo rename {app} {app}-new")
+    for words, said in commands.items():
+        assert said in run(words, 1).stderr
