@@ -6,6 +6,8 @@ from sqlite3 import Connection
 
 from quorepo.cluster.state.access_lookups import CredentialRow
 from quorepo.cluster.state.commands import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
+from quorepo.cluster.state.path_schema import is_temporary
+from quorepo.cluster.state.recovery_schema import purged_repositories
 from quorepo.cluster.state.rewind_records import CLOCKS_AGREE_MS, history, last_rewind, rewinds
 from quorepo.cluster.state.undo_lookups import counter_at, log_time_ms
 from quorepo.internal.v1.log_pb2 import Rewind
@@ -28,13 +30,21 @@ def last_trusted_ms(connection: Connection, now_ms: int) -> int:
     return 0
 
 
-def expired_early(connection: Connection, now_ms: int, limit: int) -> list[tuple[str, str]]:
-    """Returns (id, path) of the tombstones whose retention has ended only by a log time ahead."""
-    return connection.execute(
+def expired_early(
+    connection: Connection, now_ms: int, retention_ms: int, limit: int
+) -> list[tuple[str, str]]:
+    """Returns (id, path) of the tombstones whose retention has ended only by a log time ahead.
+
+    An emptied tombstone has lost its own retention, so `retention_ms` stands in.
+    """
+    rows = connection.execute(
         "SELECT repository_id, deleted_path FROM repositories WHERE deleted_ms IS NOT NULL"
-        " AND purge_ms > max(?, deleted_ms) AND purge_ms <= ? ORDER BY deleted_ms DESC LIMIT ?",
-        (now_ms, log_time_ms(connection), limit),
+        " AND coalesce(purge_ms, deleted_ms + ?) BETWEEN max(?, deleted_ms) + 1 AND ?"
+        " ORDER BY purge_ms IS NULL, deleted_ms DESC LIMIT ?",
+        (retention_ms, now_ms, log_time_ms(connection), limit),
     ).fetchall()
+    purged = set(purged_repositories(connection))
+    return [row for row in rows if row[1] and not is_temporary(row[1]) and row[0] not in purged]
 
 
 def tombstone_packs(connection: Connection, repository_id: str) -> list[bytes]:

@@ -111,7 +111,8 @@ class Attempts:
         uncertain = error.conclusion == "unknown" and self.changes
         if uncertain:
             self._certainty.note_unknown(error)
-            if not self._repeatable:
+            has_expired = "request_expired" in error.metadata  # or that node's clock is wrong
+            if not self._repeatable or (has_expired and self._failures >= self._nodes - 1):
                 raise self._unknown(error) from error
         elif not self._may_be_repeated(error):
             self.check_settled(error)
@@ -197,7 +198,9 @@ class Attempts:
 def outcome_unknown(cause: ApiError, request_id: str, *, repeatable: bool) -> OutcomeUnknown:
     """The error of a change that may have been made."""
     advice = "a repeat is harmless" if repeatable else "check the outcome before you repeat it"
-    if request_id:
+    if "request_expired" in cause.metadata:
+        advice = "check the outcome before you send it with a new request id"
+    elif request_id:
         advice = f"repeat it with request_id {request_id!r}"
     return OutcomeUnknown(
         f"{cause}; it may have been done or may be done yet: {advice}",

@@ -504,7 +504,9 @@ class Edge:
         self.retentions = Retentions(
             self.core, self.directory, self.states, self.clock, config.node, config.storage
         )
-        self.time_rewind = TimeRewind(self.core, self.directory, self.states, self.clock)
+        self.time_rewind = TimeRewind(
+            self.core, self.directory, self.states, self.clock, config.storage
+        )
         self.history_cuts = HistoryCuts(
             self.core, self.states, self.origins, self.clock, config.node, config.storage
         )

@@ -69,7 +69,9 @@ def _described(config: NodeConfig, now: datetime.datetime) -> Iterator[Described
         if listener is None:
             continue
         if listener.certificate_file is None:
-            yield DescribedCertificate(name, "", ["signed by the cluster's CA at each start"])
+            yield DescribedCertificate(
+                name, "", ["signed by the cluster's CA, renewed automatically"]
+            )
             continue
         path = listener.certificate_file
         yield _describe(

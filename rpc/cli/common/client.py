@@ -68,7 +68,7 @@ def failure_of(error: ApiError, settings: Settings) -> Failure:
         conclusion = conclusion or "nothing was changed"
     if isinstance(error, errors.OutcomeUnknown):
         exit_code = EXIT_UNKNOWN
-        if error.request_id:
+        if error.request_id and "request_expired" not in error.metadata:
             next_step = f"repeat the same command with --request-id {error.request_id} (harmless)"
     elif not error.was_sent:
         exit_code = EXIT_USAGE

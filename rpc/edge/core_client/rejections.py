@@ -36,6 +36,7 @@ class RequestExpired(OutcomeUnknown):
             next_step="look at the refs; if the request is new, a clock is off by hours: quorepo "
             "cluster health, and check the client's clock",
         )
+        self.metadata["request_expired"] = "true"
 
 
 class MembershipBusy(Rejected):

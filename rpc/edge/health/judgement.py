@@ -431,7 +431,7 @@ def _of_users(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
                 "warning",
                 f"auth.tokens_file of {node.name} is not usable: its former users stay in force, "
                 "and the node would not start",
-                f"on {node.name}: quorepo config validate; it says what to fix",
+                f"on {node.name}: quorepo config validate --files; it says what to fix",
             )
         if node.stuck_webhooks:
             yield Problem(

@@ -17,6 +17,7 @@ from quorepo.cluster.state.rewind_records import CLOCKS_AGREE_MS, last_rewind
 from quorepo.cluster.state.tier_lookups import has_row, stored_among, tier_of
 from quorepo.cluster.state.undo_lookups import log_time_ms
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.config.sections import StorageSection
 from quorepo.rpc.edge.background import is_deletion_paused
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import NotDue
@@ -45,6 +46,7 @@ class TimeRewind:
     directory: Directory
     states: States
     clock: Clock
+    storage: StorageSection
 
     async def run(self, request: RewindTimeRequest, origin: Origin) -> RewindTimeResponse:
         """Sets log time back if it is ahead; otherwise describes the last rewind.
@@ -115,14 +117,15 @@ class TimeRewind:
     def _check_tombstones(
         self, state: Connection, now_ms: int, is_paused: bool
     ) -> list[tuple[str, str, bool]]:
-        found = rewind_lookups.expired_early(state, now_ms, _TOMBSTONES_MAX)
+        retention_ms = int(min(1000 * self.storage.undelete_retention_s, 2**62))
+        found = rewind_lookups.expired_early(state, now_ms, retention_ms, _TOMBSTONES_MAX)
         return [(key, path, is_paused and self._is_intact(state, key)) for key, path in found]
 
     def _is_intact(self, state: Connection, key: str) -> bool:
         """Returns whether a deleted repository has all its rows, and this disk or the tier has all
         its files. Another replica then repairs itself from these."""
         row, layout = repository_in(state, key), self.states.layout(GROUP_STORAGE)
-        if row is None or (row.deleted_ms or 0) <= group_cut(state)[1]:
+        if row is None or not row.purge_ms or (row.deleted_ms or 0) <= group_cut(state)[1]:
             return False
         packs = rewind_lookups.tombstone_packs(state, key)
         files = {digest: [*layout.deleted_pack_paths(key, digest)] for digest in packs}

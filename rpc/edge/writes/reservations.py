@@ -32,6 +32,7 @@ from quorepo.rpc.edge.core_client.rejections import (
     NotDeleted,
     Overtaken,
     RepositoryDeleted,
+    RequestExpired,
     RetentionOver,
 )
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
@@ -288,9 +289,8 @@ class Reservations:
             return await self._core.propose(group, command, timeout_s)
         except OutcomeUnknown as error:
             kind = str(command.WhichOneof("kind")).replace("_", " ")
-            raise Unavailable(
-                f"could not {kind} ({error.message})", next_step="try again"
-            ) from error
+            step = error.next_step if isinstance(error, RequestExpired) else "try again"
+            raise Unavailable(f"could not {kind} ({error.message})", next_step=step) from error
 
 
 async def _attempts(timeout_s: float) -> AsyncIterator[tuple[int, float]]:

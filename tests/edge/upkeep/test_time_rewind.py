@@ -77,6 +77,22 @@ def test_only_the_credentials_that_should_work_do(api, client, team, endpoint, t
     rewind(client)
 
 
+def test_what_the_jump_destroyed_is_named(api, client, team, endpoint, tmp_path):
+    run = runner(tmp_path, endpoint)
+    gone, purged = (client.repositories.create(f"{team}/{name}") for name in ("gone", "purged"))
+    client.repositories.delete(gone.path)
+    client.repositories.delete(purged.path)
+    assert run("repo", "purge", purged.path, "--yes").exit_code == 0
+    with clocks_ahead(api):
+        command = Origin.new("test").command()
+        command.empty_tombstones.repository_ids.append(gone.repository_id)
+        api.under_test.do(api.under_test.edge.core.propose(1, command, 10))
+    expired = run("user", "add", "newcomer").stderr
+    assert "with a new request id" in expired
+    assert "harmless" not in expired
+    assert [path for path in rewind(client).unrecoverable if team in path] == [gone.path]
+
+
 def test_nothing_expires_in_the_pause_and_what_is_whole_can_be_undeleted(api, client, team, work):
     repositories, edge, ids = client.repositories, api.under_test.edge, {}
     brief = repositories.create(f"{team}/brief", expires_in_s=3600)
@@ -94,7 +110,8 @@ def test_nothing_expires_in_the_pause_and_what_is_whole_can_be_undeleted(api, cl
         with pytest.raises(errors.ApiError, match="deletion is paused"):
             repositories.prune(brief.path)
     answer = rewind(client)
-    assert (answer.recoverable, answer.unrecoverable) == ([f"{team}/whole"], [f"{team}/swept"])
+    assert answer.recoverable == [f"{team}/whole"]
+    assert [path for path in answer.unrecoverable if team in path] == [f"{team}/swept"]
     assert repositories.get(brief.path).expire_time == brief.expire_time
     repositories.undelete(ids["whole"])
     with pytest.raises(errors.ApiError, match="any more"):

@@ -315,7 +315,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "auth.tokens_file of {{ $labels.instance }} is not usable: its former users stay in force, and the node would not start"
-          action: "quorepo config validate --config FILE there says why"
+          action: "quorepo config validate --files --config FILE there says why"
       - alert: QuorepoUsersFilesDiffer
         expr: max by (job) (quorepo_health_problems{kind="users_files_differ"}) > 0
         for: 10m
