@@ -9,7 +9,7 @@ import shutil
 
 import pytest
 from support.nodes.ageing import NAMES, ageing_site
-from support.nodes.machines import can_make_machines
+from support.nodes.machines import STATE, can_make_machines
 from support.waiting import eventually
 
 pytestmark = pytest.mark.skipif(not can_make_machines(), reason="needs root and namespaces")
@@ -136,7 +136,7 @@ def test_eleven_years(site):
         data = site.machines.folder(name) / "data"
         assert size_of(data) < 8 * SCRATCH_BYTES
         shutil.rmtree(data)
-    site.on_node("n1", "restore", "--yes")
+    site.on_node("n1", "restore", "--config", f"{STATE}/quorepo.toml", "--yes")
     site.start("n1")
     eventually(lambda: site.cli("repo", "info", "app"), what="the restored node")
     check_clone(site, "n1")
