@@ -142,6 +142,8 @@ def _install(requirements: list[str], folder: Path) -> None:
 def is_installed(requirement: str) -> bool:
     """Does this interpreter have what a released program asks for?"""
     wanted = Requirement(requirement)
+    if wanted.marker and not wanted.marker.evaluate():  # for another platform
+        return True
     try:
         return wanted.specifier.contains(metadata.version(wanted.name), prereleases=True)
     except metadata.PackageNotFoundError:

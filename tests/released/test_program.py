@@ -21,6 +21,7 @@ def test_a_clone_without_the_commit_says_how_to_get_it(tmp_path: Path) -> None:
 
 def test_an_interpreter_is_shared_only_where_it_has_what_the_release_needs() -> None:
     assert is_installed("pytest>=8.3,<10")
+    assert is_installed("a-package-that-nobody-installed; sys_platform == 'win32'")
     assert not is_installed("pytest<8")
     assert not is_installed("a-package-that-nobody-installed")
 
@@ -29,4 +30,5 @@ def test_the_lock_has_what_the_release_needs(released: Program) -> None:
     versions = dict(re.findall(r"^([\w-]+)==(\S+)", LOCK.read_text(), re.MULTILINE))
     project = tomllib.loads((released.tree / "pyproject.toml").read_text())["project"]
     for wanted in map(Requirement, project["dependencies"]):
-        assert versions[wanted.name.lower()] in wanted.specifier, wanted
+        if wanted.marker is None or wanted.marker.evaluate():
+            assert versions[wanted.name.lower()] in wanted.specifier, wanted
