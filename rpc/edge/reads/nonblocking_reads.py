@@ -15,6 +15,7 @@ from typing import NamedTuple, TypeVar
 
 from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.nonblocking_reader import Moment, NonblockingReader
+from quorepo.cluster.state.path_lookups import counter_at_rename
 from quorepo.cluster.state.rows import (
     KnownPacks,
     PathRow,
@@ -43,6 +44,7 @@ class _Known(NamedTuple):
     directory: Moment
     group: Moment
     found: Found
+    renamed_at: int | None  # the revision at its last rename; None: not read yet
 
 
 class NonblockingReads:
@@ -122,5 +124,16 @@ class NonblockingReads:
             found = Found(row, repository)
         if len(self._remembered) >= _REMEMBERED_MAX:
             self._remembered.clear()
-        self._remembered[path] = _Known(number, now, group_now, found)
+        renamed_at = known.renamed_at if known is not None and is_same else None
+        self._remembered[path] = _Known(number, now, group_now, found, renamed_at)
         return found
+
+    def renamed_at(self, path: str, repository_id: str) -> int | None:
+        """Returns `counter_at_rename` for what `look` has just found; None if it is unknown."""
+        known = self._remembered.get(path)
+        if known is None or known.found.path.repository_id != repository_id:
+            return None
+        if known.renamed_at is None:
+            read = self.ask(self._directory, lambda state: counter_at_rename(state, repository_id))
+            known = self._remembered[path] = known._replace(renamed_at=read)
+        return known.renamed_at

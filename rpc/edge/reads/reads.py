@@ -221,11 +221,11 @@ class Reads:
             await self.states.confirm()
         confirmations, caught_up = self.states.confirmations, ""
         while (view := await self._find_here(path)) and not view.fits_path:
-            renamed = functools.partial(counter_at_rename, repository_id=view.repository_id)
-            view.fits_path = (
-                view.repository_id == caught_up  # a recovery may have lost those pushes
-                or view.row.counter >= await self.states.quickly(GROUP_DIRECTORY, renamed)
-            )
+            if (renamed_at := self._nonblocking.renamed_at(path, view.repository_id)) is None:
+                renamed = functools.partial(counter_at_rename, repository_id=view.repository_id)
+                renamed_at = await self.states.quickly(GROUP_DIRECTORY, renamed)
+            # After catching up it fits in any case: a recovery may have lost those pushes.
+            view.fits_path = view.row.counter >= renamed_at or view.repository_id == caught_up
             if view.fits_path:
                 break
             position, caught_up = await confirmations.ask(READ_INDEX_TIMEOUT_S), view.repository_id
