@@ -20,10 +20,12 @@ from quorepo.rpc.client.tier_types import TierStatus
 
 __all__ = [
     "CatchUp",
+    "CertificateStatus",
     "ClusterHistory",
     "ClusterStatus",
     "ConfigurationChange",
     "Election",
+    "FailedHandshake",
     "GroupPlan",
     "GroupProgress",
     "GroupStatus",
@@ -116,6 +118,29 @@ class NodeCondition:
     preferred_leaders: tuple[str, ...] = added(())
     silent_peers: tuple[str, ...] = added(())  # members that do not answer its calls
     copying: bool = added(False)  # files that it lacks are arriving
+    log_time_ahead_ms: int = added(0)  # of its clock
+    deletion_pause_s: int = added(0)  # the rest of the pause after a jump in time
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class CertificateStatus:
+    """A certificate or key that a node uses, and that expires."""
+
+    use: str
+    expire_time: datetime
+    left_s: float
+    lifetime_s: float
+    unusable: bool
+    renewal_fails: bool
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class FailedHandshake:
+    """A TLS handshake with another node that failed at the last attempt."""
+
+    peer: str
+    port: str
+    cause: str
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -177,6 +202,8 @@ class NodeStatus:
     differing_settings: tuple[SettingVariant, ...] = added(())  # keys that must agree, and do not
     level_wait: str = added("")  # held or starting: it keeps the cluster below its own level
     overdue_jobs: tuple[str, ...] = added(())  # periodic jobs that have not finished in time
+    certificates: tuple[CertificateStatus, ...] = added(())  # those in use
+    failed_handshakes: tuple[FailedHandshake, ...] = added(())  # of its calls to other nodes
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
