@@ -16,7 +16,7 @@ from support.edge import TOKEN
 
 import quorepo
 from quorepo import aio, errors
-from quorepo.storage.errors import OutcomeUnknown, PermissionDenied
+from quorepo.storage.errors import OutcomeUnknown, Unauthenticated
 
 KEY = ed25519.Ed25519PrivateKey.from_private_bytes(bytes(range(32)))
 SSH = KEY.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()
@@ -83,7 +83,7 @@ def test_a_token_survives_lost_answers(api, client, endpoint, monkeypatch):
     failures.append(OutcomeUnknown("the leader changed"))
     first = client.users.add(unique("user"))
     assert not failures
-    failures += [OutcomeUnknown("the leader changed"), PermissionDenied("not now")]
+    failures += [OutcomeUnknown("the leader changed"), Unauthenticated("not now")]
     with pytest.raises(errors.OutcomeUnknown) as caught:
         client.users.create_token(first.user)
     second = client.users.create_token(first.user, request_id=caught.value.request_id)

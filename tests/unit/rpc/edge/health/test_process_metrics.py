@@ -28,7 +28,7 @@ sys.stdin.read()
 def read(metrics):
     """By name and process."""
     families = text_string_to_metric_families(metrics.text().decode())
-    return {(s.name, s.labels["process"]): s.value for f in families for s in f.samples}
+    return {(s.name, s.labels.get("process")): s.value for f in families for s in f.samples}
 
 
 def test_workers_count_together_and_their_time_stays_when_they_end():
