@@ -10,7 +10,7 @@ import dataclasses
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field, create_model, field_validator
 
@@ -164,6 +164,17 @@ class WorkersSection(Section):
         "few. More of them wait (push.waiting_max). Also the most jobs of reads that wait for a "
         "worker.",
     )
+    fronts: Annotated[int, Field(ge=0, le=64)] | Literal["auto"] = Field(
+        0,
+        description="Front processes, from 0 to 64, or `auto`. They terminate TLS and SSH and "
+        "serve fetches and LFS downloads, so that this work uses several cores. `auto` follows the "
+        "CPU and memory limits, and starts none below four cores.",
+    )
+
+    @property
+    def front_count(self) -> int:
+        """The number of front processes that the supervisor starts."""
+        return 0 if self.fronts == "auto" else self.fronts
 
 
 def _default_of(limit: dataclasses.Field[object]) -> dict[str, object]:
