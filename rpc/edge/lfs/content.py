@@ -78,15 +78,30 @@ class OpenFile:
         """The bytes from `start` to before `end`. Raises DamagedPack."""
         end = self.size if end is None else min(end, self.size)
         for offset in range(start, end, _PIECE_BYTES):
+            count = min(_PIECE_BYTES, end - offset)
             if self.held is not None:
                 yield self.held[start:end]
+            elif piece := self._read_cached(offset, count):
+                yield piece
+                await asyncio.sleep(0)  # or a fast client would keep the event loop to itself
             else:
-                yield await asyncio.to_thread(self._read, offset, min(_PIECE_BYTES, end - offset))
+                yield await asyncio.to_thread(self._read, offset, count)
 
     async def send_to(self, connection: int, start: int, end: int) -> int:
         """Sends as many of these bytes as a non-blocking socket takes, and returns their count.
         Close the file before the socket. Raises DamagedPack, ConnectionError."""
         return await asyncio.to_thread(self._send, connection, start, end)
+
+    def _read_cached(self, offset: int, count: int) -> bytes | None:
+        """Returns the bytes if all are in the page cache; a thread costs more than their copy."""
+        if not hasattr(os, "RWF_NOWAIT"):  # a Python built for an old C library
+            return None
+        piece = bytearray(count)
+        try:
+            found = os.preadv(self._file.fileno(), [piece], offset, os.RWF_NOWAIT)
+        except OSError:  # not cached, or unsupported by the file system; `_read` reports damage
+            return None
+        return bytes(piece) if found == count else None
 
     def _read(self, offset: int, count: int) -> bytes:
         try:
