@@ -38,6 +38,7 @@ MEMBER_DNS_NAME = "member.quorepo"
 # A clock that is hours off must not make a fresh certificate invalid.
 _BACKDATED = datetime.timedelta(days=1)
 # A line after the PEM block of a CA's key. A join and a restore copy it with the key.
+# It also selects the default SSH algorithms.
 ECDSA_HOST_KEY_MARK = b"quorepo-ssh-host-keys: ed25519 ecdsa"
 _AUTHORITY_LIFETIME = datetime.timedelta(days=3650)
 NODE_LIFETIME = datetime.timedelta(days=397)

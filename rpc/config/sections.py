@@ -218,6 +218,15 @@ class SshSection(Section):
         "any key files. If neither is set, the node offers the keys that the cluster was founded "
         "with. Read [SSH host keys](ssh-host-keys.md) before you add a type.",
     )
+    ciphers: tuple[str, ...] = Field(
+        (),
+        description="Ciphers to offer, by their names in OpenSSH. The default depends on the "
+        "release that founded the cluster; see [SSH algorithms](ssh-host-keys.md#algorithms).",
+    )
+    macs: tuple[str, ...] = Field((), description="MACs to offer, like `ciphers`.")
+    key_exchanges: tuple[str, ...] = Field(
+        (), description="Key exchange methods to offer, like `ciphers`."
+    )
     login_s: float = Field(
         20.0, gt=0, le=600, description="Seconds that a client may take to authenticate."
     )

@@ -148,6 +148,7 @@ from quorepo.rpc.edge.request.timings import Timings
 from quorepo.rpc.edge.request.traces import open_traces
 from quorepo.rpc.edge.request.uploads import remove_abandoned_uploads
 from quorepo.rpc.edge.request.visits import cpu_account, user_served
+from quorepo.rpc.edge.ssh.algorithms import offered_algorithms
 from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
 from quorepo.rpc.edge.ssh.lfs_session import LfsCommands
 from quorepo.rpc.edge.ssh.ssh_session import GitCommands
@@ -838,6 +839,7 @@ class Edge:
         server = SshServer(
             self.auditor, commands, self.guard, lfs_commands, self.logins, self.refused_logins,
             self.failures, self.metrics, config.ssh, address, host_keys,
+            offered_algorithms(config.ssh, config.cluster.tls.ca_key_file),
         )
         await server.start(len(user_keys))
         return server

@@ -16,6 +16,7 @@ from quorepo.rpc.edge.access.commit_keys import ServerKeys
 from quorepo.rpc.edge.access.tls import listener_certificates, load_listener_cas
 from quorepo.rpc.edge.access.users_file import load_users
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.ssh.algorithms import check_algorithms
 from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
 from quorepo.rpc.node.enrol import tls_files
 from quorepo.storage.errors import ConfigError
@@ -57,6 +58,7 @@ def _loaders(config: NodeConfig) -> Iterator[Callable[[], object]]:
     if not joins or config.auth.tokens_file.exists():
         yield partial(load_users, config.auth.tokens_file)
     yield from (config.backup.check_key, config.tier.check_key, partial(ServerKeys, config.git))
+    yield partial(check_algorithms, config.ssh)
     if config.listen.ssh and not (config.ssh.needs_ca_key and awaits_ca):
         yield partial(load_ssh_credentials, config)
     if joins and token is not None:

@@ -97,6 +97,7 @@ def _serve(config_argument: str, stops_on_hangup: bool, last: contextlib.ExitSta
     from quorepo.rpc.config.node_config import load_config, load_peer_credentials
     from quorepo.rpc.config.sections import start_logging
     from quorepo.rpc.edge.access.users_file import load_tokens
+    from quorepo.rpc.edge.ssh.algorithms import check_algorithms
     from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
     from quorepo.rpc.node.disk_watch import DiskWatch
     from quorepo.rpc.node.enrol import enrol
@@ -119,6 +120,7 @@ def _serve(config_argument: str, stops_on_hangup: bool, last: contextlib.ExitSta
 
         if ServerKeys(config.git).expires_s <= time.time():
             log.warning(f"the key in git.signing_key_file has expired; {RENEW_KEY}")
+    check_algorithms(config.ssh)
     check_listeners(config.listen)
     enrol(config, path)
     credentials = load_peer_credentials(config)

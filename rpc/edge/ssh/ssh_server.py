@@ -11,7 +11,9 @@ import contextlib
 import logging
 import time
 import warnings
+import weakref
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 from quorepo.cluster.peer.sockets import host_to_bind
 from quorepo.rpc.common.git_over_ssh import ARCHIVE, TRANSFERS, parse_command
@@ -28,6 +30,7 @@ from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.visits import Visit, count_received, count_sent
+from quorepo.rpc.edge.ssh.algorithms import Algorithms
 from quorepo.rpc.edge.ssh.lfs_session import LfsCommand, LfsCommands
 from quorepo.rpc.edge.ssh.ssh_session import GitCommand, GitCommands
 from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated, Unavailable
@@ -46,6 +49,7 @@ _UNANSWERED_MAX = 15  # keepalives; then the client counts as gone
 _FAILED = 128  # as git's own commands end
 _HANG_UP_S = 1.0  # for a client to take the end of its command; `ssh` fails if it is cut off before
 _LOOK_INTERVAL_S = 0.02
+_MSG_IGNORE = 2  # RFC 4253, section 11.2
 
 
 class SshServer:
@@ -64,6 +68,7 @@ class SshServer:
         ssh_config: SshSection,
         address: str,
         host_keys: Sequence[bytes],
+        algorithms: Algorithms,
     ) -> None:
         """`host_keys` are the server's private keys, each of another type."""
         self.auditor = auditor
@@ -82,6 +87,7 @@ class SshServer:
         self.connections: dict[asyncssh.SSHServerConnection, float] = {}
         self.is_listening = True
         self._address = address
+        self._algorithms = algorithms
         self._acceptor: asyncssh.SSHAcceptor | None = None
         self._host_keys = [asyncssh.import_private_key(key) for key in host_keys]
 
@@ -99,6 +105,9 @@ class SshServer:
                 reuse_address=True,
                 backlog=BACKLOG,
                 server_host_keys=self._host_keys,
+                encryption_algs=self._algorithms.ciphers,
+                mac_algs=self._algorithms.macs,
+                kex_algs=self._algorithms.key_exchanges,
                 login_timeout=section.login_s,
                 max_startups=None,  # `_Connection` keeps to ssh.logins_max, and counts refusals
                 keepalive_interval=_KEEPALIVE_S,
@@ -118,6 +127,7 @@ class SshServer:
             host_key=self._host_keys[0].get_fingerprint(),
             host_keys=", ".join(offered),
             keys=key_count,
+            **{key: ",".join(names) for key, names in self._algorithms._asdict().items()},
         )
         log.info("ssh serving", extra=log_fields)
 
@@ -170,6 +180,20 @@ def _gone() -> Iterator[None]:
         raise ConnectionResetError(str(error)) from error
 
 
+def _omit_empty_packets(connection: asyncssh.SSHServerConnection) -> None:
+    """Stops asyncssh from encrypting an empty packet before each real one; it has no option.
+
+    They protect only CBC ciphers (RFC 4251, section 9.3.1), which are never offered.
+    """
+    send = weakref.WeakMethod(connection.send_packet)  # a cycle would keep closed connections
+
+    def send_packet(pkttype: int, *args: bytes, **options: Any) -> None:
+        if pkttype != _MSG_IGNORE and (method := send()):
+            method(pkttype, *args, **options)
+
+    connection.send_packet = send_packet  # type: ignore[method-assign]
+
+
 class _Connection(asyncssh.SSHServer):
     """Handles asyncssh's callbacks for one connection: the login by key, and new sessions."""
 
@@ -183,6 +207,7 @@ class _Connection(asyncssh.SSHServer):
         self._tasks: set[asyncio.Task[None]] = set()
 
     def connection_made(self, conn: asyncssh.SSHServerConnection) -> None:
+        _omit_empty_packets(conn)
         self._connection = conn
         self._server.connections[conn] = 0.0
         self._peer = str((conn.get_extra_info("peername") or ("",))[0])
