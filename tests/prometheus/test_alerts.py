@@ -244,6 +244,22 @@ def test_a_loop_that_keeps_lagging_is_told_and_one_pause_is_not(tmp_path):
     check_alerts(tmp_path, node("n1") | {name: "0+14x100"}, fires)
 
 
+def test_a_saturated_edge_is_told_and_a_burst_or_another_program_is_not(tmp_path):
+    name = 'process_cpu_seconds_total{instance="n1",job="%s",process="edge"}'
+    fires = {"QuorepoEdgeSaturated": (11 * MINUTE + 45, None)}
+    check_alerts(tmp_path, node("n1") | {name % "quorepo": "0+14x100"}, fires)
+    quiet = {name % "quorepo": "0+15x20 300+9x80", name % "other": "0+15x100"}
+    check_alerts(tmp_path, node("n1") | quiet, {})
+
+
+def test_a_front_that_keeps_failing_is_told_and_one_restart_is_not(tmp_path):
+    name = 'quorepo_fronts{instance="n1",job="quorepo",state="%s"}'
+    series = node("n1") | {name % "configured": "4x100"}
+    fires = {"QuorepoFrontsDown": (10 * MINUTE, None)}
+    check_alerts(tmp_path, series | {name % "up": "3 4 4 " * 33 + "3"}, fires)
+    check_alerts(tmp_path, series | {name % "up": "3 4x100"}, {})
+
+
 def test_a_forge_that_keeps_failing_is_told(tmp_path):
     name = 'quorepo_forge_requests_total{instance="n1",job="quorepo",result="%s"}'
     series = node("n1") | {name % "failed": "0+3x100"}

@@ -54,11 +54,12 @@ def command(
 
     \b
     Checks:
-      1 configuration           6 secret files            11 peers, from here
-      2 data directory          7 peer certificate        12 this node, from the peers
-      3 disk sync latency       8 listener certificates   13 clock against the peers
-      4 free space              9 versions                14 the cluster, from here
-      5 open-file limit        10 listening addresses     15 this machine
+      1 configuration       7 peer certificate            13 clock against the peers
+      2 data directory      8 listener certificates       14 the cluster, from here
+      3 disk sync latency   9 versions                    15 this machine
+      4 free space         10 listening addresses         16 backup archive
+      5 open-file limit    11 peers, from here            17 tier
+      6 secret files       12 this node, from the peers   18 load of the edge
 
     \b
     Examples:
@@ -106,6 +107,6 @@ def _print(found: list[Finding]) -> None:
         [(f.number, CHECKS[f.number], f.severity, f.what) for f in found],
     )
     for finding in found:
-        if finding.next_step and finding.severity in ("error", "warning", "skipped"):
+        if finding.next_step and finding.severity != "ok":
             name = CHECKS[finding.number]
             say(f"next, for {finding.number} ({name}): {finding.next_step}")

@@ -31,6 +31,7 @@ CHECKS = {
     15: "this machine",
     16: "backup archive",
     17: "tier",
+    18: "load of the edge",
 }
 
 

@@ -287,7 +287,7 @@ def check_clocks(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]
             13,
             "skipped" if others else "info",
             "no HTTP address of another node is known here",
-            "run doctor again once this node is a member",
+            "run doctor again once this node is a member" if others else "",
         )
         return
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from quorepo.rpc.cli.doctor import disk_checks, network_checks, secret_checks
 from quorepo.rpc.cli.doctor.archive_checks import check_archive, check_tier
 from quorepo.rpc.cli.doctor.findings import CHECKS, Finding, Machine
+from quorepo.rpc.cli.doctor.load_checks import check_edge_load
 from quorepo.rpc.config.node_config import load_config
 from quorepo.rpc.edge.access.users_file import load_tokens
 from quorepo.storage.errors import ConfigError, FatalError, QuorepoError
@@ -56,6 +57,7 @@ def examine(config_file: Path, *, token: str = "", timeout_s: float = 3.0) -> It
         15: lambda: disk_checks.check_machine(machine),
         16: lambda: check_archive(machine),
         17: lambda: check_tier(machine),
+        18: lambda: check_edge_load(machine),
     }
     for number, check in checks.items():
         try:

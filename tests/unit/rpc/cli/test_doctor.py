@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import fcntl
 import json
 import os
 import socket
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -14,12 +16,14 @@ import pytest
 from support.cli import TOKEN, Run, Stub
 from support.demo import free_base_port
 from support.peer_certificates import authority
+from support.waiting import eventually
 
 from quorepo import __version__
 from quorepo.cluster.peer.certificates import issue_certificate
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.rpc.cli.demo.demo_folder import DemoLayout, prepare
 from quorepo.rpc.cli.doctor import disk_checks as disk
+from quorepo.rpc.cli.doctor import load_checks
 from quorepo.rpc.cli.doctor import network_checks as network
 from quorepo.rpc.cli.doctor.findings import CHECKS, Machine
 from quorepo.rpc.config.node_config import load_config
@@ -62,6 +66,33 @@ def test_a_noted_disk_error_is_an_error(demo: DemoLayout) -> None:
     assert finding.severity == "error"
     assert finding.what.endswith("cannot sync the journal")
     assert "quorepo node clear-disk-error" in finding.next_step
+
+
+@pytest.mark.parametrize(
+    ("work", "setting", "others", "advice"),
+    [
+        ("read x", "0", [], ""),
+        ("while :; do :; done", "0", [], 'set workers.fronts = "auto"'),
+        ("while :; do :; done", "auto", [], "at least four cores"),
+        ("while :; do :; done", "auto", ["front"], "more fronts will not help"),
+    ],
+)
+def test_a_saturated_edge_gets_advice_that_fits(demo, monkeypatch, work, setting, others, advice):
+    monkeypatch.setattr(load_checks, "_SAMPLE_S", 0.2)
+    monkeypatch.setattr(load_checks, "_SATURATED_CORES", 0.01)  # other tests use the cores too
+    file = demo.nodes[0].config
+    config = load_config(file, {"QUOREPO_WORKERS__FRONTS": setting})
+    with contextlib.ExitStack() as stack:
+        for name, script in {"edge": work, **dict.fromkeys([*others, "core"], "read x")}.items():
+            command = ["sh", "-c", script, f"quorepo.rpc.node.{name}_main"]
+            process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE))
+            stack.callback(process.kill)
+        machine, severity = Machine(config, file, process.pid), "info" if advice else "ok"
+        (finding,) = eventually(
+            lambda: [f for f in load_checks.check_edge_load(machine) if f.severity == severity]
+        )
+    assert advice in finding.next_step
+    assert [f.severity for f in load_checks.check_edge_load(machine)] == ["skipped"]
 
 
 def test_a_node_before_its_first_start(run: Run, demo: DemoLayout) -> None:

@@ -533,6 +533,20 @@ groups:
         annotations:
           summary: "all requests on {{ $labels.instance }} keep waiting for its event loop"
           action: "check whether the machine lacks CPU or memory; the log (event loop is blocked) and quorepo profile name the code"
+      - alert: QuorepoEdgeSaturated
+        expr: rate(process_cpu_seconds_total{process="edge"}[2m]) > 0.8 and on (job, instance) quorepo_ready
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the edge process of {{ $labels.instance }} uses a whole core, and cannot use more"
+          action: "if quorepo top shows mostly fetches and the node has four cores, set workers.fronts to auto and restart it; if it already has fronts, spread the clients over more nodes"
+      - alert: QuorepoFrontsDown
+        expr: min_over_time(quorepo_fronts{state="up"}[2m]) < ignoring (state) quorepo_fronts{state="configured"}
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "front processes of {{ $labels.instance }} keep failing, so it serves fewer fetches"
+          action: "the node's log says why they end; if memory is short, lower workers.fronts"
       - alert: QuorepoCallbacksFail
         expr: sum by (job) (rate(quorepo_callbacks_total{result=~"failed|busy"}[2m])) > 0
         for: 3m

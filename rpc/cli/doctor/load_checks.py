@@ -1,0 +1,67 @@
+"""Checks whether the one edge process limits a running node. Only reads /proc."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from quorepo.rpc.cli.doctor.findings import Finding, Machine
+
+_SAMPLE_S = 1.0
+_SATURATED_CORES = 0.8  # as in the alert QuorepoEdgeSaturated
+
+
+def check_edge_load(machine: Machine) -> Iterator[Finding]:
+    """Measures the edge's CPU use, and suggests fronts if the edge is saturated."""
+    try:
+        commands = _sibling_commands(machine.core_pid) if machine.core_pid else {}
+        edges = [pid for pid, words in commands.items() if b"quorepo.rpc.node.edge_main" in words]
+        cores = _cores_used(edges[0]) if edges else None
+    except OSError:  # the process has ended, or is hidden from this user or container
+        cores = None
+    if cores is None:
+        yield Finding(18, "skipped", "found no running edge", "run doctor while the node is busy")
+        return
+    fronts = sum(b"quorepo.rpc.node.front_main" in words for words in commands.values())
+    what = f"the edge uses {cores:.0%} of a core; fronts: {fronts}"
+    if cores < _SATURATED_CORES:
+        yield Finding(18, "ok", what)
+        return
+    if fronts:
+        step = "more fronts will not help: spread the clients over more nodes"
+    elif machine.config.workers.fronts == "auto":
+        step = "give the node at least four cores and 2 GiB (in a pod: as limits), and restart it"
+    else:
+        step = (
+            'if `quorepo top` shows mostly fetches, set workers.fronts = "auto" and restart the '
+            "node; that needs four cores. Otherwise spread the clients over more nodes"
+        )
+    # No warning, because one busy second must not fail a script that runs `doctor --strict`.
+    yield Finding(18, "info", f"saturated: {what}", step)
+
+
+def _sibling_commands(pid: int) -> dict[int, list[bytes]]:
+    """Returns the command line of each child of this process's parent."""
+    parent, commands = _stat(pid)[1], {}
+    for child in Path(f"/proc/{parent}/task/{parent}/children").read_text().split():
+        with contextlib.suppress(OSError):  # it has just ended
+            commands[int(child)] = Path(f"/proc/{child}/cmdline").read_bytes().split(b"\0")
+    return commands
+
+
+def _cores_used(pid: int) -> float:
+    def cpu_s() -> float:
+        return sum(map(int, _stat(pid)[11:13])) / os.sysconf("SC_CLK_TCK")
+
+    before, began = cpu_s(), time.monotonic()
+    threading.Event().wait(_SAMPLE_S)
+    return (cpu_s() - before) / (time.monotonic() - began)
+
+
+def _stat(pid: int) -> list[str]:
+    """Returns the fields of proc_pid_stat(5), from the third on."""
+    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
