@@ -79,7 +79,7 @@ _USUAL = {
     "imports": "allow_private",
     "callbacks": "allow_private",
     "limits": "push_bytes_max object_bytes_max refs_per_push_max",
-    "workers": "count queue_max",
+    "workers": "count queue_max fronts",
     "storage": "reserve_bytes undelete_retention_s prune_grace_s",
     "log": "level format",
 }

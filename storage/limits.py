@@ -146,7 +146,7 @@ class StorageLimits:
         ge=128 * MIB,
         description="Private memory of one worker process in bytes (RLIMIT_DATA). "
         "A push that needs more is refused. Default: the memory that the node may use, less an "
-        "eighth and at least 192 MiB; at most 4 GiB.",
+        "eighth and at least 192 MiB, less 128 MiB for each front; at most 4 GiB.",
     )
     worker_timeout_s: float = _limit(
         3600.0, gt=0, description="Longest time that one job may keep a worker, in seconds."

@@ -14,7 +14,7 @@ import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any, cast, get_args
 
 from pydantic import BaseModel, Field, ValidationError, model_validator
 
@@ -54,6 +54,7 @@ from quorepo.rpc.config.sections import (
     WorkersSection,
 )
 from quorepo.storage.errors import ConfigError
+from quorepo.storage.workers.memory import default_worker_bytes
 
 _DELETES = re.compile("retention|grace")
 
@@ -131,6 +132,15 @@ class NodeConfig(Section):
                 raise ValueError(
                     f"{key} must lie outside node.data_dir, or an emptied disk loses it: {path}"
                 )
+        return self
+
+    @model_validator(mode="after")
+    def _leave_memory_for_fronts(self) -> NodeConfig:
+        """Lowers a worker's default memory limit by what the fronts need."""
+        key, limits = "worker_memory_bytes_max", cast(BaseModel, self.limits)
+        if (fronts := self.workers.front_count) and key not in limits.model_fields_set:
+            lowered = limits.model_copy(update={key: default_worker_bytes(fronts)})
+            object.__setattr__(self, "limits", lowered)
         return self
 
     @model_validator(mode="after")

@@ -18,7 +18,11 @@ from quorepo.cluster.config_section import AbsolutePath, ReloadedPath, Section
 from quorepo.rpc.config.config_types import NodeName, machine_name, split_address
 from quorepo.storage.limits import GIB, KIB, MIB, StorageLimits
 from quorepo.storage.logs import LogFormat, LogLevel, configure_logging
-from quorepo.storage.workers.memory import default_worker_bytes, default_worker_count
+from quorepo.storage.workers.memory import (
+    auto_front_count,
+    default_worker_bytes,
+    default_worker_count,
+)
 
 _PROXY_URL = re.compile(
     r"http://(?:[\w.~%!$&'()*+,;=:-]+@)?((?:[\w.-]+|\[[0-9a-fA-F:]+\]):\d+)/?", re.ASCII
@@ -171,10 +175,18 @@ class WorkersSection(Section):
         "CPU and memory limits, and starts none below four cores.",
     )
 
+    @field_validator("fronts", mode="wrap")
+    @classmethod
+    def _one_message(cls, value: object, validate: Callable[[object], object]) -> object:
+        try:
+            return validate(value)
+        except ValueError:  # it would name each side of the union as a key
+            raise ValueError(f'must be "auto" or a number from 0 to 64, not {value!r}') from None
+
     @property
     def front_count(self) -> int:
         """The number of front processes that the supervisor starts."""
-        return 0 if self.fronts == "auto" else self.fronts
+        return auto_front_count() if self.fronts == "auto" else self.fronts
 
 
 def _default_of(limit: dataclasses.Field[object]) -> dict[str, object]:

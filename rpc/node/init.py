@@ -189,6 +189,10 @@ tokens_file = "secrets/tokens"
 # `git push origin HEAD:refs/land/main` puts the commits on top of main: docs/landing.md.
 land_prefix = "refs/land"
 
+[workers]
+# With four cores or more, extra processes serve clones and fetches: docs/sizing.md.
+fronts = "auto"
+
 [http.tls]
 # Empty: signed by the cluster's CA (tls/ca.pem is what clients have to trust). For a certificate of
 # another CA, which is read again when it changes:

@@ -43,6 +43,9 @@ _LOOK_S: Final = 0.02
 _GROWTH_BYTES_FREE: Final = 16 * MIB  # a job that grows less never waits for the cgroup's memory
 _IDLE_BYTES_FREE: Final = 48 * MIB  # an idle worker may always keep that much
 _NODE_BYTES: Final = 192 * MIB  # of an idle supervisor, core and edge
+_FRONT_BYTES: Final = 128 * MIB  # 80 when idle; the rest is for caches and connections
+_FRONTS_MAX: Final = 16  # the core answers the read indexes of no more
+_FRONTS_CORES_MIN: Final = 4
 _GUARD_GAP_BYTES: Final = 8 * MIB  # so a job fails by itself before the supervisor kills it
 _FILE_NAME: Final = "memory-slots"
 _WAITERS: Final = range(2**30, 2**30 + 128)  # each waiting job locks one of these bytes
@@ -55,10 +58,18 @@ def default_worker_count() -> int:
     return max(2, min(usable_cores(), usable_memory_bytes() // 4 // SMALL_BYTES_MAX, _WORKERS_MAX))
 
 
-def default_worker_bytes() -> int:
+def auto_front_count() -> int:
+    """Returns one front for each two cores, as far as an eighth of the memory holds them."""
+    if is_unlimited_pod() or usable_cores() < _FRONTS_CORES_MIN:
+        return 0
+    count = min(usable_cores() // 2, usable_memory_bytes() // 8 // _FRONT_BYTES, _FRONTS_MAX)
+    return count if count > 1 else 0  # a single front serves no more fetches than the edge
+
+
+def default_worker_bytes(fronts: int = 0) -> int:
     """Returns the limit of one worker: what the node's other processes leave, up to 4 GiB."""
     memory = usable_memory_bytes()
-    left = memory - max(_NODE_BYTES, memory // 8)
+    left = memory - max(_NODE_BYTES, memory // 8) - fronts * _FRONT_BYTES
     return max(128 * MIB, min(left, StorageLimits.worker_memory_bytes_max))
 
 

@@ -9,6 +9,7 @@ config:
   node: {stop_timeout_s: 300}
   api: {over_http: false}
   limits: {lfs_file_bytes_max: 107374182401, push_bytes_max: 4GiB}
+  workers: {fronts: auto}
   raft: {heartbeat_interval_s: 0.05}
   git:
     hidden_refs: [refs/internal, 'refs/"ü"']

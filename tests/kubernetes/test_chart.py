@@ -394,6 +394,12 @@ def test_the_manual_puts_an_extended_ca_into_the_immutable_record(release, tmp_p
     assert release.data("configmap", "git-quorepo-cluster") == extended
 
 
+def test_a_release_has_fronts_only_if_its_values_ask(offline, everything, tmp_path):
+    large = offline.render({"resources": {"limits": {"cpu": "16", "memory": "32Gi"}}})
+    assert node_config(large, tmp_path).workers.fronts == 0
+    assert node_config(everything, tmp_path).workers.fronts == "auto"
+
+
 def test_the_node_reads_the_values_as_they_were_written(everything, tmp_path):
     config = node_config(everything, tmp_path, ordinal=4)
     assert config.node.name == "git-quorepo-4"

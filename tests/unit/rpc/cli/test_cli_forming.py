@@ -57,6 +57,7 @@ def test_what_init_writes_is_a_node(tmp_path: Path, options: list[str], files: s
     config = load_config(tmp_path / "node" / "quorepo.toml")
     assert config.advertise.http_url == "https://n1:7420"
     assert config.api.over_http
+    assert config.workers.fronts == "auto"
     if "tokens" in files:
         (token,) = (tmp_path / "node" / "secrets" / "admin-token").read_text().split()
         stored = (tmp_path / "node" / "secrets" / "tokens").read_text()

@@ -11,8 +11,10 @@ from unittest import mock
 import pytest
 from support.repositories.packing import PackStore, PackWriter, copy, delta
 
+from quorepo.rpc.cli.demo.demo_folder import prepare
+from quorepo.rpc.config.node_config import load_config
 from quorepo.rpc.config.sections import LimitsSection, WorkersSection
-from quorepo.storage.errors import CorruptPack
+from quorepo.storage.errors import ConfigError, CorruptPack
 from quorepo.storage.limits import GIB, MIB, StorageLimits
 from quorepo.storage.packs.packfile import BLOB
 from quorepo.storage.sampler import FOLDER_VARIABLE
@@ -33,6 +35,31 @@ def test_the_defaults_follow_the_machine(monkeypatch, cores, gib, count, worker_
     monkeypatch.setattr(memory, "is_unlimited_pod", lambda: False)
     assert WorkersSection().count == count
     assert LimitsSection().worker_memory_bytes_max == worker_gib * GIB
+
+
+@pytest.mark.parametrize(
+    ("cores", "gib", "fronts"),
+    [(3, 64, 0), (4, 2, 2), (64, 1, 0), (64, 3, 3), (16, 64, 8), (128, 512, 16)],
+)
+def test_auto_fronts_follow_the_machine(monkeypatch, cores, gib, fronts):
+    monkeypatch.setattr(memory, "usable_cores", lambda: cores)
+    monkeypatch.setattr(memory, "usable_memory_bytes", lambda: gib * GIB)
+    sections = WorkersSection(), WorkersSection(fronts=5), WorkersSection(fronts="auto")
+    monkeypatch.setattr(memory, "is_unlimited_pod", lambda: False)
+    assert [one.front_count for one in sections] == [0, 5, fronts]
+    monkeypatch.setattr(memory, "is_unlimited_pod", lambda: True)
+    assert [one.front_count for one in sections] == [0, 5, 0]
+
+
+def test_fronts_lower_only_the_default_limit_of_a_worker(monkeypatch, tmp_path):
+    monkeypatch.setattr(memory, "usable_memory_bytes", lambda: 4 * GIB)
+    file = prepare(tmp_path / "demo", 1, 7420).nodes[0].config
+    fronts = {"QUOREPO_WORKERS__FRONTS": "4"}
+    given = fronts | {"QUOREPO_LIMITS__WORKER_MEMORY_BYTES_MAX": "4GiB"}
+    limits = [load_config(file, one).limits.worker_memory_bytes_max for one in ({}, fronts, given)]
+    assert limits == [3.5 * GIB, 3 * GIB, 4 * GIB]
+    with pytest.raises(ConfigError, match=r'workers\.fronts: must be "auto" or a number'):
+        load_config(file, {"QUOREPO_WORKERS__FRONTS": "all"})
 
 
 def test_only_a_large_pack_may_inflate_to_the_size_of_linux():
