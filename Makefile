@@ -29,8 +29,15 @@ LOWEST_TESTS := $(addprefix tests/unit/, \
 EVICTING_TESTS := $(addprefix tests/edge/, \
     fetch/test_git_fetch.py ssh/test_git_over_ssh.py grpc/test_grpc_objects.py web/test_history_pages.py \
     lfs/test_lfs_transfers.py mirrors/test_sending.py)
+# Clients, access, drain, full disks, the tier, and chaos.
+FRONTS_TESTS := tests/clients/test_every_client.py tests/clients/test_git_lfs.py $(addprefix tests/system/, \
+    $(addprefix rpc/edge/test_, access_nodes.py activity_of_nodes.py audit_of_nodes.py bad_input.py git_protocol.py \
+        health.py lfs_over_http.py push_and_clone.py sign_in_everywhere.py ssh.py without_majority.py) \
+    $(addprefix rpc/node/test_, certificate_renewal.py rolling_restart.py stop.py) \
+    cluster/disk/test_full_disk.py cluster/packs/test_leaked_secret.py cluster/packs/test_merged_packs.py cluster/tier \
+    test_mixed_work.py::test_every_answer_and_every_restore_is_right_whatever_happens)
 
-.PHONY: lock docs demo test test-all test-suites test-release test-lowest test-evicting clients test-clients promtool seaweedfs browser kubernetes guest actionlint check generate clean simulate
+.PHONY: lock docs demo test test-all test-suites test-release test-lowest test-evicting test-fronts test-fronts-sample clients test-clients promtool seaweedfs browser kubernetes guest actionlint check generate clean simulate
 
 # $(call install,ENVIRONMENT,LOCK,ARGUMENTS OF PIP). The build backend comes first and from the lock too:
 # for an isolated build pip would take the newest.
@@ -99,6 +106,12 @@ test-lowest: $(LOWEST)/.installed
 # Some tests again, with all packs and LFS files evicted after every request. EVICTING_TESTS=tests/edge runs all.
 test-evicting: $(VENV)/.dev
 	QUOREPO_TEST_EVICTS=1 $(PYTEST) $(EVICTING_TESTS) $(TEST_ARGS)
+
+# Some system tests again, with two fronts on every node. FRONTS_TESTS=tests/system/rpc runs others.
+test-fronts test-fronts-sample: $(VENV)/.dev
+	$(PYTEST) --fronts 2 $(FRONTS_TESTS) $(TEST_ARGS)
+test-fronts-sample: WORKERS := 0
+test-fronts-sample: FRONTS_TESTS := tests/clients/test_every_client.py -k "[git-http] or [git-ssh] or go-git"
 
 # The clients that the tests drive beside the machine's git, where `go`, `mvn` and `micromamba` can get them.
 clients:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import settings
-from support import node_logs, suites
+from support import fronts, node_logs, suites
 from support.git import WorkTree
 
 # The same examples in every run, so that a failure is one of the change. How long an example takes
@@ -52,12 +52,15 @@ def caplog(caplog):
 def pytest_addoption(parser):
     parser.addoption("--slow", action="store_true", help="also long chaos and simulation runs")
     parser.addoption("--suites", type=str.split, help="only these of tests/suites.toml")
+    parser.addoption("--fronts", type=int, help="give every node that many front processes")
     parser.addoption("--times", metavar="FILE", help="append the seconds that tests take")
     parser.addoption("--forks", type=int, default=200_000, help="the size of test_many_forks.py")
     parser.addoption("--lfs-mib", type=int, default=5120, help="the size of the largest LFS upload")
 
 
 def pytest_configure(config):
+    if config.option.fronts:
+        os.environ[fronts.VARIABLE] = str(config.option.fronts)
     if config.args_source is pytest.Config.ArgsSource.ARGS:
         config.option.suites = None  # whoever names files or folders wants all that is in them
     if unknown := set(config.option.suites or ()) - suites.PATTERNS.keys():

@@ -8,6 +8,7 @@ that are cut every few entries and a sweep that never rests. Each answer is comp
 must be; at the end every node is asked for everything, and git's fsck looks at all disks. Watchers
 that know nothing but the cluster's events have the same refs then. With --backup, moments of the
 run are restored from the archive, and compared with what the nodes had at those moments.
+With QUOREPO_WORKERS__FRONTS=2 the nodes have fronts, which are killed too.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from support import fronts
 from support.backup.chronicle import Chronicle
 from support.demo import Demo
 from support.load.owner import check_everywhere, employ
@@ -58,6 +60,8 @@ def work(folder: Path, seed: int, seconds: float, owners: int, *, backup: bool =
         started = time.monotonic()
         while time.monotonic() < started + seconds and not any(p.failure for p in people):
             chronicle.watch(demo, chance.uniform(0, 6))  # the load between two mishaps
+            if fronts.wanted():  # each time, so that a short run has it too
+                print(f"{time.monotonic() - started:6.1f} s  {mishaps.kill_front()}", flush=True)
             print(f"{time.monotonic() - started:6.1f} s  {mishaps.happen()}", flush=True)
         for person in people:
             person.finish()

@@ -27,7 +27,7 @@ from quorepo.rpc.cli.demo.demo_folder import provide_certificates
 from quorepo.rpc.cli.status import status_document
 from quorepo.rpc.client.options import make_options
 from quorepo.v1 import cluster_pb2
-from support import node_logs
+from support import fronts, node_logs
 from support.commands import run_quorepo
 from support.peer_certificates import node_environment
 from support.waiting import PATIENCE_S, eventually
@@ -107,6 +107,9 @@ class Demo:
             node["name"]: DemoNode(**{**node, "data_dir": Path(node["data_dir"])})
             for node in content["nodes"]
         }
+        if fronts.wanted():
+            for name in self.nodes:
+                fronts.check_serving(self, name)
 
     def stop(self) -> None:
         """Ctrl-C; everything must be gone afterwards, restarted nodes too."""
@@ -230,12 +233,17 @@ class Demo:
 
     def child_pid(self, name: str, module: str) -> int:
         """The "core" or the "edge" of a node; 0: there is none just now."""
+        return next(iter(self.child_pids(name, module)), 0)
+
+    def child_pids(self, name: str, module: str) -> list[int]:
+        """All processes of one kind, such as "front"."""
+        found = []
         for child in _children(self.nodes[name].pid):
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it ended meanwhile
                 arguments = Path(f"/proc/{child}/cmdline").read_bytes().split(b"\0")
                 if f"quorepo.rpc.node.{module}_main".encode() in arguments:
-                    return child
-        return 0
+                    found.append(child)
+        return found
 
     def core_socket(self, name: str) -> Path:
         """The private socket on which a node's core answers its edge."""

@@ -119,7 +119,7 @@ def test_no_schedule_outlives_a_cancelled_run_of_the_simulator(start, cancel):
 
 CI_STEPS = [
     *("clients", ".venv/.dev", "check", "docs", "simulate"),
-    *("test", "test-lowest", "test-evicting", "test-suites"),
+    *("test", "test-lowest", "test-evicting", "test-fronts", "test-suites"),
 ]
 
 
@@ -130,6 +130,7 @@ def ci_with(folder, rules, script=".ci/run"):
     for name in ("support/leave_nothing.py", "support/suites.py", "suites.toml"):
         shutil.copy2(ROOT / "tests" / name, folder / "tests" / name)
     targets = [*CI_STEPS, "promtool", "seaweedfs", "browser", "kubernetes", "actionlint", "guest"]
+    targets.append("test-fronts-sample")
     (folder / "Makefile").write_text(f"{' '.join(targets)}:\n{rules}\n")
     return str(folder / script)
 
@@ -160,7 +161,9 @@ def test_ci_ends_with_the_seconds_of_each_folder_and_file(start, tmp_path):
 
 
 def test_ci_runs_its_sample_one_suite_or_everything(start, tmp_path):
-    script = ci_with(tmp_path, f"{' '.join(CI_STEPS)}:\n\t@echo made $@ $(SUITES)")
+    script = ci_with(
+        tmp_path, f"{' '.join(CI_STEPS)} test-fronts-sample:\n\t@echo made $@ $(SUITES)"
+    )
 
     def made(*arguments):
         run = start(script, *arguments)
@@ -168,7 +171,8 @@ def test_ci_runs_its_sample_one_suite_or_everything(start, tmp_path):
         return set(re.findall(r"(?m)^made (.*)", run.log.read_text()))
 
     setup, first = {".venv/.dev", "clients"}, {"check", "docs", "test"}
-    assert made() == setup | first | {"simulate", "test-suites unit edge sample"}
+    samples = {"simulate", "test-fronts-sample", "test-suites unit edge sample"}
+    assert made() == setup | first | samples
     assert made("--suite", "tier") == setup | {"test-evicting", "test-suites tier"}
     assert start(script, "--suite", "none").process.wait() == 2
     assert {step.split()[0] for step in made("--all")} == set(CI_STEPS)

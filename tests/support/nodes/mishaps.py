@@ -13,6 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from quorepo.storage.failpoints import ENVIRONMENT_VARIABLE
+from support import fronts
 from support.demo import Demo
 from support.every_failpoint import written_failpoints
 from support.nodes.membership import add_command, wait_until_waiting, wipe
@@ -40,6 +41,9 @@ class Mishaps:
             self._killed_inside: 4,
             self._frozen: 2,
         }
+        self._children = ["core", "edge"]
+        if fronts.wanted():
+            self._children.append("front")
         if disks:
             self._kinds |= {self._disk_lost: 1, self._pack_damaged: 2, self._removed: 1}
 
@@ -59,10 +63,17 @@ class Mishaps:
         return f"{name} killed, away for {away_s:.0f} s"
 
     def _child_killed(self) -> str:
-        name, module = self._one(), self._chance.choice(["core", "edge"])
+        name, module = self._one(), self._chance.choice(self._children)
         pid = eventually(lambda: self._demo.child_pid(name, module), what=f"{module} of {name}")
         os.kill(pid, signal.SIGKILL)
         return f"{module} of {name} killed"
+
+    def kill_front(self) -> str:
+        name = self._one()
+        pids = eventually(lambda: self._demo.child_pids(name, "front"), what=f"fronts of {name}")
+        with contextlib.suppress(ProcessLookupError):  # it was ending
+            os.kill(self._chance.choice(pids), signal.SIGKILL)
+        return f"a front of {name} killed"
 
     def _restarted(self) -> str:
         name = self._one()
@@ -103,7 +114,7 @@ class Mishaps:
         return f"at {' '.join(places)}"
 
     def _frozen(self) -> str:
-        name, module = self._one(), self._chance.choice(["core", "edge"])
+        name, module = self._one(), self._chance.choice(self._children)
         seconds = self._chance.choice([0.3, 2.0, 8.0])
         pid = eventually(lambda: self._demo.child_pid(name, module), what=f"{module} of {name}")
         with contextlib.suppress(ProcessLookupError):  # it was ending

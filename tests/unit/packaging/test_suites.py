@@ -29,7 +29,8 @@ def test_the_sample_has_tests_of_every_suite_that_has_quick_ones():
     rows = [(file, test) for file in TESTS for _, _, test in suites._rows_for(file)]
     found = [suites.suites_of(*row) for row in rows]
     sampled = {name for names in found if "sample" in names for name in names}
-    assert SUITES.keys() - sampled == {"first", "unit", "edge", "lowest", "forks", "hosts"}
+    own_targets = {"first", "fronts", "lowest"}
+    assert SUITES.keys() - sampled == own_targets | {"unit", "edge", "forks", "hosts"}
 
 
 @pytest.mark.parametrize("name", [name for name in SUITES if (ROOT / name).exists()])
