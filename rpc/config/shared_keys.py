@@ -21,13 +21,8 @@ SHARED_KEYS = (
     *("storage.prune", "storage.prune_grace_s", "storage.history_retention_s"),
     *("storage.sweep", "storage.retired_retention_s", "storage.undelete_retention_s"),
     *("backup.lease_s", "cluster.preferred_leaders"),
-    *(
-        "ssh.host_key_files",
-        "ssh.derived_host_keys",
-        "ssh.ciphers",
-        "ssh.macs",
-        "ssh.key_exchanges",
-    ),
+    *("ssh.host_key_files", "ssh.derived_host_keys"),
+    *("ssh.ciphers", "ssh.macs", "ssh.key_exchanges"),
 )
 
 

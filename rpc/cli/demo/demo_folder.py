@@ -240,6 +240,8 @@ def _let_in(ssh_key: str | bytes, tokens: Path) -> None:
 
 def _provide_host_keys(folder: Path) -> str:
     """Writes the SSH host keys, and returns the section of the configuration that names them."""
+    from quorepo.rpc.config.sections import SshSection
+    from quorepo.rpc.edge.ssh.algorithms import offered_algorithms
     from quorepo.rpc.edge.ssh.credentials import derive_host_keys
 
     keys = derive_host_keys(folder / "ca.key")
@@ -248,6 +250,9 @@ def _provide_host_keys(folder: Path) -> str:
     if "ecdsa" in keys:
         write_durably(path := folder / "ssh-host-key-ecdsa", keys["ecdsa"], 0o600)
         section += f"host_key_files = [{_toml_string(path)}]\n"
+        # These nodes lack the CA's key, from which others learn their default algorithms.
+        for key, names in offered_algorithms(SshSection(), folder / "ca.key")._asdict().items():
+            section += f"{key} = {json.dumps(names)}\n"
     return section
 
 

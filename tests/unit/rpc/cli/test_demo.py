@@ -29,6 +29,7 @@ from quorepo.rpc.cli.demo.guide import guide
 from quorepo.rpc.cli.demo.run_demo import check_ports_free, run_demo
 from quorepo.rpc.config.node_config import load_config, load_peer_credentials
 from quorepo.rpc.edge.access.users_file import load_ssh_keys, load_tokens
+from quorepo.rpc.edge.ssh.algorithms import offered_algorithms
 from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
 from quorepo.storage.errors import ConfigError, Unavailable
 
@@ -340,6 +341,8 @@ def test_a_key_is_let_in_beside_the_users_that_are_there(tmp_path: Path) -> None
         config = load_config(node.config)
         assert config.listen.ssh == node.ssh
         load_ssh_credentials(config)
+        offered = offered_algorithms(config.ssh, config.cluster.tls.ca_key_file)
+        assert all(name.startswith("aes") for name in offered.ciphers)
     before = tokens.read_text()
     with pytest.raises(ConfigError, match=r"is no public key; .*nothing was started"):
         prepare(tmp_path, ssh_key="ssh-ed25519 wrong")
