@@ -8,7 +8,8 @@ endpoint.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -20,6 +21,45 @@ _LATENCY_BUCKETS = (
     *(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5),
     *(1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0),
 )
+
+
+class Figure(NamedTuple):
+    """One sample of a metric, as a front reports it."""
+
+    family: str
+    name: str
+    labels: tuple[tuple[str, str], ...]
+    is_gauge: bool
+    value: float
+
+
+def summed(figures: Iterable[Figure]) -> list[Figure]:
+    """Adds up the figures of each series."""
+    sums: dict[Figure, float] = {}
+    for figure in figures:
+        series = figure._replace(value=0.0)
+        sums[series] = sums.get(series, 0.0) + figure.value
+    return [series._replace(value=value) for series, value in sums.items()]
+
+
+def _figures(metric: Metric) -> Iterator[Figure]:
+    for name, labels, value, *_ in metric.samples:
+        yield Figure(metric.name, name, tuple(labels.items()), metric.type == "gauge", value)
+
+
+class _WithFronts(Collector):
+    """The edge's metrics, with the fronts' figures added."""
+
+    def __init__(self, own: Collector, figures: Sequence[Figure]) -> None:
+        self._own, self._figures = own, summed(figures)
+
+    def collect(self) -> Iterator[Metric]:
+        for metric in self._own.collect():
+            if added := [figure for figure in self._figures if figure.family == metric.name]:
+                figures, metric.samples = summed([*_figures(metric), *added]), []
+                for figure in figures:
+                    metric.add_sample(figure.name, dict(figure.labels), figure.value)
+            yield metric
 
 
 class EdgeMetrics:
@@ -131,6 +171,9 @@ class EdgeMetrics:
         self.loop_lag = self._histogram(
             "quorepo_event_loop_lag_seconds",
             "How long a probe waited for the edge's event loop, as all requests do; two a second.",
+        )
+        self.fronts = self._gauge(
+            "quorepo_fronts", "Front processes: configured, and up (they answer the edge).", "state"
         )
         self.learner_behind = self._gauge(
             "quorepo_learner_behind_seconds",
@@ -470,9 +513,19 @@ class EdgeMetrics:
     def _histogram(self, name: str, meaning: str, *labels: str) -> Histogram:
         return Histogram(name, meaning, labels, buckets=_LATENCY_BUCKETS, registry=self.registry)
 
-    def text(self) -> bytes:
-        """Returns the edge's metrics in Prometheus' text format."""
-        return generate_latest(self.registry)
+    def figures(self) -> list[Figure]:
+        """Returns what a front adds to the node's metrics. Other gauges describe the edge."""
+        counts = [one for one in self.registry.collect() if one.type != "gauge"]
+        return [
+            figure
+            for metric in (*counts, *self.in_flight.collect())
+            for figure in _figures(metric)
+            if not figure.name.endswith("_created")
+        ]
+
+    def text(self, of_fronts: Sequence[Figure] = ()) -> bytes:
+        """Returns the metrics of the edge and its fronts in Prometheus' text format."""
+        return generate_latest(_WithFronts(self.registry, of_fronts))
 
 
 def _observers(histogram: Histogram) -> Callable[[str], Callable[[float], None]]:

@@ -1,5 +1,7 @@
 """Builds the components of an edge, and starts and stops them in order. Tests use it too.
 
+`read_path.py` builds the parts that a front has too.
+
 Each part gets the parts that it calls, and the sections of the configuration that it reads, as
 arguments of its constructor. So it can call only parts that `Edge` makes before it. The protocols
 (`http/`, `ssh/`, `grpc/`, `web/`) call these parts, and no part calls a protocol. A few calls go
@@ -27,11 +29,9 @@ from aiohttp import web
 from quorepo.cluster.state.changes import Changes
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.config.sections import ApiSection
-from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.commit_keys import CommitKeys, ServerKeys
 from quorepo.rpc.edge.access.cookies import Cookies
 from quorepo.rpc.edge.access.demo_link import DemoLink
-from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.guests import Guests
 from quorepo.rpc.edge.access.issuer_keys import IssuerKeys
 from quorepo.rpc.edge.access.logins import Logins
@@ -40,23 +40,19 @@ from quorepo.rpc.edge.access.outbound_policy import OutboundPolicy
 from quorepo.rpc.edge.access.owners import Owners
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.access.retries import Retries
-from quorepo.rpc.edge.access.users_file import FileUsers, UsersFile
+from quorepo.rpc.edge.access.users_file import FileUsers
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
-from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
-from quorepo.rpc.edge.audit.auditor import Auditor
-from quorepo.rpc.edge.audit.trail import Trail
-from quorepo.rpc.edge.background import BackgroundJob, JobRunner
+from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.callbacks.callback_sender import Sender
-from quorepo.rpc.edge.callbacks.previews import Previews
 from quorepo.rpc.edge.callbacks.ref_changes import Callbacks
 from quorepo.rpc.edge.config_watch import FsckRules
 from quorepo.rpc.edge.core_client.client import Core, CoreClient
 from quorepo.rpc.edge.events.event_paths import EventPaths
-from quorepo.rpc.edge.fetch.bundle_urls import BundleUrls
-from quorepo.rpc.edge.fetch.bundles import Bundles
-from quorepo.rpc.edge.fetch.fetch import Fetches
-from quorepo.rpc.edge.fetch.fetch_cache import FetchCache, FetchFiles
-from quorepo.rpc.edge.fetch.small_replies import SmallReplies
+from quorepo.rpc.edge.fetch.builds import EdgeBuilds
+from quorepo.rpc.edge.fronts.edge_calls import EdgeCalls
+from quorepo.rpc.edge.fronts.handover import SSH, Endpoint
+from quorepo.rpc.edge.fronts.link import Handlers, Link
+from quorepo.rpc.edge.fronts.pool import Fronts
 from quorepo.rpc.edge.grpc.access_service import AccessCalls, AccessService
 from quorepo.rpc.edge.grpc.audit_service import AuditService
 from quorepo.rpc.edge.grpc.backup_service import BackupService
@@ -99,23 +95,17 @@ from quorepo.rpc.edge.health.node_reports import NodeReports
 from quorepo.rpc.edge.health.own_status import OwnStatus
 from quorepo.rpc.edge.health.profiler import Profiler
 from quorepo.rpc.edge.health.readiness import Readiness
-from quorepo.rpc.edge.http.go_import import GoImports
-from quorepo.rpc.edge.http.http_server import git_application, metrics_application
-from quorepo.rpc.edge.http.lfs_door import LfsDoor
+from quorepo.rpc.edge.http.http_server import metrics_application
 from quorepo.rpc.edge.http.lfs_locking import LfsLocking
-from quorepo.rpc.edge.http.lfs_transfers import LfsTransfers
-from quorepo.rpc.edge.http.smart_http import SmartHttp
 from quorepo.rpc.edge.imports.lfs_import import LfsImports
 from quorepo.rpc.edge.imports.running import Imports
 from quorepo.rpc.edge.imports.separate_forks import SeparateForks
 from quorepo.rpc.edge.lfs.committed_files import CommittedFiles
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.lfs.locks import LfsLocks
-from quorepo.rpc.edge.lfs.tokens import TransferTokens
 from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
 from quorepo.rpc.edge.members.member_changes import Members
 from quorepo.rpc.edge.members.peer_channels import PeerChannels
-from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.mirrors.cache_filling import CacheFills
 from quorepo.rpc.edge.mirrors.cache_reads import Caches
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
@@ -126,32 +116,20 @@ from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.pulling import PullRuns
 from quorepo.rpc.edge.mirrors.runner import MirrorRunner
 from quorepo.rpc.edge.mirrors.sending import MirrorSender
+from quorepo.rpc.edge.read_path import GROUPS, ReadPath
 from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
-from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.history import HistoryReads
-from quorepo.rpc.edge.reads.loads import Loads
 from quorepo.rpc.edge.reads.pack_readers import readers_job
-from quorepo.rpc.edge.reads.past import Past
 from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
-from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.stale_reads import StaleReads
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
 from quorepo.rpc.edge.reads.visible_commits import VisibleCommits
 from quorepo.rpc.edge.request.client_address import TrustedProxies
-from quorepo.rpc.edge.request.failures import Failures, exit_at_once
-from quorepo.rpc.edge.request.origin import Clock, Origins
+from quorepo.rpc.edge.request.failures import exit_at_once
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.slots import PushSlots, RequestSlots
-from quorepo.rpc.edge.request.tasks import Tasks
-from quorepo.rpc.edge.request.timings import Timings
-from quorepo.rpc.edge.request.traces import open_traces
 from quorepo.rpc.edge.request.uploads import remove_abandoned_uploads
 from quorepo.rpc.edge.request.visits import cpu_account, user_served
-from quorepo.rpc.edge.ssh.algorithms import offered_algorithms
 from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
-from quorepo.rpc.edge.ssh.lfs_session import LfsCommands
-from quorepo.rpc.edge.ssh.ssh_session import GitCommands
 from quorepo.rpc.edge.upkeep.consolidation import Upkeep
 from quorepo.rpc.edge.upkeep.derivation import Derivation
 from quorepo.rpc.edge.upkeep.expiry import Expiry
@@ -200,10 +178,7 @@ from quorepo.rpc.edge.writes.staged_repositories import StagedRepositories
 from quorepo.rpc.edge.writes.transaction_gate import Gate
 from quorepo.rpc.edge.writes.transactions import Transactions
 from quorepo.rpc.edge.writes.verification import Verifier
-from quorepo.storage.disk.disk_space import DiskReserve
-from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError
-from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.sampler import FOLDER_VARIABLE
 from quorepo.storage.workers.memory import waiting_jobs
 from quorepo.storage.workers.worker_pool import WorkerPool
@@ -212,11 +187,8 @@ if TYPE_CHECKING:  # `start_ssh` loads it
     from quorepo.rpc.edge.ssh.ssh_server import SshServer
 
 
-_GROUPS = (GROUP_DIRECTORY, GROUP_STORAGE)
-
-
 # fmt: off
-class Edge:
+class Edge(ReadPath):
     """Builds and holds all components of an edge, the process that serves clients.
 
     Only `rpc/node/edge_main.py` and tests may hold this record.
@@ -229,15 +201,14 @@ class Edge:
         file_users: FileUsers,
         on_fatal: Callable[[FatalError], None],
         changes: Changes | None,
+        front_count: int = 0,
     ) -> None:
-        self.config = config
-        self.core = core
-        self.users_file = UsersFile(config.auth.tokens_file, file_users)
-        self._wire_resources(config, on_fatal)
-        self.job_runner = JobRunner(core, self.metrics, on_fatal, changes)
-        self._wire_reads(config, changes)
+        super().__init__(config, core, file_users, on_fatal, changes)
+        self.fronts = Fronts(front_count, self.stale_reads, self.failures, self.metrics)
+        self._wire_resources(config)
+        self._wire_reads(config)
         self._wire_access(config)
-        self._wire_fetches(config)
+        self._wire_fetches(config, self.builds, self.fork_walks, front_count)
         self._wire_writes(config)
         self._wire_lfs(config)
         self._wire_imports(config)
@@ -247,13 +218,8 @@ class Edge:
         self.wire_api(config)
         self._wire_gauges()
 
-    def _wire_resources(self, config: NodeConfig, on_fatal: Callable[[FatalError], None]) -> None:
+    def _wire_resources(self, config: NodeConfig) -> None:
         count, queue_max = config.workers.count, config.workers.queue_max
-        self.metrics = EdgeMetrics()
-        self.clock = Clock()
-        self.origins = Origins(self.clock)
-        self.tasks = Tasks()
-        self.failures = Failures(self.metrics, config.node, on_fatal)
         self.stopping = asyncio.Event()  # once set, new work is refused and running work goes on
         self.push_slots = PushSlots(
             queue_max, self.stopping, self.metrics, config.push.waiting_max, config.push.wait_s
@@ -264,30 +230,19 @@ class Edge:
         )
         self.fsck = FsckRules(config.git)
         self.entry_limit = EntryLimit.of(config)
-        self.disk = DiskReserve(
-            config.node.data_dir, config.storage.reserve_bytes, config.storage.reserve_inodes
-        )
         on_refusal = self.metrics.busy_refusals.labels("workers.queue_max").inc
-        self.loads = Loads(self.core, config.node.data_dir, expects_tier=bool(config.tier.url))
-        self.disk.evict = self.loads.make_room
         self.workers = WorkerPool(
             count, config.limits, queue_max, self.metrics.worker_wait_seconds.observe, user_served,
             on_refusal, cpu_account, lambda: Phase("queue"), self.loads.held, has_spares=count > 1,
         )
         self.questions = QuestionWorkers(self.workers, count, queue_max, config.limits, on_refusal)
 
-    def _wire_reads(self, config: NodeConfig, changes: Changes | None) -> None:
-        layouts = {group: GroupLayout(config.node.data_dir, group) for group in _GROUPS}
-        self.pack_cache = PackCache(config.limits.open_packs_max)
-        self.states = States(self.core, self.loads, layouts, changes)
-        self.reads = Reads(
-            self.loads, self.states, self.tasks, self.pack_cache, config.git.hidden_prefixes
+    def _wire_reads(self, config: NodeConfig) -> None:
+        self.builds = EdgeBuilds(
+            self.fetch_cache, self.disk, self.loads, self.fetch_slots, self.workers, self.metrics,
+            config.limits,
         )
-        self.directory = Directory(self.core, self.states, self.clock, config.auth, config.node)
-        self.stale_reads = StaleReads(
-            self.core, self.reads, self.clock, self.metrics, config.git, config.node
-        )
-        self.fork_walks = ForkWalks(self.questions, self.reads, self.metrics, config.limits)
+        self.fork_walks = ForkWalks(self.questions, self.reads, self.metrics)
         self.history = HistoryReads(
             self.fork_walks, self.questions, self.reads, self.metrics, config.api, config.node
         )
@@ -298,7 +253,6 @@ class Edge:
         self.sender = Sender(
             self.owners.why_stopped, self.clock, self.metrics, config.callbacks, config.node
         )
-        self.previews = Previews(self.reads, self.tasks, self.clock, config.node)
         self.callbacks = Callbacks(self.sender, config.advertise, config.git)
         self.guests = Guests(self.directory, self.sender, self.tasks)
         self.outbound_policy = OutboundPolicy(self.core, config.node)
@@ -306,49 +260,20 @@ class Edge:
             self.core, self.directory, self.sender, self.outbound_policy, self.clock, self.metrics,
             config.node,
         )
-        self.logins = Logins(
-            self.directory, self.guests, self.issuer_keys, self.previews, self.users_file
+        logins = Logins(
+            self.directory, self.guests.identify, self.issuer_keys.after_unknown_key, self.previews,
+            self.users_file,
         )
-        self.guard = Guard(self.directory, self.logins, self.reads, self.metrics)
-        self.past = Past(self.guard.authorize_past, self.core, self.reads, self.clock)
-        self.reads.at_moment = self.past.view
+        self._wire_guard(config, logins)
+        self.trail.collect = self.fronts.collect_records
         self.visible_refs = VisibleRefs(self.guard, config.git)
-        self.visible_repositories = VisibleRepositories(self.directory, self.guard, self.reads)
         self.retries = Retries(self.core, self.reads, self.visible_repositories)
-        self.access_changes = AccessChanges(
-            self.core, self.directory, self.guard, self.logins, self.reads, self.clock, config.node
-        )
         self.minter = Minter(
             self.access_changes, self.directory, self.guard, self.logins, config.advertise,
             config.git,
         )
         self.cookies = Cookies(self.access_changes, self.directory, self.logins, self.users_file)
-        self.trail = Trail(
-            config.node.data_dir / "audit", config.audit.bytes_max, self.disk, self.clock.now_ms
-        )
-        self.traces = open_traces(config.node.name, self.metrics.trace_problems.inc)
-        self.timings = Timings(config.log.slow_s, self.traces)
-        self.auditor = Auditor(self.directory, self.guard, self.timings, self.trail)
         self.refused_logins = RefusedLogins(on_each=self.auditor.login_refused)
-
-    def _wire_fetches(self, config: NodeConfig) -> None:
-        self.fetch_files = FetchFiles(config.node.data_dir)
-        self.fetch_cache = FetchCache(self.fetch_files, config.limits.fetch_cache_bytes_max)
-        self.small_replies = SmallReplies(config.limits.fetch_replies_bytes_max)
-        self.bundle_urls = BundleUrls(
-            self.access_changes, self.directory, self.users_file, self.visible_repositories,
-            self.clock, config.limits,
-        )
-        self.bundles = Bundles(
-            self.auditor, self.bundle_urls, self.directory, self.disk, self.fetch_cache,
-            self.fetch_slots, self.guard, self.logins, self.reads, self.users_file, self.workers,
-            config.limits,
-        )
-        self.fetches = Fetches(
-            self.bundles, self.disk, self.fetch_cache, self.fetch_slots, self.fork_walks,
-            self.guard, self.reads, self.small_replies, self.stale_reads, self.workers,
-            self.failures, self.metrics, config.git, config.limits, config.storage,
-        )
 
     def _wire_writes(self, config: NodeConfig) -> None:
         self.quotas = Quotas(self.directory, self.guard, self.reads, self.tasks, self.metrics)
@@ -412,12 +337,11 @@ class Edge:
         )
 
     def _wire_lfs(self, config: NodeConfig) -> None:
-        self.lfs_tokens = TransferTokens(self.access_changes, self.directory, self.logins)
-        slots = TransferSlots(config.workers.queue_max, self.metrics)
+        self.transfer_slots = TransferSlots(config.workers.queue_max, self.metrics)
         self.lfs_files = LfsFiles(
             self.access_changes, self.directory, self.disk, self.guard, self.lfs_uploads,
             self.push_slots, self.pushes, self.quotas, self.reads, self.repositories,
-            self.rule_checker, self.stale_reads, slots, self.origins, config.limits,
+            self.rule_checker, self.stale_reads, self.transfer_slots, self.origins, config.limits,
         )
         self.lfs_locks = LfsLocks(self.core, self.lfs_files, self.guard, self.reads, self.origins)
 
@@ -534,7 +458,8 @@ class Edge:
             config.backup, config.cluster, config.node,
         )
         self.activity = Activity(
-            self.guard, self.imports, self.peers, self.questions, self.states, config.node
+            self.fronts, self.guard, self.imports, self.peers, self.questions, self.states,
+            config.node,
         )
         self.health_watch = HealthWatch(
             self.cluster_status, self.push_slots, self.readiness, self.metrics, config.node
@@ -686,7 +611,7 @@ class Edge:
             ),
             TierService(
                 self.activity, self.core, self.guard, self.origins, self.peers, self.reads,
-                self.workers, config,
+                self.fronts.release_packs, self.workers, config,
             ),
             BackupService(self.core, self.guard, config.backup, config),
             ClusterService(
@@ -713,35 +638,34 @@ class Edge:
     def jobs(self) -> list[BackgroundJob]:
         """Returns the background jobs that the caller runs. `open_edge` runs the vital ones."""
         return [
-            self.reads.job(), self.fetches.job(), self.users_file.job(), self.health_watch.job(),
-            self.stale_reads.job(), self.access_changes.job(), self.issuer_keys.job(),
+            *super().jobs(), *self.fronts.jobs(), self.health_watch.job(),
+            self.access_changes.job(), self.issuer_keys.job(),
             *self.upkeep.jobs(), self.derivation.job(), *self.history_cuts.jobs(),
             self.dispatch.job(), self.mirror_runner.job(), self.expiry.job(), self.quotas.job(),
             self.retentions.job(), self.node_reports.job(),
-            self.owners.job(), readers_job(self.core, self.states, self.guard.visits),
+            self.owners.job(),
+            readers_job(self.core, self.states, self.guard.visits, self.fronts.readers),
         ]
 
     def vital_jobs(self) -> list[BackgroundJob]:
         """Returns the jobs without which no request may be served."""
-        leases = self.loads.job(self.states.has_tier)
-        return [self.trail.job(), self.guard.job(), self.directory.job(), leases]
+        return [self.trail.job(), *super().vital_jobs()]
+
+    def front_handlers(self, link: Link) -> Handlers:
+        """Creates the handlers of one front's calls."""
+        return EdgeCalls(
+            link, self.builds, self.logins, self.questions, self.reads, self.refused_logins,
+            self.ssh_commands, self.trail, self.transfer_slots,
+        ).handlers
 
     # ---- the servers, which the caller starts and stops
 
     def git_application(self) -> web.Application:
         """Creates the HTTP application that serves git, /healthz and /readyz."""
-        public_url = self.config.advertise.public_url
-        go_imports = GoImports(self.directory, self.guard, self.logins, self.reads, public_url)
         site = self._site(self.config) if self.config.web.enabled else None
-        smart_http = SmartHttp(
-            self.auditor, self.bundles, self.fetches, go_imports, self.guard, self.logins, site,
-            self.pushes, self.readiness, self.refused_logins, self.stale_reads, self.metrics,
-            self.config.limits,
-        )
         calls = connect_routes(self._methods if self.config.api.over_http else None)
-        routes = smart_http.routes([*self._lfs_routes(), *calls])
-        limits, proxies = self.config.limits, TrustedProxies(self.config.listen.trusted_proxies)
-        application = git_application(routes, self.failures, self.metrics, limits, proxies)
+        routes = self._smart_http(site).routes([*self._lfs_routes(), *calls])
+        application = self._application(routes)
         if site is not None:
             application.on_response_prepare.append(site.on_prepare)
         return application
@@ -778,23 +702,18 @@ class Edge:
         ]
 
     def _lfs_routes(self) -> list[web.RouteDef]:
-        door = LfsDoor(
-            self.auditor, self.guard, self.logins, self.refused_logins, self.lfs_tokens,
-            self.metrics, self.config.limits,
-        )
-        transfers = LfsTransfers(
-            door, self.lfs_files, self.lfs_tokens, self.metrics, self.config.advertise
-        )
+        transfers = self._lfs_transfers()
         return [
             *transfers.routes(),
-            *LfsLocking(door, self.lfs_locks).routes(),
+            *LfsLocking(transfers.door, self.lfs_locks).routes(),
         ]
 
     def metrics_application(self) -> web.Application:
         """Creates the HTTP application that serves /metrics."""
         return metrics_application(
-            self.metrics, self.core, self.readiness, self.logins, self.guard, self.refused_logins,
-            self.config.metrics, TrustedProxies(self.config.listen.trusted_proxies),
+            self.metrics, self.fronts.figures, self.core, self.readiness, self.logins, self.guard,
+            self.refused_logins, self.config.metrics,
+            TrustedProxies(self.config.listen.trusted_proxies),
         )
 
     @functools.cached_property
@@ -824,24 +743,14 @@ class Edge:
             ConfigError: the host keys or the users' keys can't be used.
             OSError: the address is in use.
         """
-        from quorepo.rpc.edge.ssh.ssh_server import SshServer  # its library takes a while to load
-
-        config = self.config
-        host_keys, user_keys = load_ssh_credentials(config)
-        commands = GitCommands(
-            self.fetches, self.guard, self.history, self.pushes, self.reads, self.stale_reads,
-            self.metrics, config.api, config.limits,
-        )
-        lfs_commands = LfsCommands(
-            self.auditor, self.lfs_files, self.lfs_locks, self.logins, self.lfs_tokens,
-            self.metrics, config.advertise, config.limits,
-        )
-        server = SshServer(
-            self.auditor, commands, self.guard, lfs_commands, self.logins, self.refused_logins,
-            self.failures, self.metrics, config.ssh, address, host_keys,
-            offered_algorithms(config.ssh, config.cluster.tls.ca_key_file),
-        )
-        await server.start(len(user_keys))
+        host_keys, user_keys = load_ssh_credentials(self.config)
+        server = self.ssh_server(self.ssh_commands.serve, address, host_keys)
+        if self.fronts.count:
+            server.logins_elsewhere = self.fronts.logins
+            await self.fronts.listen(address, SSH, Endpoint(server.protocol), server.is_full)
+        else:
+            await server.listen()
+        server.log_start(len(user_keys))
         return server
 # fmt: on
 
@@ -854,6 +763,7 @@ async def open_edge(
     *,
     on_fatal: Callable[[FatalError], None] = exit_at_once,
     changes: Changes | None = None,
+    front_count: int = 0,
 ) -> AsyncIterator[Edge]:
     """Wires an edge, starts its workers, and takes it apart when the block ends.
 
@@ -866,11 +776,11 @@ async def open_edge(
         if isinstance(core, Path):
             core = CoreClient(core, config.proposals)
             stack.push_async_callback(core.close)
-        edge = Edge(config, core, file_users, on_fatal, changes)
+        edge = Edge(config, core, file_users, on_fatal, changes, front_count)
         if edge.traces is not None:
             stack.push_async_callback(edge.traces.close)
         edge.fetch_files.clear()
-        for group in _GROUPS:
+        for group in GROUPS:
             remove_abandoned_uploads(edge.states.layout(group))
         stack.callback(edge.states.close)
         stack.callback(edge.sender.close)

@@ -21,15 +21,21 @@ from quorepo.storage.errors import FatalError
 from quorepo.storage.process import report_io_error, report_listening, run_child
 
 if TYPE_CHECKING:
+    import ssl
+
+    from aiohttp import web
+
     from quorepo.cluster.state.changes import Changes
     from quorepo.rpc.edge.access.tls import ListenerCertificate
     from quorepo.rpc.edge.config_watch import ConfigWatch
+    from quorepo.rpc.edge.ssh.ssh_server import SshServer
+    from quorepo.rpc.edge.wiring import Edge
 
 
 log = logging.getLogger(__name__)
 
 
-async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) -> int:
+async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None, fronts: int) -> int:
     # Imported here: a child first ties its life to its parent's, and that must not take long.
     from quorepo.rpc.config.node_config import load_config
     from quorepo.rpc.config.sections import start_logging
@@ -37,7 +43,6 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
     from quorepo.rpc.edge.access.users_file import load_users
     from quorepo.rpc.edge.config_watch import ConfigWatch
     from quorepo.rpc.edge.health.loop_lag import watch_loop_lag
-    from quorepo.rpc.edge.http.http_server import start_server
     from quorepo.rpc.edge.wiring import open_edge
     from quorepo.rpc.node.edge_stop import EdgeStop
     from quorepo.storage.garbage import freeze_imports
@@ -58,20 +63,14 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, stop.set)
     async with contextlib.AsyncExitStack() as stack:
+        core = runtime_dir / "core.sock"
         edge = await stack.enter_async_context(
-            open_edge(config, runtime_dir / "core.sock", file_users, on_fatal=fail, changes=changes)
+            open_edge(config, core, file_users, on_fatal=fail, changes=changes, front_count=fronts)
         )
         tls = listener_certificates(config, edge.metrics)
         edge.node_reports.certificates += [certificate.report for certificate in tls.values()]
         contexts = {name: certificate.ssl_context() for name, certificate in tls.items()}
-        # First, because it is slow, and the others would say "ready" before.
-        ssh = None if config.listen.ssh is None else await edge.start_ssh(config.listen.ssh)
-        metrics = await start_server(
-            edge.metrics_application(), config.listen.metrics, contexts.get("metrics")
-        )
-        stack.push_async_callback(metrics.cleanup)
-        http = await start_server(edge.git_application(), config.listen.http, contexts.get("http"))
-        stack.push_async_callback(http.cleanup)
+        http, ssh = await _listen(stack, edge, contexts, runtime_dir)
         grpc_tls = tls["grpc"].grpc_credentials() if "grpc" in tls else None
         grpc_server = edge.grpc_server(config.listen.grpc, grpc_tls)
         await grpc_server.start()
@@ -98,6 +97,31 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
     return 0
 
 
+async def _listen(
+    stack: contextlib.AsyncExitStack, edge: Edge, tls: dict[str, ssl.SSLContext], runtime_dir: Path
+) -> tuple[web.AppRunner, SshServer | None]:
+    """Starts the servers of SSH, /metrics and git's HTTP, after the fronts if there are any."""
+    from quorepo.rpc.edge.fronts.handover import HTTP, Endpoint
+    from quorepo.rpc.edge.http.http_server import start_server
+
+    listen, fronts = edge.config.listen, edge.fronts
+    if fronts.count:
+        http = await start_server(edge.git_application(), None)
+        assert http.server is not None
+        own = http.server
+        await stack.enter_async_context(fronts.connected(runtime_dir, edge.front_handlers, own))
+    # First, because it is slow, and the others would say "ready" before.
+    ssh = None if listen.ssh is None else await edge.start_ssh(listen.ssh)
+    metrics = await start_server(edge.metrics_application(), listen.metrics, tls.get("metrics"))
+    stack.push_async_callback(metrics.cleanup)
+    if fronts.count:
+        await fronts.listen(listen.http, HTTP, Endpoint(own, tls.get("http")))
+    else:
+        http = await start_server(edge.git_application(), listen.http, tls.get("http"))
+    stack.push_async_callback(http.cleanup)
+    return http, ssh
+
+
 def _reload(*watches: ConfigWatch | ListenerCertificate) -> None:
     """Rereads changed files now. The users file needs no help: it is read within a second."""
     for watch in watches:
@@ -110,6 +134,7 @@ def _run() -> int:
     parser.add_argument("--config", type=Path, required=True)
     parser.add_argument("--runtime-dir", type=Path, required=True)
     parser.add_argument("--changes-fd", type=int, help="cluster/state/changes.py")
+    parser.add_argument("--fronts", type=int, default=0)
     arguments = parser.parse_args()
 
     import uvloop  # here for the same reason
@@ -117,7 +142,7 @@ def _run() -> int:
     from quorepo.cluster.state.changes import Changes
 
     changes = None if arguments.changes_fd is None else Changes(arguments.changes_fd)
-    return uvloop.run(_serve(arguments.config, arguments.runtime_dir, changes))
+    return uvloop.run(_serve(arguments.config, arguments.runtime_dir, changes, arguments.fronts))
 
 
 def main() -> int:

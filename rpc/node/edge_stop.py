@@ -6,7 +6,7 @@
 3. It stops the jobs that write, refuses all new work and ends its streams. Running reads get a few
    seconds.
 
-Must not know any protocol.
+The fronts take each step with the edge. Must not know any protocol.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from aiohttp import web
 
 from quorepo.rpc.edge.audit.auditor import AuditedVisit
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S
+from quorepo.rpc.edge.fronts.servers import READS_GRACE_S
 from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
 from quorepo.rpc.edge.http.http_server import end_keep_alive, stop_listening
 from quorepo.rpc.edge.wiring import Edge
@@ -32,7 +33,6 @@ if TYPE_CHECKING:  # a node without listen.ssh does not load that library
 
 log = logging.getLogger(__name__)
 
-_READS_GRACE_S = 10.0
 _GRPC_GRACE_S = 2.0
 _LOOK_INTERVAL_S = 0.05
 
@@ -54,11 +54,13 @@ class EdgeStop:
         node = self.edge.config.node
         self.edge.readiness.is_leaving = True
         end_keep_alive(self.http)
+        await self.edge.fronts.stop("end_keep_alive")
         if failed.is_set() or not (node.stop_delay_s or self._writes()):
             return
         async with asyncio.TaskGroup() as group:
             handing_over = group.create_task(self._hand_over())
             await _wait(failed, node.stop_delay_s)
+            await self.edge.fronts.stop("stop_listening")
             await stop_listening(self.http)
             self.grpc.stop_listening()
             if self.ssh is not None:
@@ -77,10 +79,11 @@ class EdgeStop:
 
         async with asyncio.TaskGroup() as group:
             group.create_task(self.http.cleanup())
+            group.create_task(self.edge.fronts.stop("close"))
             group.create_task(stop_api())
             if self.ssh is not None:
-                group.create_task(self.ssh.stop(_READS_GRACE_S))
-            group.create_task(self.edge.tasks.drain(_READS_GRACE_S))
+                group.create_task(self.ssh.stop(READS_GRACE_S))
+            group.create_task(self.edge.tasks.drain(READS_GRACE_S))
 
     async def _wait_for_writes(self, failed: asyncio.Event, timeout_s: float) -> None:
         now = asyncio.get_running_loop().time
@@ -95,7 +98,7 @@ class EdgeStop:
     def _writes(self) -> int:
         visits = (visit for visit in self.edge.guard.visits if isinstance(visit, AuditedVisit))
         running = sum(visit.is_change or visit.fills_cache for visit in visits)
-        return running + (0 if self.ssh is None else len(self.ssh.lfs_uploads))
+        return running + len(self.edge.ssh_commands.lfs_uploads)
 
     async def _hand_over(self) -> None:
         """Transfers this node's leaderships early, so that a SIGKILL costs no election.

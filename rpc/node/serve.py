@@ -140,7 +140,8 @@ def _serve(config_argument: str, stops_on_hangup: bool, last: contextlib.ExitSta
         offer_samples("supervisor")
         changes = stack.enter_context(_shared_file())
         finish_s = config.node.stop_delay_s + config.node.stop_timeout_s
-        children = node_children(path, runtime_dir, changes.fileno(), finish_s)
+        fronts = config.workers.front_count
+        children = node_children(path, runtime_dir, changes.fileno(), finish_s, fronts)
         if config.backup.url or config.tier.url:
             children += (archiver_child(path, runtime_dir),)
         tls = None if config.http.tls is None else probe_context(credentials)

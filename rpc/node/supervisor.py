@@ -49,6 +49,7 @@ class ChildSpec:
     descriptors: tuple[int, ...] = ()  # that it inherits
     expendable: bool = False  # the node neither ends with it nor waits for it
     finish_s: float = 0.0  # how long it may go on with its work after SIGTERM, before it ends
+    reports_disk_errors: bool = False  # even if it is expendable
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -89,23 +90,29 @@ class ErrorWatch(Protocol):
 
 
 def node_children(
-    config: Path, runtime_dir: Path, changes: int, edge_finish_s: float = 0.0
+    config: Path, runtime_dir: Path, changes: int, edge_finish_s: float = 0.0, fronts: int = 0
 ) -> tuple[ChildSpec, ...]:
     """The processes of one node, in the order in which they start; they stop in reverse.
 
-    `changes`: the descriptor of a file for both (cluster/state/changes.py).
+    `changes`: the descriptor of a file for all (cluster/state/changes.py).
     """
     arguments = (
         *("--config", str(config), "--runtime-dir", str(runtime_dir)),
         *("--changes-fd", str(changes)),
     )
 
-    def child(name: str) -> ChildSpec:
+    def child(name: str, *more: str) -> ChildSpec:
         # -P: nothing in the working directory may shadow a module.
         module = f"quorepo.rpc.node.{name}_main"
-        return ChildSpec(name, (sys.executable, "-P", "-m", module, *arguments), (changes,))
+        return ChildSpec(name, (sys.executable, "-P", "-m", module, *arguments, *more), (changes,))
 
-    return (child("core"), dataclasses.replace(child("edge"), finish_s=edge_finish_s))
+    def front(name: str) -> ChildSpec:
+        spec = child("front", *count, "--name", name)
+        return dataclasses.replace(spec, name=name, expendable=True, reports_disk_errors=True)
+
+    count = ("--fronts", str(fronts)) if fronts else ()
+    edge = dataclasses.replace(child("edge", *count), finish_s=edge_finish_s)
+    return (child("core"), *(front(f"front-{n + 1}") for n in range(fronts)), edge)
 
 
 def archiver_child(config: Path, runtime_dir: Path) -> ChildSpec:
@@ -287,7 +294,7 @@ class Supervisor:
         environment = {**_FEW_ARENAS, **os.environ, PARENT_VARIABLE: str(os.getpid())}
         environment[LISTENING_VARIABLE] = str(listening)
         descriptors = (*spec.descriptors, listening)
-        if self._watch is not None and not spec.expendable:
+        if self._watch is not None and (spec.reports_disk_errors or not spec.expendable):
             environment[REPORTS_VARIABLE] = str(self._watch.writing)
             descriptors += (self._watch.writing,)
         self._starting += 1

@@ -20,8 +20,8 @@ from quorepo.cluster.state.access_schema import ID_BYTES
 from quorepo.rpc.common.tokens import TOKEN_PREFIX, token_digest
 from quorepo.rpc.edge.access.bindings import bound_limit
 from quorepo.rpc.edge.access.grants import is_public
-from quorepo.rpc.edge.access.guests import Credential, Guests, NobodyToAsk
-from quorepo.rpc.edge.access.issuer_keys import IssuerKeys, issuers_by_url
+from quorepo.rpc.edge.access.guests import Credential, NobodyToAsk
+from quorepo.rpc.edge.access.issuer_keys import issuers_by_url
 from quorepo.rpc.edge.access.mirror_records import folder_of, has_seals, is_below_seal
 from quorepo.rpc.edge.access.signed_tokens import (
     OWN_ISSUER,
@@ -89,14 +89,14 @@ class Logins:
     def __init__(
         self,
         directory: Directory,
-        guests: Guests,
-        issuer_keys: IssuerKeys,
+        identify_guest: Callable[[Credential, str], Awaitable[Identity]],
+        refresh_keys: Callable[[str], Awaitable[None]],
         previews: Previews,
         users_file: UsersFile,
     ) -> None:
         self._directory = directory
-        self._guests = guests
-        self._issuer_keys = issuer_keys
+        self._identify_guest = identify_guest
+        self._refresh_keys = refresh_keys
         self._previews = previews
         self._users_file = users_file
         self._has_seals = False
@@ -126,7 +126,7 @@ class Logins:
             if not path.strip("/") or is_below_seal(self._directory, path_of(path)):
                 raise
         credential = Credential(token, *login) if token else Credential(*login)
-        return await self._guests.identify(credential, path_of(path))
+        return await self._identify_guest(credential, path_of(path))
 
     async def for_fetch(self, authorization: str | None, repository: str) -> Identity:
         """Authenticates a fetch over HTTP, which needs no credential for a public repository."""
@@ -193,7 +193,7 @@ class Logins:
         except Unauthenticated:
             if not self._may_be_guest(proof):
                 raise
-        return await self._guests.identify(Credential.of_key(key), "")
+        return await self._identify_guest(Credential.of_key(key), "")
 
     async def by_sealed(self, presented: Proof | Credential, path: str) -> Identity:
         """Logs in with the credential from a cookie or a transfer token. `path` is normalized."""
@@ -201,7 +201,7 @@ class Logins:
             return await self._log_in((presented,), True)
         if self._directory.is_due:
             await self._directory.confirm()
-        return await self._guests.identify(presented, path)
+        return await self._identify_guest(presented, path)
 
     def _may_be_guest(self, proof: Proof) -> bool:
         """Returns whether callbacks may be asked about a credential.
@@ -260,7 +260,7 @@ class Logins:
             try:
                 return self._replicated(proofs[-1])
             except UnknownKey:
-                await self._issuer_keys.after_unknown_key(issuer_of(proofs[-1].value))
+                await self._refresh_keys(issuer_of(proofs[-1].value))
                 return self._replicated(proofs[-1])
         except Unauthenticated as error:
             if directory.is_cut_off and is_ours:

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import functools
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -45,9 +46,13 @@ class Tally:
         self._clock_ms = clock_ms
         self._batch: _Batch = {}
         self._of_user: collections.Counter[str] = collections.Counter()
+        self.forward: Callable[[Entry, str], None] | None = None  # in a front
 
     def count(self, entry: Entry, share_of: str = "") -> None:
         """Counts one request. The texts of the entry must be valid Unicode."""
+        if self.forward is not None:
+            self.forward(entry, share_of)  # the edge dates it, which keeps the files in order
+            return
         counted = self._batch.get(entry)
         if counted is None:
             if len(self._batch) >= _ENTRIES_MAX:
@@ -95,6 +100,12 @@ class Trail:
         self._is_on = bytes_max > 0
         self._disk = disk
         self._writing = asyncio.Lock()
+        self.collect: Callable[[], Awaitable[None]] | None = None  # brings the fronts' requests
+
+    def divert(self, forward: Callable[[str, Entry, str], None]) -> None:
+        """Gives `forward` each request with its tally's name, because only the edge writes."""
+        for name, tally in self.tallies.items():
+            tally.forward = functools.partial(forward, name)
 
     def job(self) -> BackgroundJob:
         """Returns the job that writes the trail, and writes the rest when it stops."""
@@ -112,6 +123,8 @@ class Trail:
 
     async def _write(self) -> None:
         async with self._writing:
+            if self.collect is not None:
+                await self.collect()
             problems = []
             for tally in self.tallies.values():
                 if (batch := tally.take()) and self._is_on:

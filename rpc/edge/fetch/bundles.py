@@ -14,15 +14,15 @@ import contextlib
 import dataclasses
 from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
 from urllib.parse import urlencode
 
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.audit.auditor import Auditor
+from quorepo.rpc.edge.fetch.builds import Builds, PackSource
 from quorepo.rpc.edge.fetch.bundle_urls import NEXT_STEP, BundleUrls
-from quorepo.rpc.edge.fetch.fetch_cache import Answer, FetchCache
+from quorepo.rpc.edge.fetch.fetch_cache import Answer
 from quorepo.rpc.edge.fetch.fetch_keys import answer_key, source_digest
 from quorepo.rpc.edge.fetch.read_ahead import read_ahead
 from quorepo.rpc.edge.reads.directory import Directory
@@ -30,10 +30,7 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.reply import FilePart
 from quorepo.rpc.edge.request.rights import ANONYMOUS
-from quorepo.rpc.edge.request.slots import RequestSlots
 from quorepo.rpc.edge.request.visits import Visit, note_repository
-from quorepo.rpc.edge.shared_calls import Tell
-from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import (
     DamagedPack,
     NotFound,
@@ -43,15 +40,11 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.git.base_bundle import Bundle
-from quorepo.storage.git.fetch_jobs import BuildPack, BuiltPack, FindBundle
+from quorepo.storage.git.fetch_jobs import BuildPack, FindBundle
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
-from quorepo.storage.limits import StorageLimits
-from quorepo.storage.workers.jobs import Job
-from quorepo.storage.workers.worker_pool import WorkerPool
 
 SUFFIX = ".bundle"
 _PIECE_BYTES = 1024 * 1024
-_T = TypeVar("_T")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -91,30 +84,22 @@ class Bundles:
     def __init__(
         self,
         auditor: Auditor,
+        builds: Builds,
         bundle_urls: BundleUrls,
         directory: Directory,
-        disk: DiskReserve,
-        fetch_cache: FetchCache,
-        fetch_slots: RequestSlots,
         guard: Guard,
         logins: Logins,
         reads: Reads,
         users_file: UsersFile,
-        workers: WorkerPool,
-        limits: StorageLimits,
     ) -> None:
         self._auditor = auditor
+        self._builds = builds
         self._bundle_urls = bundle_urls
         self._directory = directory
-        self._disk = disk
-        self._fetch_cache = fetch_cache
-        self._fetch_slots = fetch_slots
         self._guard = guard
         self._logins = logins
         self._reads = reads
         self._users_file = users_file
-        self._workers = workers
-        self._limits = limits
 
     async def uri(self, view: RepositoryView) -> str | None:
         """Returns the URL of this repository's bundle; None if there is none to offer.
@@ -177,26 +162,21 @@ class Bundles:
         bundle = None if view is None else await self._offered(view)
         if view is None or bundle is None or bundle.digest.hex() != digest:
             raise NotFound("this bundle is not offered any more", next_step=NEXT_STEP)
-        request, cache = FetchRequest(2, bundle.wants, done=True, ofs_delta=True), self._fetch_cache
+        request = FetchRequest(2, bundle.wants, done=True, ofs_delta=True)
         key = answer_key(source_digest(view, request) + bundle.digest, request, Negotiation())
 
-        async def build(out: Path, _tell: Tell) -> BuiltPack:
-            job = BuildPack(request, Negotiation(), list(bundle.wants), [], out, by_reference=True)
-            return await cache.within_reserve(self._disk, out, self._run(job, view))
+        async def prepare(out: Path) -> BuildPack:
+            return BuildPack(request, Negotiation(), list(bundle.wants), [], out, by_reference=True)
 
-        with cache.using(key):
-            answer = await cache.build(key, view.object_format, build, lambda _text: None)
+        async with self._builds.claim(key, b"", view.pack_digests) as claim:
+            answer = claim.answer or await claim.build(PackSource.of(view), prepare, lambda _: None)
             try:
                 with answer.open() as parts:
                     yield BundleFile(bundle.header, answer, parts)
             except (DamagedPack, Unavailable):
-                cache.drop(key)
+                await claim.drop()
                 raise
 
     async def _offered(self, view: RepositoryView) -> Bundle | None:
         tips = await self._reads.states.in_thread(lambda: view.git_view().tips())
-        return await self._run(FindBundle(tips), view)
-
-    async def _run(self, job: Job[_T], view: RepositoryView) -> _T:
-        async with self._fetch_slots.take():
-            return await self._workers.run(job, view.describe(), self._limits.worker_timeout_s)
+        return await self._builds.run(FindBundle(tips), view.describe())

@@ -29,6 +29,7 @@ from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.sections import StorageSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.background import BackgroundJob
+from quorepo.rpc.edge.fetch.builds import Builds, Claim, PackSource
 from quorepo.rpc.edge.fetch.bundles import Bundles
 from quorepo.rpc.edge.fetch.fetch_cache import Answer, FetchCache
 from quorepo.rpc.edge.fetch.fetch_keys import (
@@ -51,11 +52,9 @@ from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.phases import Phase, spent_s
 from quorepo.rpc.edge.request.reply import Liveness, Reply
-from quorepo.rpc.edge.request.slots import RequestSlots
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.request.visits import current_visit, error_to_tell, note_failure
 from quorepo.rpc.edge.shared_calls import Tell
-from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import (
     DamagedPack,
     InvalidArgument,
@@ -84,7 +83,7 @@ from quorepo.storage.git.fetch_answer import (
     sends_pack,
     warning_frames,
 )
-from quorepo.storage.git.fetch_jobs import BuildPack, BuiltPack, Negotiate, ObjectSizes
+from quorepo.storage.git.fetch_jobs import BuildPack, Negotiate, ObjectSizes
 from quorepo.storage.git.fetch_parser import parse_v0_request, parse_v2_request
 from quorepo.storage.git.fetch_request import (
     BundleUriRequest,
@@ -108,8 +107,6 @@ from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
 from quorepo.storage.moments import path_of
 from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
-from quorepo.storage.workers.jobs import Job
-from quorepo.storage.workers.worker_pool import WorkerPool
 
 log = logging.getLogger(__name__)
 
@@ -125,16 +122,14 @@ Opener = Callable[[str], Awaitable[RepositoryView]]
 class Fetches:
     """Serves clones and fetches for every protocol."""
 
+    builds: Builds
     bundles: Bundles
-    disk: DiskReserve
-    fetch_cache: FetchCache
-    fetch_slots: RequestSlots
+    fetch_cache: FetchCache  # a front's holds only negotiations
     fork_walks: ForkWalks
     guard: Guard
     reads: Reads
     small_replies: SmallReplies
     stale_reads: StaleReads
-    workers: WorkerPool
     failures: Failures
     metrics: EdgeMetrics
     git: GitSection
@@ -395,11 +390,8 @@ class Fetches:
         return bundle_uri_answer(await self.bundles.uri(view) if has_url else None)
 
     async def _object_info(self, request: ObjectInfoRequest, view: RepositoryView) -> bytes:
-        async with self.fetch_slots.take():
-            tips = await self.reads.states.in_thread(lambda: view.git_view().tips())
-            sizes = await self.workers.run(
-                ObjectSizes(request.oids, tips), view.describe(), self.limits.worker_timeout_s
-            )
+        tips = await self.reads.states.in_thread(lambda: view.git_view().tips())
+        sizes = await self.builds.run(ObjectSizes(request.oids, tips), view.describe())
         return object_info_answer(request, sizes)
 
 
@@ -415,10 +407,6 @@ async def _forge_refs(cache: Cache, prefixes: Sequence[bytes], tell: Tell | None
     if tell and cache.warning:
         tell(cache.warning)
     return refs
-
-
-def _no_progress(_text: str) -> None:
-    """Discards the progress of a negotiation."""
 
 
 def _owes_confirmation() -> bool:
@@ -562,33 +550,26 @@ class _Fetch:
         Raises DamagedPack only while at most the preamble has been written.
         """
         await self._load()
-        request, view, cache = self._request, self._view, self._fetches.fetch_cache
+        request, view = self._request, self._view
         key = await self._off_loop(
             lambda: answer_key(source_digest(view, request), request, negotiation)
         )
-        answer = cache.get(key)
-        if answer is not None and not answer.fits(seen, view.pack_digests):
-            if cache.drop_idle({key}):  # others still get it
-                key += seen
-            answer = cache.get(key)
-        source = "hit" if answer else "shared" if cache.is_building(key) else "built"
-        if source == "built" and (pack := self._pack_at_once(negotiation)) is not None:
-            preamble = self._take_preamble()
-            data = preamble + pack_frames(request, pack) + fetch_epilogue(request)
-            reply = self._small_reply(seen, data, len(pack), is_whole=bool(preamble))
-            return await self._send_small(reply, source)
-        if source == "built" and not self._answering:
-            # A node that is busy says so in an ERR packet, as long as that can be.
-            self._fetches.fetch_slots.check_room()
-        self._answering = True
-        with cache.using(key), contextlib.ExitStack() as stack:
+        async with self._fetches.builds.claim(key, seen, view.pack_digests) as claim:
+            answer, source = claim.answer, claim.source
+            if source == "built" and (pack := self._pack_at_once(negotiation)) is not None:
+                preamble = self._take_preamble()
+                data = preamble + pack_frames(request, pack) + fetch_epilogue(request)
+                reply = self._small_reply(seen, data, len(pack), is_whole=bool(preamble))
+                return await self._send_small(reply, source)
+            if source == "built" and not self._answering:
+                await claim.check_room()  # a busy node says so in an ERR packet, while it can
+            self._answering = True
             if answer is None:
                 with self._phase("pack"):
-                    answer = await self._build(key, seen, negotiation)
+                    answer = await self._build(claim, negotiation)
                     if not answer.fits(seen, view.pack_digests):  # it was begun for another view
-                        key += seen
-                        stack.enter_context(cache.using(key))
-                        answer = await self._build(key, seen, negotiation)
+                        await claim.narrow()
+                        answer = await self._build(claim, negotiation)
             preamble = self._take_preamble()
             try:
                 small = small_reply(request, answer, preamble)
@@ -603,10 +584,10 @@ class _Fetch:
                 self._fetches.metrics.answer_bytes.labels(source).inc(answer.pack_bytes)
             except DamagedPack:
                 self._preamble = preamble
-                cache.drop(key)
+                await claim.drop()
                 raise
             except Unavailable:
-                cache.drop(key)
+                await claim.drop()
                 raise
         return answer.pack_bytes
 
@@ -741,7 +722,7 @@ class _Fetch:
             found = await self._off_loop(lambda: find(own))
             if isinstance(found, Negotiation):
                 return found
-            return await self._run(found, view, _no_progress)
+            return await self._fetches.builds.negotiate(key, found, view.describe())
 
         seen, key = await self._off_loop(keys)
         return seen, await self._fetches.fetch_cache.negotiation(key, ask)
@@ -753,52 +734,24 @@ class _Fetch:
                 return at_once(function, ReadBudget())
         return await self._fetches.reads.states.in_thread(function)
 
-    async def _build(self, key: bytes, seen: bytes, negotiation: Negotiation) -> Answer:
+    async def _build(self, claim: Claim, negotiation: Negotiation) -> Answer:
         """Builds the answer, and reports the progress to the client."""
-        request, view, loads = self._request, self._view, self._fetches.reads.loads
+        request, view = self._request, self._view
 
         def prepare(out: Path) -> BuildPack:
             refs = view.git_view()
             tags = included_tags(request, refs)
             return BuildPack(request, negotiation, refs.tips(), tags, out, by_reference=True)
 
-        async def build(out: Path, tell: Tell) -> BuiltPack:
-            job = await self._off_loop(lambda: prepare(out))
-            with self._fetches.metrics.build_seconds.time():
-                work = self._run(job, view, tell)
-                return await self._fetches.fetch_cache.within_reserve(self._fetches.disk, out, work)
-
-        async def evict_others() -> None:
-            """Evicts other files to make room for the answer.
-
-            An answer must leave twice the reserve free, and is hardly larger than the packs.
-            """
-            disk = self._fetches.disk
-            packs_bytes = sum(row.pack_bytes for row in view.pack_rows)
-            async with loads.held(view.describe()):
-                await loads.make_room(
-                    disk.reserve_bytes + min(packs_bytes, disk.total_bytes() // 4)
-                )
-
         keepalive = KEEPALIVE if request.side_band else b""
         # The preamble is sent with the pack, unless that takes long: one packet, not three.
         async with Liveness(self._reply, keepalive, before=self._take_preamble) as alive:
             # A worker may wait in the queue, or derive a missing file, before it counts anything.
             alive.say(progress_frames(request, "Enumerating objects: 0\r"))
-            return await self._fetches.fetch_cache.build(
-                key,
-                view.object_format,
-                build,
+            return await claim.build(
+                PackSource.of(view),
+                lambda out: self._off_loop(lambda: prepare(out)),
                 lambda text: alive.say(progress_frames(request, text)),
-                evict_others if loads.is_on else None,
-                seen,
-            )
-
-    async def _run(self, job: Job[_T], view: RepositoryView, tell: Tell) -> _T:
-        # Only requests that need a worker take a slot: a hundred clients may wait for one build.
-        async with self._fetches.fetch_slots.take():
-            return await self._fetches.workers.run(
-                job, view.describe(), self._fetches.limits.worker_timeout_s, tell
             )
 
     async def _tell(self, message: str) -> None:

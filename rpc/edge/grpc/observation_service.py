@@ -61,7 +61,7 @@ class ObservationService(observation_pb2_grpc.ObservationServiceServicer):
         """Returns the activity of all nodes, and for a node that does not answer, the reason."""
         await self._guard.authorize("admin")
         if was_passed_on(context):
-            return self._activity.of_node()
+            return await self._activity.of_node()
         return await self._activity.of_cluster(authorization_of(context))
 
     async def CancelRequest(
@@ -75,7 +75,7 @@ class ObservationService(observation_pb2_grpc.ObservationServiceServicer):
                 if node.name == name:
                     return await self._cancel_at(name, node.grpc_address, request, context)
             raise NotFound(f"there is no node {name!r}", next_step="quorepo node list")
-        return self._activity.cancel(request.id, caller().user)
+        return await self._activity.cancel(request.id, caller().user)
 
     async def Profile(self, request: pb.ProfileRequest, context: Context) -> pb.ProfileResponse:
         """Profiles a node. Never fails as UNAVAILABLE: another endpoint would fare no better."""

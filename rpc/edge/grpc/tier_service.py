@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import functools
 import time
+from collections.abc import Awaitable, Callable
 from sqlite3 import Connection
 
 from quorepo.cluster.state.access_lookups import paths_of
@@ -39,6 +40,7 @@ from quorepo.rpc.edge.members.peer_channels import (
     authorization_of,
     was_passed_on,
 )
+from quorepo.rpc.edge.reads.loads import IN_USE
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Origins
@@ -67,12 +69,14 @@ class TierService(tier_pb2_grpc.TierServiceServicer):
         origins: Origins,
         peers: PeerChannels,
         reads: Reads,
+        release_at_fronts: Callable[[int, str], Awaitable[bool]],
         workers: WorkerPool,
         config: NodeConfig,
     ) -> None:
         self._activity, self._core, self._guard = activity, core, guard
         self._origins, self._peers, self._reads = origins, peers, reads
         self._workers, self._config = workers, config
+        self._release_at_fronts = release_at_fronts
         self._releases = TierReleases(core, reads.states, config)
 
     async def GetTierStatus(
@@ -229,7 +233,10 @@ class TierService(tier_pb2_grpc.TierServiceServicer):
         while True:
             try:
                 timeout_s = time_left_s(context, _CALL_S)
-                answer = await self._reads.evict(GROUP_STORAGE, repository_id, timeout_s)
+                answer = core_pb2.CoreEvictResponse(why_kept=IN_USE)
+                if await self._release_at_fronts(GROUP_STORAGE, repository_id):
+                    answer = await self._reads.evict(GROUP_STORAGE, repository_id, timeout_s)
+                    await self._release_at_fronts(GROUP_STORAGE, repository_id)  # closes the files
                 done.evicted_bytes += answer.evicted_bytes
                 if not (why := answer.why_kept):
                     await self._workers.close_removed_packs()  # an open file keeps its disk space

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from typing import Protocol
 
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.rpc.common.methods import all_methods
@@ -34,40 +35,35 @@ _BUSIEST = 20
 _BUSIEST_OF_NODE = 100  # a name that leads the sum need not lead on any node
 
 
-class Activity:
-    """Reports the running requests and the busiest users and repositories, and cancels requests.
+class FrontActivity(Protocol):
+    """The `ProcessActivity` of all fronts."""
 
-    Works without a leader.
-    """
+    async def activity(self) -> list[pb.GetActivityResponse]:
+        """Returns each front's report."""
+
+    async def cancel(self, request_id: str, admin: str) -> pb.CancelRequestResponse | None:
+        """Cancels a request at the front that has it."""
+
+
+class ProcessActivity:
+    """Reports and cancels the requests of one process."""
 
     def __init__(
-        self,
-        guard: Guard,
-        imports: Imports,
-        peers: PeerChannels,
-        questions: QuestionWorkers,
-        states: States,
-        node: NodeSection,
+        self, guard: Guard, node: NodeSection, imports: Callable[[], Iterable[Operation]] = tuple
     ) -> None:
-        self._guard = guard
-        self._imports = imports
-        self._peers = peers
-        self._questions = questions
-        self._states = states
-        self._node = node
+        self._guard, self._node, self._imports = guard, node, imports
         methods = all_methods()
-        self._endless = {method.action for method in methods if method.endless}
+        self.endless = {method.action for method in methods if method.endless}
         # Some of these, such as TransferLeader, act without proposing anything.
         self._on_cluster = {m.action for m in methods if m.changes and not m.changes_repository}
 
-    def of_node(self) -> pb.GetActivityResponse:
-        """Returns this node's running requests, and its busiest repositories and users."""
-        self._questions.charge_running_jobs()
+    def report(self) -> pb.GetActivityResponse:
+        """Returns the running requests, and the busiest repositories and users."""
         running = self._running()
         listed = heapq.nsmallest(
             _REQUESTS_MAX,
             running,
-            key=lambda visit: (visit.action in self._endless, visit.phases.started),
+            key=lambda visit: (visit.action in self.endless, visit.phases.started),
         )
         return pb.GetActivityResponse(
             requests=[self._message(visit, running[visit]) for visit in listed],
@@ -77,38 +73,12 @@ class Activity:
             window_s=WINDOW_S,
         )
 
-    async def of_cluster(self, authorization: str) -> pb.GetActivityResponse:
-        """Returns the activity of all nodes. Each other node checks `authorization` itself."""
-        others = await self.other_nodes()
-        parts = await asyncio.gather(*(self._part_of(node, authorization) for node in others))
-        parts.append(self.of_node())
-        requests = [request for part in parts for request in part.requests]
-        requests.sort(key=lambda request: (request.action in self._endless, -request.age_s))
-        return pb.GetActivityResponse(
-            requests=requests,
-            repositories=_joined(part.repositories for part in parts),
-            users=_joined(part.users for part in parts),
-            nodes=sorted((node for part in parts for node in part.nodes), key=lambda n: n.name),
-            window_s=WINDOW_S,
-        )
-
-    async def other_nodes(self) -> list[NodeRow]:
-        """Returns the other nodes, according to this node's own state."""
-        try:
-            nodes = await self._states.in_thread(self._states.reader(GROUP_DIRECTORY).nodes)
-        except Unavailable:  # no state yet: the node is forming its cluster
-            return []
-        return [node for node in nodes if node.name != self._node.name]
-
-    def cancel(self, request_id: str, admin: str) -> pb.CancelRequestResponse:
-        """Ends a request of this node, if that is certain to leave no change. Raises NotFound."""
+    def cancel(self, request_id: str, admin: str) -> pb.CancelRequestResponse | None:
+        """Ends a request, if that is certain to leave no change. Returns None if it is unknown."""
         running = self._running()
         visit = next((each for each in running if self._id(each) == request_id), None)
         if visit is None:
-            raise NotFound(
-                f"request {request_id!r} does not run, so nothing was cancelled",
-                next_step="list the running requests with: quorepo top",
-            )
+            return None
         operation = running[visit]
         request = self._message(visit, operation)
         if request.cancellable:
@@ -130,7 +100,7 @@ class Activity:
         running: dict[Visit, Operation | None] = {
             visit: None for visit in self._guard.visits if visit.action not in ("", GET_ACTIVITY)
         }
-        return running | {each.visit: each for each in self._imports.under_way() if each.visit}
+        return running | {each.visit: each for each in self._imports() if each.visit}
 
     def _id(self, visit: Visit) -> str:
         return f"{self._node.name}/{visit.number:x}"
@@ -153,6 +123,73 @@ class Activity:
             cancellable=not proposed and visit.action not in self._on_cluster,
         )
 
+
+class Activity:
+    """Reports the running requests and the busiest users and repositories, and cancels requests.
+
+    Works without a leader.
+    """
+
+    def __init__(
+        self,
+        fronts: FrontActivity,
+        guard: Guard,
+        imports: Imports,
+        peers: PeerChannels,
+        questions: QuestionWorkers,
+        states: States,
+        node: NodeSection,
+    ) -> None:
+        self.own = ProcessActivity(guard, node, imports.under_way)
+        self._fronts = fronts
+        self._peers = peers
+        self._questions = questions
+        self._states = states
+        self._node = node
+
+    async def of_node(self) -> pb.GetActivityResponse:
+        """Returns this node's running requests, and its busiest repositories and users."""
+        self._questions.charge_running_jobs()
+        answer = self._joined([self.own.report(), *await self._fronts.activity()], _BUSIEST_OF_NODE)
+        answer.nodes[0].requests = sum(process.requests for process in answer.nodes)
+        del answer.nodes[1:], answer.requests[_REQUESTS_MAX:]
+        return answer
+
+    async def of_cluster(self, authorization: str) -> pb.GetActivityResponse:
+        """Returns the activity of all nodes. Each other node checks `authorization` itself."""
+        others = await self.other_nodes()
+        parts = await asyncio.gather(*(self._part_of(node, authorization) for node in others))
+        return self._joined([*parts, await self.of_node()], _BUSIEST)
+
+    def _joined(self, parts: list[pb.GetActivityResponse], count: int) -> pb.GetActivityResponse:
+        requests = [request for part in parts for request in part.requests]
+        requests.sort(key=lambda request: (request.action in self.own.endless, -request.age_s))
+        return pb.GetActivityResponse(
+            requests=requests,
+            repositories=_sum((part.repositories for part in parts), count),
+            users=_sum((part.users for part in parts), count),
+            nodes=sorted((node for part in parts for node in part.nodes), key=lambda n: n.name),
+            window_s=WINDOW_S,
+        )
+
+    async def other_nodes(self) -> list[NodeRow]:
+        """Returns the other nodes, according to this node's own state."""
+        try:
+            nodes = await self._states.in_thread(self._states.reader(GROUP_DIRECTORY).nodes)
+        except Unavailable:  # no state yet: the node is forming its cluster
+            return []
+        return [node for node in nodes if node.name != self._node.name]
+
+    async def cancel(self, request_id: str, admin: str) -> pb.CancelRequestResponse:
+        """Ends a request of this node, if that is certain to leave no change. Raises NotFound."""
+        answer = self.own.cancel(request_id, admin) or await self._fronts.cancel(request_id, admin)
+        if answer is None:
+            raise NotFound(
+                f"request {request_id!r} does not run, so nothing was cancelled",
+                next_step="list the running requests with: quorepo top",
+            )
+        return answer
+
     async def _part_of(self, node: NodeRow, authorization: str) -> pb.GetActivityResponse:
         try:
             return await self._peers.ask(
@@ -174,8 +211,8 @@ def node_of(request_id: str) -> str:
     return node
 
 
-def _joined(parts: Iterable[Iterable[pb.Usage]]) -> list[pb.Usage]:
-    return _usage(summed((each.name, each) for part in parts for each in part), _BUSIEST)
+def _sum(parts: Iterable[Iterable[pb.Usage]], count: int) -> list[pb.Usage]:
+    return _usage(summed((each.name, each) for part in parts for each in part), count)
 
 
 def _usage(sums: Mapping[str, Used], count: int) -> list[pb.Usage]:

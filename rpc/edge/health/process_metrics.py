@@ -1,9 +1,9 @@
 """The resources that this node's processes use, for /metrics.
 
 The names are those of every Prometheus client, with a label `process`: supervisor, core, edge,
-archiver, and workers, which are all that these start. The edge reads them from /proc, of itself
-and of the others: so no name is declared twice behind one /metrics, and a core that hangs is shown
-too. Must not know what the processes do.
+archiver, front-1 and so on, and workers, which are all that these start. The edge reads them from
+/proc, of itself and of the others: so no name is declared twice behind one /metrics, and a core
+that hangs is shown too. Must not know what the processes do.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from quorepo.storage.log_relay import dropped_lines
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _MAIN_MODULES = {
-    f"quorepo.rpc.node.{name}_main".encode(): name for name in ("core", "edge", "archiver")
+    f"quorepo.rpc.node.{name}_main".encode(): name for name in ("core", "edge", "archiver", "front")
 }
 
 
@@ -133,7 +133,7 @@ def node_pids() -> dict[str, list[int]]:
     supervisor = os.getppid()
     pids = {"edge": [os.getpid(), *_descendants(os.getpid())]}
     for pid in _children(supervisor):
-        if (name := _main_module(pid)) in ("core", "archiver"):
+        if (name := _main_module(pid)) not in ("", "edge"):
             pids |= {"supervisor": [supervisor], name: [pid, *_descendants(pid)]}
     return pids
 
@@ -144,7 +144,8 @@ def _main_module(pid: int) -> str:
         arguments = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
     except OSError:  # it has just ended
         return ""
-    return next((_MAIN_MODULES[a] for a in arguments if a in _MAIN_MODULES), "")
+    name = next((_MAIN_MODULES[a] for a in arguments if a in _MAIN_MODULES), "")
+    return arguments[arguments.index(b"--name") + 1].decode() if name == "front" else name
 
 
 def _children(pid: int) -> list[int]:

@@ -28,9 +28,9 @@ from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.health.process_metrics import ProcessMetrics
 from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.http.ready_route import ready_routes
-from quorepo.rpc.edge.http.smart_http import RECORD, error_response
+from quorepo.rpc.edge.http.smart_http import RAW_BODIES, RECORD, error_response
 from quorepo.rpc.edge.listening import BACKLOG, when_free
-from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.metrics import EdgeMetrics, Figure
 from quorepo.rpc.edge.request.client_address import TrustedProxies
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.rights import EVERYTHING
@@ -77,14 +77,17 @@ class _Connections:
     busy: dict[object, web.RequestHandler] = dataclasses.field(default_factory=dict)
     keep_alive: bool = True
 
-    def note(self, request: web.Request) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        self.busy[task] = request.protocol
-        task.add_done_callback(self.busy.pop)
-
 
 _CONNECTIONS = web.AppKey("connections", _Connections)
+
+
+def note_running(request: web.Request) -> None:
+    """Marks a request's connection as busy until the answer is written."""
+    task, busy = asyncio.current_task(), request.app[_CONNECTIONS].busy
+    assert task is not None
+    if task not in busy:
+        busy[task] = request.protocol
+        task.add_done_callback(busy.pop)
 
 
 def git_application(
@@ -101,7 +104,7 @@ def git_application(
     async def observe(request: web.Request, handler: _Handler) -> web.StreamResponse:
         started = time.monotonic()
         status = "cancelled"
-        connections.note(request)
+        note_running(request)
         try:
             response = await _guarded(failures, metrics, request, handler)
             status = str(response.status)
@@ -164,7 +167,8 @@ def _session_end(
         before = commands.get(connection, 0)
         if not before:
             tcp = request.transport.get_extra_info("socket")
-            tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, idle_ms)
+            if tcp.family != socket.AF_UNIX:  # else a front has the client
+                tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, idle_ms)
         if not before and len(commands) % _ENDED_KEPT_MAX == 0:
             for ended in [known for known in commands if known.transport is None]:
                 del commands[ended]
@@ -197,6 +201,7 @@ async def _guarded(
 
 def metrics_application(
     metrics: EdgeMetrics,
+    of_fronts: Callable[[], Awaitable[list[Figure]]],
     core: Core,
     readiness: Readiness,
     logins: Logins,
@@ -236,7 +241,7 @@ def metrics_application(
         )
         taken = await asyncio.to_thread(processes.text)
         return web.Response(
-            body=metrics.text() + taken + state.encode() + of_core,
+            body=metrics.text(await of_fronts()) + taken + state.encode() + of_core,
             headers={"Content-Type": "text/plain; version=0.0.4; charset=utf-8"},
         )
 
@@ -247,25 +252,31 @@ def metrics_application(
 
 
 async def start_server(
-    application: web.Application, address: str, tls: ssl.SSLContext | None = None
+    application: web.Application, address: str | None, tls: ssl.SSLContext | None = None
 ) -> web.AppRunner:
     """Serves an application at HOST:PORT. `cleanup()` of the result stops it.
+
+    Without an address, the caller brings the connections.
 
     Raises:
         OSError: the address is in use, and still is after a few seconds.
     """
-    host, port = split_address(address)
     logging.getLogger("aiohttp.server").addFilter(_CLIENT_MISTAKES)  # once, however often
     runner = web.AppRunner(
         application,
         # A client that goes away ends the work for it: not aiohttp's default.
         handler_cancellation=True,
         access_log=None,
+        auto_decompress=RAW_BODIES not in application,
         max_field_size=_HEADER_BYTES_MAX,
         shutdown_timeout=10.0,
         # Pushes of large repositories arrive for hours on one connection; idle ones end sooner.
         keepalive_timeout=75.0,
     )
+    await runner.setup()
+    if address is None:
+        return runner
+    host, port = split_address(address)
 
     async def bind() -> None:
         site = web.TCPSite(
@@ -283,7 +294,6 @@ async def start_server(
             await site.stop()
             raise
 
-    await runner.setup()
     try:
         await when_free(bind)
     except BaseException:

@@ -82,6 +82,7 @@ REALM = 'Basic realm="quorepo"'
 # The key of a request's record, for the code that logs requests. Before aiohttp 3.14 keys were
 # strings; newer versions warn about strings.
 RECORD: Any = web.RequestKey("record", Change) if hasattr(web, "RequestKey") else "record"
+RAW_BODIES = web.AppKey("raw_bodies", bool)  # the server inflates no body, because it relays some
 
 
 class Pages(Protocol):
@@ -137,14 +138,18 @@ class SmartHttp:
             web.options("/healthz", self.health),
             *ready_routes(self._readiness),
             *([] if self._pages is None else [web.get(self._pages.pattern, self.other)]),
-            web.get(f"/{PATH}/info/refs", self.info_refs),
-            web.get(f"/{PATH}/bundles/{{name:[0-9a-f]{{64}}[.]bundle}}", self.bundle),
-            *(
-                web.post(f"/{PATH}/{service}", handler, expect_handler=self._expect)
-                for service, handler in ((UPLOAD_PACK, self.fetch), (RECEIVE_PACK, self.push))
-            ),
+            *self.read_routes(),
+            web.post(f"/{PATH}/{RECEIVE_PACK}", self.push, expect_handler=self._expect),
             *others,
             web.route("*", "/{path:(?s:.*)}", self.other, expect_handler=self._expect),
+        ]
+
+    def read_routes(self) -> list[web.RouteDef]:
+        """Returns the routes that a fetch uses."""
+        return [
+            web.get(f"/{PATH}/info/refs", self.info_refs),
+            web.get(f"/{PATH}/bundles/{{name:[0-9a-f]{{64}}[.]bundle}}", self.bundle),
+            web.post(f"/{PATH}/{UPLOAD_PACK}", self.fetch, expect_handler=self._expect),
         ]
 
     async def health(self, _request: web.Request) -> web.Response:
@@ -307,7 +312,8 @@ class SmartHttp:
         self._refuse_large(request, service)
         metrics = self._metrics
         idle_s = self._limits.request_idle_s
-        body = Body(request.content, is_old_gzip=encoding == _OLD_GZIP)
+        is_raw = encoding == _OLD_GZIP or (encoding == "gzip" and RAW_BODIES in request.app)
+        body = Body(request.content, is_gzip=is_raw)
         received = metrics.bytes_received.labels(service).inc
         incoming = Incoming(body, idle_s, received, body.at_hand)
         if (visit := current_visit()) is not None:
@@ -410,7 +416,7 @@ def _record(
         yield change
 
 
-class _Answer(web.StreamResponse):
+class StreamedResponse(web.StreamResponse):
     """A streamed HTTP response that sends its headers with the first bytes of the body.
 
     aiohttp's own `Response` does the same. Headers in a separate packet would wake the client once
@@ -427,7 +433,7 @@ class HttpReply(FileReply):
         self.request = request
         self._on_bytes = on_bytes
         headers = {**NO_CACHE, "Content-Type": f"application/x-{service}-result"}
-        self._response = _Answer(headers=headers)
+        self._response = StreamedResponse(headers=headers)
         self._left = 0  # of what was announced
         self._gzip: zlib._Compress | None = None
         self.headers = self._response.headers
@@ -552,9 +558,9 @@ class Body(AsyncIterator[bytes]):
     The calling code must limit the total size.
     """
 
-    def __init__(self, content: StreamReader, *, is_old_gzip: bool = False) -> None:
+    def __init__(self, content: StreamReader, *, is_gzip: bool = False) -> None:
         self._content = content
-        self._inflater = zlib.decompressobj(wbits=31) if is_old_gzip else None
+        self._inflater = zlib.decompressobj(wbits=31) if is_gzip else None
 
     def at_hand(self) -> bytes | None:
         """Returns the rest of an uncompressed body if all of it has arrived; else None."""

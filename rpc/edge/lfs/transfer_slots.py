@@ -42,7 +42,7 @@ class TransferSlots:
         try:
             async with contextlib.AsyncExitStack() as stack:
                 with Phase("wait"):
-                    await self._wait(stack, self._semaphores[operation])
+                    await self.wait(stack, operation)
                 with self._metrics.in_flight.labels("lfs").track_inprogress():
                     yield
             result = "ok"
@@ -55,10 +55,11 @@ class TransferSlots:
         finally:
             self._metrics.lfs_transfers.labels(operation, result).inc()
 
-    async def _wait(self, stack: contextlib.AsyncExitStack, semaphore: FairSemaphore) -> None:
+    async def wait(self, stack: contextlib.AsyncExitStack, operation: Operation) -> None:
+        """Takes a slot until `stack` is closed, and counts no transfer. Raises Unavailable."""
         try:
             async with asyncio.timeout(_WAIT_S):
-                await stack.enter_async_context(semaphore.slot(user_served()))
+                await stack.enter_async_context(self._semaphores[operation].slot(user_served()))
         except TimeoutError:
             self._refused()
             raise Unavailable(

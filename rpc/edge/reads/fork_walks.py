@@ -9,11 +9,10 @@ from typing import TypeVar
 from quorepo.cluster.state.fork_lookups import pushed_packs
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.forks import NeedsLongWalk
-from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
+from quorepo.rpc.edge.reads.question_workers import Questions
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.git.fork_reach import FindReached
-from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.packfile import BLOB, TREE
 from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once, charge
 
@@ -23,13 +22,10 @@ _T = TypeVar("_T")
 class ForkWalks:
     """Decides which stored objects the refs of a fork ever reached."""
 
-    def __init__(
-        self, questions: QuestionWorkers, reads: Reads, metrics: EdgeMetrics, limits: StorageLimits
-    ) -> None:
+    def __init__(self, questions: Questions, reads: Reads, metrics: EdgeMetrics) -> None:
         self._questions = questions
         self._reads = reads
         self._metrics = metrics
-        self._limits = limits
 
     async def with_long_walks(self, view: RepositoryView, read: Callable[[], _T]) -> _T:
         """Runs `read` in a reader thread. If it needs a long walk to tell what a fork reaches, a
@@ -48,13 +44,12 @@ class ForkWalks:
 
     async def _ask_worker(self, view: RepositoryView, oids: list[bytes]) -> None:
         reads = self._reads
-        async with self._questions.one(view.path) as workers:
-            values, repository = await reads.states.in_thread(
-                lambda: (reads.forks.values(view), view.describe())
-            )
-            assert values is not None
-            timeout_s = self._limits.worker_timeout_s
-            reached = await workers.run(FindReached(values, oids), repository, timeout_s)
+        values, repository = await reads.states.in_thread(
+            lambda: (reads.forks.values(view), view.describe())
+        )
+        assert values is not None
+        job = FindReached(values, oids)
+        reached = await self._questions.run(job, repository, question_on=view.path)
         self._metrics.questions.labels(FindReached.name, "worker").inc()
         await reads.states.in_thread(lambda: reads.forks.remember(view, oids, reached))
 

@@ -30,6 +30,7 @@ from quorepo.storage.workers.shares import Slots
 
 log = logging.getLogger(__name__)
 
+IN_USE = "a request is reading it"
 _LOOK_S = 0.5  # whether a renewal is due, or a tier was enabled
 _UNLEASED_MS = 6000  # stands for a lease of files that are here, while the core does not answer
 _REPLACED_MAX = 1000  # digests that a busy repository's lease keeps for readers of older views
@@ -78,7 +79,7 @@ def _ignore_progress(_text: str) -> None:
 class Loads:
     """Loads packs and LFS files from cold storage, and holds leases that prevent their eviction.
 
-    One per edge. `is_leased` and `is_here` may be called in any thread.
+    One per process. `is_leased` and `is_here` may be called in any thread.
     """
 
     def __init__(self, core: Core, data_dir: Path, *, expects_tier: bool) -> None:
@@ -91,7 +92,9 @@ class Loads:
         self._lfs_readers: dict[asyncio.Task[Any], tuple[tuple[int, str], Collection[bytes]]] = {}
         self._renew_at, self._renewal_s = math.inf, 0.0
         self._loading: SharedCalls[None] = SharedCalls()
-        self._cold = Slots(_COLD_LOADS_MAX)
+        cold = Slots(_COLD_LOADS_MAX)
+        self.cold_slot: Callable[[], contextlib.AbstractAsyncContextManager[object]]
+        self.cold_slot = lambda: cold.slot(user_served())  # a front asks the edge instead
         self.on_loaded: Callable[[PackSetDescription], None] = lambda repository: None
 
     def is_leased(self, repository: PackSetDescription) -> bool:
@@ -196,15 +199,21 @@ class Loads:
         if (lease := self._leases.get((group, repository_id))) is not None:
             lease.until = 0.0
 
+    def release(self, group: int, repository_id: str) -> bool:
+        """Gives up a lease before an eviction. Returns False, and keeps it, if it is in use."""
+        self.is_on = True
+        lease = self._leases.get(key := (group, repository_id))
+        if (lease and lease.jobs) or any(held == key for held, _ in self._lfs_readers.values()):
+            return False
+        self.give_up(group, repository_id)
+        return True
+
     async def evict(
         self, group: int, repository_id: str, timeout_s: float
     ) -> core_pb2.CoreEvictResponse:
         """Gives up an idle lease, and has the core evict. Raises Unavailable."""
-        self.is_on = True
-        lease = self._leases.get(key := (group, repository_id))
-        if (lease and lease.jobs) or any(held == key for held, _ in self._lfs_readers.values()):
-            return core_pb2.CoreEvictResponse(why_kept="a request is reading it")
-        self.give_up(group, repository_id)
+        if not self.release(group, repository_id):
+            return core_pb2.CoreEvictResponse(why_kept=IN_USE)
         request = core_pb2.CoreEvictRequest(group=group, repository_id=repository_id)
         try:
             return await self._core.evict(request, timeout_s)
@@ -272,7 +281,7 @@ class Loads:
     ) -> float:
         """Waits for the core's load. Returns until when the files may be opened."""
         is_warm = _exist(files)
-        async with contextlib.nullcontext() if is_warm else self._cold.slot(user_served()):
+        async with contextlib.nullcontext() if is_warm else self.cold_slot():
             return await self._ask_core(request, tell, is_warm=is_warm)
 
     async def _ask_core(self, request: core_pb2.LoadRequest, tell: Tell, *, is_warm: bool) -> float:

@@ -3,7 +3,7 @@ pack under them (cluster/packs/merged_packs.py). With a tier, the leases of load
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
 
 from quorepo.cluster.state.machine import load_position
 from quorepo.internal.v1 import core_pb2
@@ -17,20 +17,46 @@ _INTERVAL_S = 2.0
 _TIMEOUT_S = 5.0
 
 
-def readers_job(core: Core, states: States, visits: Collection[Visit]) -> BackgroundJob:
-    """Returns the job that sends the reports. `visits` always has the running requests."""
-    # From the step before, because a request notes its revision only after it has read the state.
-    applied_index = 0
+class Readers:
+    """Reports the revisions that one process may be reading."""
+
+    def __init__(self, states: States, visits: Collection[Visit]) -> None:
+        """`visits` always has the running requests."""
+        self._states, self._visits = states, visits
+        # From the report before: a request notes its revision only after it has read the state.
+        self._applied_index = 0
+
+    async def report(self) -> core_pb2.PackReaders:
+        """Returns the oldest revision in use of each repository. Raises Unavailable."""
+        readers = core_pb2.PackReaders(applied_index=self._applied_index)
+        for visit in self._visits:
+            _lower(readers, visit.counters)
+        position = await self._states.in_group(GROUP_STORAGE, load_position)
+        self._applied_index = position.applied_index
+        return readers
+
+
+def readers_job(
+    core: Core,
+    states: States,
+    visits: Collection[Visit],
+    of_fronts: Callable[[], Awaitable[list[core_pb2.PackReaders]]],
+) -> BackgroundJob:
+    """Returns the job that sends the core one report for the edge and its fronts."""
+    own = Readers(states, visits)
 
     async def step() -> None:
-        nonlocal applied_index
         if await states.has_tier():
             return
-        readers = core_pb2.PackReaders(applied_index=applied_index)
-        for visit in visits:
-            for key, counter in visit.counters.items():
-                readers.counters[key] = min(counter, readers.counters.get(key, counter))
+        readers = await own.report()
+        for other in await of_fronts():
+            readers.applied_index = min(readers.applied_index, other.applied_index)
+            _lower(readers, other.counters)
         await core.load(core_pb2.LoadRequest(readers=readers), _TIMEOUT_S)
-        applied_index = (await states.in_group(GROUP_STORAGE, load_position)).applied_index
 
     return BackgroundJob("readers of packs", step, _INTERVAL_S, expected=(Unavailable,))
+
+
+def _lower(readers: core_pb2.PackReaders, counters: Mapping[str, int]) -> None:
+    for key, counter in counters.items():
+        readers.counters[key] = min(counter, readers.counters.get(key, counter))

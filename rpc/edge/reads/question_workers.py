@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Callable
-from typing import Final
+from typing import Final, Protocol, TypeVar
 
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.request.phases import Phase
@@ -19,11 +19,21 @@ from quorepo.rpc.edge.request.rights import ANYONE
 from quorepo.rpc.edge.request.visits import cpu_account, user_served
 from quorepo.storage.errors import DeadlineExceeded, LimitExceeded, QuorepoError
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.packs.pack_set import PackSetDescription
+from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.shares import FairSemaphore
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 _OWN_PROCESSES: Final = 3  # at a time; each costs half a second of CPU, and 20 MB
 _PATIENCE_S: Final = 1.0
+_T = TypeVar("_T")
+
+
+class Questions(Protocol):
+    """The part of `QuestionWorkers` that a front can call."""
+
+    async def run(self, job: Job[_T], repository: PackSetDescription, *, question_on: str) -> _T:
+        """Runs a job as a question about the repository at a path."""
 
 
 def slots_of_strangers(workers: int) -> int:
@@ -71,6 +81,11 @@ class QuestionWorkers:
                     await workers.start()
             with Phase("work"):
                 yield workers
+
+    async def run(self, job: Job[_T], repository: PackSetDescription, *, question_on: str) -> _T:
+        """See `Questions`."""
+        async with self.one(question_on) as workers:
+            return await workers.run(job, repository, self._limits.worker_timeout_s)
 
     def charge_running_jobs(self) -> None:
         """Charges the CPU time that running jobs have used so far to their requests."""

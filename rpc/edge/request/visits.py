@@ -41,6 +41,9 @@ _numbers = itertools.count(secrets.randbits(32))
 
 _current: contextvars.ContextVar[Visit | None] = contextvars.ContextVar("visit", default=None)
 _counted_as = contextvars.ContextVar("counted_as", default="")
+# Gets the CPU seconds of a task that works for a request of another process.
+other_account: contextvars.ContextVar[Callable[[float], None] | None]
+other_account = contextvars.ContextVar("other_account", default=None)
 
 
 def current_visit() -> Visit | None:
@@ -100,7 +103,7 @@ def count_sent(size_bytes: int) -> None:
 def cpu_account() -> Callable[[float], None] | None:
     """Returns a function with which any task can charge CPU seconds to this task's request."""
     visit = _current.get()
-    return None if visit is None else visit.use_cpu
+    return other_account.get() if visit is None else visit.use_cpu
 
 
 def error_to_tell(caught: QuorepoError | asyncio.CancelledError) -> QuorepoError:

@@ -59,6 +59,17 @@ class _Pause:
     put_off: tuple[PackSetDescription, Sequence[PackRow], int] | None = None  # the newest look
 
 
+def lacks_derived_files(repository: PackSetDescription, row: PackRow) -> bool:
+    """Returns whether a pack on this disk is large enough for lookup tables, and lacks one."""
+    if row.object_count < CHANGES_OBJECTS_MIN:
+        return False
+    pack, _ = repository.layout.pack_paths(repository.repository_id, row.digest)
+    is_large = row.object_count >= TABLE_OBJECTS_MIN
+    kinds = (CHANGES_KIND, ENTRIES_KIND) if is_large else (CHANGES_KIND,)
+    files = (derived_path(pack, row.digest, kind) for kind in kinds)
+    return pack.exists() and not all(file.exists() for file in files)
+
+
 class Derivation:
     """Queues the large packs that lack lookup tables, and builds those in a worker process."""
 
@@ -82,18 +93,13 @@ class Derivation:
             self._look(*found)
 
     def _look(self, repository: PackSetDescription, rows: Sequence[PackRow], counter: int) -> None:
-        wanted = []
-        for row in rows:
-            if row.object_count < CHANGES_OBJECTS_MIN:
-                continue  # most, after every commit
-            if (repository.key, row.digest) in self._seen:
-                continue
-            pack, _ = repository.layout.pack_paths(repository.repository_id, row.digest)
-            is_large = row.object_count >= TABLE_OBJECTS_MIN
-            kinds = (CHANGES_KIND, ENTRIES_KIND) if is_large else (CHANGES_KIND,)
-            files = (derived_path(pack, row.digest, kind) for kind in kinds)
-            if pack.exists() and not all(file.exists() for file in files):
-                wanted.append(row.digest)
+        wanted = [
+            row.digest
+            for row in rows
+            if row.object_count >= CHANGES_OBJECTS_MIN  # few, after every commit
+            and (repository.key, row.digest) not in self._seen
+            and lacks_derived_files(repository, row)
+        ]
         if wanted:
             with contextlib.suppress(RuntimeError):  # the loop is closed: this process ends
                 self._loop.call_soon_threadsafe(self._put, repository, wanted, counter)

@@ -296,7 +296,7 @@ def test_a_stream_that_is_cancelled_during_its_first_message_ends(api, path, mon
 
     def cancel_soon(_size):
         asyncio.get_running_loop().call_soon(
-            activity.cancel, f"n1/{visits.current_visit().number:x}", "admin"
+            activity.own.cancel, f"n1/{visits.current_visit().number:x}", "admin"
         )
 
     monkeypatch.setattr("quorepo.rpc.edge.grpc.interceptor.count_sent", cancel_soon)

@@ -1,0 +1,164 @@
+"""Runs the worker jobs of fetches, and builds each pack once for the whole node.
+
+A front has no workers and no cached packs. It reaches these classes through the two protocols.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import NamedTuple, Protocol, TypeVar
+
+from quorepo.rpc.edge.fetch.fetch_cache import Answer, FetchCache
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.loads import Loads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.slots import RequestSlots
+from quorepo.rpc.edge.shared_calls import Tell
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.git.fetch_jobs import BuildPack, BuiltPack, Negotiate
+from quorepo.storage.git.fetch_request import Negotiation
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.packs.pack_set import PackSetDescription
+from quorepo.storage.workers.jobs import Job
+from quorepo.storage.workers.worker_pool import WorkerPool
+
+_T = TypeVar("_T")
+Prepare = Callable[[Path], Awaitable[BuildPack]]  # returns the job that writes to this file
+
+
+class PackSource(NamedTuple):
+    """The stored packs that an answer is built from."""
+
+    repository: PackSetDescription
+    object_format: ObjectFormat
+    packs_bytes: int
+
+    @classmethod
+    def of(cls, view: RepositoryView) -> PackSource:
+        """Returns the packs of a view."""
+        size = sum(row.pack_bytes for row in view.pack_rows)
+        return cls(view.describe(), view.object_format, size)
+
+
+class Claim(Protocol):
+    """One request's hold on an entry of the fetch cache, which keeps the entry's file."""
+
+    answer: Answer | None
+    source: str  # hit, shared or built
+
+    async def check_room(self) -> None:
+        """Raises Unavailable if a build could neither run nor wait."""
+
+    async def build(self, packs: PackSource, prepare: Prepare, tell: Tell) -> Answer:
+        """Builds the answer, or waits for the equal build that is running."""
+
+    async def narrow(self) -> None:
+        """Moves the claim to an entry that only requests with the same view share."""
+
+    async def drop(self) -> None:
+        """Evicts the answer, because it could not be sent."""
+
+
+class Builds(Protocol):
+    """The node's workers and fetch cache, as fetches use them."""
+
+    async def run(self, job: Job[_T], repository: PackSetDescription) -> _T:
+        """Waits for a fetch slot, and runs a job."""
+
+    async def negotiate(
+        self, key: bytes, job: Negotiate, repository: PackSetDescription
+    ) -> Negotiation:
+        """Runs a negotiation that this process has not cached under `key`."""
+
+    def claim(
+        self, key: bytes, seen: bytes, packs: Sequence[bytes]
+    ) -> contextlib.AbstractAsyncContextManager[Claim]:
+        """Looks up the answer for a view with the digest `seen` and these packs."""
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class EdgeBuilds:
+    """Implements `Builds` with the edge's workers and cache."""
+
+    cache: FetchCache
+    disk: DiskReserve
+    loads: Loads
+    slots: RequestSlots
+    workers: WorkerPool
+    metrics: EdgeMetrics
+    limits: StorageLimits
+
+    async def run(
+        self, job: Job[_T], repository: PackSetDescription, tell: Tell | None = None
+    ) -> _T:
+        # Only requests that need a worker take a slot: a hundred clients may wait for one build.
+        async with self.slots.take():
+            return await self.workers.run(job, repository, self.limits.worker_timeout_s, tell)
+
+    async def negotiate(
+        self, key: bytes, job: Negotiate, repository: PackSetDescription
+    ) -> Negotiation:
+        return await self.run(job, repository)
+
+    @contextlib.asynccontextmanager
+    async def claim(
+        self, key: bytes, seen: bytes, packs: Sequence[bytes]
+    ) -> AsyncIterator[EdgeClaim]:
+        answer = self.cache.get(key)
+        if answer is not None and not answer.fits(seen, packs) and self.cache.drop_idle({key}):
+            key += seen  # others still get it
+        with contextlib.ExitStack() as held:
+            yield EdgeClaim(self, key, seen, held)
+
+
+class EdgeClaim:
+    """Implements `Claim` in the edge."""
+
+    def __init__(
+        self, builds: EdgeBuilds, key: bytes, seen: bytes, held: contextlib.ExitStack
+    ) -> None:
+        self._builds, self._cache = builds, builds.cache
+        self._key, self._seen, self._held = key, seen, held
+        held.enter_context(self._cache.using(key))
+        self.answer = self._cache.get(key)
+        self.source = "hit" if self.answer else "built" if self.needs_job else "shared"
+
+    @property
+    def needs_job(self) -> bool:
+        """Whether `build` would start a build now."""
+        return not (self._cache.get(self._key) or self._cache.is_building(self._key))
+
+    async def check_room(self) -> None:
+        self._builds.slots.check_room()
+
+    async def build(self, packs: PackSource, prepare: Prepare, tell: Tell) -> Answer:
+        builds, disk, loads = self._builds, self._builds.disk, self._builds.loads
+
+        async def build(out: Path, tell_all: Tell) -> BuiltPack:
+            job = await prepare(out)
+            with builds.metrics.build_seconds.time():
+                work = builds.run(job, packs.repository, tell_all)
+                return await self._cache.within_reserve(disk, out, work)
+
+        async def evict_others() -> None:
+            # An answer must leave twice the reserve free, and is hardly larger than the packs.
+            size = min(packs.packs_bytes, disk.total_bytes() // 4)
+            async with loads.held(packs.repository):
+                await loads.make_room(disk.reserve_bytes + size)
+
+        make_room = evict_others if loads.is_on else None
+        self.answer = await self._cache.build(
+            self._key, packs.object_format, build, tell, make_room, self._seen
+        )
+        return self.answer
+
+    async def narrow(self) -> None:
+        self._key += self._seen
+        self._held.enter_context(self._cache.using(self._key))
+
+    async def drop(self) -> None:
+        self._cache.drop(self._key)

@@ -1,0 +1,143 @@
+"""Serves a front's calls in the edge, with the parts that a node has only once."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+from pathlib import Path
+
+import msgspec
+
+from quorepo.rpc.edge.access.logins import Logins
+from quorepo.rpc.edge.access.refused_logins import RefusedLogins
+from quorepo.rpc.edge.audit.trail import Trail
+from quorepo.rpc.edge.fetch.builds import EdgeBuilds, EdgeClaim
+from quorepo.rpc.edge.fetch.fetch_cache import Answer
+from quorepo.rpc.edge.fronts import messages
+from quorepo.rpc.edge.fronts.link import Call, Handlers, Link
+from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
+from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.request.phases import current_phases
+from quorepo.rpc.edge.request.visits import count_received, count_sent
+from quorepo.rpc.edge.ssh.commands import SshCommands
+from quorepo.storage.git.fetch_jobs import BuildPack
+from quorepo.storage.workers.jobs import decode, encode
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class EdgeCalls:
+    """The edge's handlers for one front. What the front holds is released when it ends."""
+
+    link: Link
+    builds: EdgeBuilds
+    logins: Logins
+    questions: QuestionWorkers
+    reads: Reads
+    refused_logins: RefusedLogins
+    ssh_commands: SshCommands
+    trail: Trail
+    transfer_slots: TransferSlots
+
+    def __post_init__(self) -> None:
+        self._claims: dict[int, EdgeClaim] = {}
+        self.handlers: Handlers = {
+            messages.RunJob: self._run_job,
+            messages.ClaimPack: self._claim,
+            messages.BuildClaimed: self._build,
+            messages.UseClaim: self._use_claim,
+            messages.TakeSlot: self._take_slot,
+            messages.CheckKey: self._check_key,
+            messages.RunCommand: self._run_command,
+            messages.Records: self._record,
+        }
+
+    async def _run_job(self, asked: messages.RunJob, _call: Call) -> bytes:
+        builds, repository = self.builds, asked.order.repository
+        job = asked.order.decode_job(asked.job)
+        if asked.question_on:
+            return encode(await self.questions.run(job, repository, question_on=asked.question_on))
+        if key := asked.negotiation_key:
+            return encode(await builds.cache.negotiation(key, lambda: builds.run(job, repository)))
+        return encode(await builds.run(job, repository))
+
+    async def _claim(self, asked: messages.ClaimPack, call: Call) -> None:
+        async with self.builds.claim(asked.key, asked.seen, asked.packs) as claim:
+            self._claims[asked.claim] = claim
+            try:
+                await call.hold((claim.source, claim.answer and _offered(claim.answer)))
+            finally:
+                del self._claims[asked.claim]
+
+    async def _build(self, asked: messages.BuildClaimed, call: Call) -> messages.CachedPack | None:
+        async def prepare(out: Path) -> BuildPack:
+            job: BuildPack = decode(asked.job, BuildPack)
+            return msgspec.structs.replace(job, out=out)
+
+        claim = self._claims[asked.claim]
+        if claim.needs_job and not asked.job:
+            return None
+        return _offered(await claim.build(asked.packs, prepare, call.tell))
+
+    async def _use_claim(self, asked: messages.UseClaim, _call: Call) -> object:
+        claim = self._claims[asked.claim]
+        return await getattr(claim.answer if asked.method == "trailer" else claim, asked.method)()
+
+    async def _take_slot(self, asked: messages.TakeSlot, call: Call) -> None:
+        async with contextlib.AsyncExitStack() as stack:
+            if asked.kind == "load":
+                await stack.enter_async_context(self.reads.loads.cold_slot())
+            else:
+                await self.transfer_slots.wait(stack, asked.kind)
+            await call.hold()
+
+    async def _check_key(self, asked: messages.CheckKey, _call: Call) -> str:
+        return (await self.logins.by_key(asked.key)).user
+
+    async def _run_command(self, asked: messages.RunCommand, call: Call) -> int:
+        current_phases.set(())  # the request belongs to this process
+        identity = await self.logins.by_key(asked.session.key)
+        with contextlib.closing(_Channel(self.link, asked.channel)) as streams:
+            return await self.ssh_commands.serve(identity, asked.session, streams, call.tell)
+
+    async def _record(self, records: messages.Records, _call: Call) -> None:
+        for tally, entry, share_of in records.audit:
+            self.trail.tallies[tally].count(entry, share_of)
+        for refusal in records.refused_logins:
+            self.refused_logins.tell(*refusal)
+        self.logins.used.update(records.used_credentials)
+        for repository in records.loaded:
+            self.reads.loads.on_loaded(repository)
+        for path in records.viewed:
+            await self.reads.find(path, consistency="local")  # a new view starts the derivation
+
+
+def _offered(answer: Answer) -> messages.CachedPack:
+    answer.start_trailer()  # once for all fronts
+    return messages.CachedPack(*(getattr(answer, name) for name in messages.CachedPack._fields))
+
+
+class _Channel:
+    """The `Streams` of an SSH session that a front holds."""
+
+    def __init__(self, link: Link, channel: int) -> None:
+        self._link, self._channel = link, channel
+        self._reading: asyncio.Task[bytes] | None = None
+
+    async def read(self, bytes_max: int) -> bytes:
+        if self._reading is None:
+            asked = messages.ReadChannel(self._channel, bytes_max)
+            self._reading = asyncio.create_task(self._link.call(asked))
+        data = await asyncio.shield(self._reading)  # a timeout must lose no bytes
+        self._reading = None
+        count_received(len(data))
+        return data
+
+    async def send(self, data: bytes) -> None:
+        count_sent(len(data))
+        await self._link.call(messages.WriteChannel(self._channel, data))
+
+    def close(self) -> None:
+        if self._reading is not None:
+            self._reading.cancel()

@@ -1,0 +1,111 @@
+"""Passes accepted connections from the edge to a front, as file descriptors.
+
+A front publishes its load in shared memory, so that the edge chooses one without being woken.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import mmap
+import os
+import socket
+import ssl
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from quorepo.rpc.edge.fronts.link import Link
+
+FRONTS_SOCKET = "fronts.sock"  # in the node's private folder
+HTTP, SSH, _RUNNING = range(3)  # the counters; the first two are also the kinds of connections
+_COUNTERS_BYTES = 3 * 8
+_RETRY_S = 0.05
+_BUFFER_BYTES = 1024 * 1024
+
+
+class Endpoint(NamedTuple):
+    """A server of this process that takes connections which are already accepted."""
+
+    protocol: Callable[[], asyncio.BaseProtocol]
+    tls: ssl.SSLContext | None = None
+
+    async def adopt(self, connection: socket.socket) -> None:
+        """Begins to serve a connection, and returns after its TLS handshake."""
+        loop = asyncio.get_running_loop()
+        try:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            await loop.connect_accepted_socket(self.protocol, connection, ssl=self.tls)
+        except OSError:  # the client has left, or failed the handshake
+            connection.close()
+
+
+class Handover:
+    """One end of the socket that carries connections to a front."""
+
+    def __init__(self, channel: socket.socket, memory: int) -> None:
+        self.channel = channel
+        channel.setblocking(False)
+        # Only the front writes: connections past their handshake or login, and running requests.
+        self.counters = memoryview(mmap.mmap(memory, _COUNTERS_BYTES)).cast("q")
+        os.close(memory)
+        self._sent = [0, 0]
+
+    def pending(self, kind: int) -> int:
+        """Returns how many connections have not finished their handshake or login."""
+        return self._sent[kind] - self.counters[kind]
+
+    def load(self) -> int:
+        """Returns the number of the front's clients that are not idle."""
+        return self.pending(HTTP) + self.pending(SSH) + self.counters[_RUNNING]
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Counts the block as a request of the front."""
+        self.counters[_RUNNING] += 1
+        try:
+            yield
+        finally:
+            self.counters[_RUNNING] -= 1
+
+    def give(self, kind: int, connection: socket.socket) -> bool:
+        """Sends a connection. Returns False if the front has ended or is far behind."""
+        try:
+            socket.send_fds(self.channel, [bytes([kind])], [connection.fileno()])
+        except OSError:
+            return False
+        self._sent[kind] += 1
+        connection.close()
+        return True
+
+
+async def join_edge(runtime_dir: Path) -> tuple[Link, Handover]:
+    """Connects a front to its edge, and waits for one that is still starting."""
+    channel = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    while channel.connect_ex(str(runtime_dir / FRONTS_SOCKET)):  # noqa: ASYNC110
+        await asyncio.sleep(_RETRY_S)
+    ours, theirs = socket.socketpair()
+    os.ftruncate(memory := os.memfd_create("quorepo-front"), _COUNTERS_BYTES)
+    with theirs, contextlib.suppress(ConnectionError):  # the link is then closed too
+        socket.send_fds(channel, [b"1"], [theirs.fileno(), memory])
+    return await _link(ours), Handover(channel, memory)
+
+
+async def greet_front(channel: socket.socket) -> tuple[Link, Handover] | None:
+    """Answers `join_edge`. Returns None if the front has ended meanwhile."""
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(channel.fileno(), readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(channel.fileno())
+    if not (descriptors := socket.recv_fds(channel, 1, 2)[1]):
+        return None
+    calls, memory = descriptors
+    os.set_inheritable(calls, False)
+    handover = Handover(channel, memory)
+    return await _link(socket.socket(fileno=calls)), handover
+
+
+async def _link(connection: socket.socket) -> Link:
+    return Link(*await asyncio.open_unix_connection(sock=connection, limit=_BUFFER_BYTES))

@@ -1,0 +1,216 @@
+"""Typed calls in both directions between the edge and one front, over a unix socket.
+
+A call runs in the other process as if in its caller's task. It uses the caller's fair share, its
+phases and CPU time go to the caller's request, and a cancel reaches it. Nothing is retried.
+Must not know what is called.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import json
+import logging
+import os
+import pkgutil
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import Any, Generic, Literal, NoReturn, TypeVar, get_args
+
+from msgspec import Raw, Struct, msgpack
+
+from quorepo.rpc.edge.request.failures import Failures
+from quorepo.rpc.edge.request.phases import Phases, current_phases
+from quorepo.rpc.edge.request.visits import counted_as, cpu_account, other_account, user_served
+from quorepo.rpc.edge.shared_calls import Tell
+from quorepo.storage.errors import FatalError, QuorepoError, Unavailable
+
+log = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
+_Kind = Literal["call", "cancel", "result", "error", "tell", "cpu", "enter", "leave"]
+_SIZE_BYTES = 4
+
+
+class Message(Struct, Generic[_T], array_like=True):
+    """The base class of calls. The fields are the arguments, and the parameter is the result."""
+
+
+class Call(Phases):
+    """A call that this process serves. It passes its phases on to the caller."""
+
+    def __init__(self, link: Link, number: int) -> None:
+        super().__init__()
+        self._link, self._number = link, number
+
+    def tell(self, text: str) -> None:
+        """Sends a line for the caller's client."""
+        self._link.send("tell", self._number, text.encode(errors="backslashreplace"))
+
+    async def hold(self, result: object = None) -> NoReturn:
+        """Answers a `Link.holding`, and waits to be cancelled at the end of the caller's block."""
+        self._link.send("result", self._number, result)
+        while True:
+            await asyncio.Future()
+
+    def enter(self, name: str, now: float) -> None:
+        self._link.send("enter", self._number, name)
+
+    def leave(self, name: str, now: float) -> None:
+        self._link.send("leave", self._number, name)
+
+
+Handlers = Mapping[type[Message[Any]], Callable[[Any, Call], Awaitable[object]]]
+
+
+class _Waiter:
+    """A call that this process has made, with the request that it works for."""
+
+    def __init__(self, tell: Tell | None) -> None:
+        self.result: asyncio.Future[Raw] = asyncio.Future()
+        self._tell, self._account, self._requests = tell, cpu_account(), current_phases.get()
+        self.phases: list[str] = []
+
+    def note(self, kind: _Kind, value: Any) -> None:
+        if kind == "error":
+            self.result.set_exception(_decoded_error(value))
+        elif kind == "tell" and self._tell:
+            with contextlib.suppress(ConnectionError):  # the request's next write notices it
+                self._tell(value.decode())
+        elif kind == "cpu" and self._account:
+            self._account(value)
+        elif kind in ("enter", "leave"):
+            (self.phases.append if kind == "enter" else self.phases.remove)(value)
+            for phases in self._requests:
+                (phases.enter if kind == "enter" else phases.leave)(value, time.perf_counter())
+
+
+class Link:
+    """One end of the connection between the edge and a front."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader, self._writer = reader, writer
+        self._numbers = itertools.count()
+        self._waiters: dict[int, _Waiter] = {}
+        self._served: dict[int, asyncio.Task[None]] = {}
+
+    async def call(self, message: Message[_T], tell: Tell | None = None) -> _T:
+        """Returns a call's result. Raises its error, or Unavailable if the other process ends."""
+        number = next(self._numbers)
+        try:
+            return await self._call(number, message, tell)
+        except asyncio.CancelledError:
+            self.send("cancel", number)
+            raise
+
+    @contextlib.asynccontextmanager
+    async def holding(self, message: Message[_T]) -> AsyncIterator[_T]:
+        """Makes a call whose handler holds something until the block or this process ends."""
+        number = next(self._numbers)
+        try:
+            yield await self._call(number, message, None)
+        finally:
+            self.send("cancel", number)
+
+    def notify(self, message: Message[None]) -> None:
+        """Makes a call without waiting for it."""
+        self.send("call", next(self._numbers), (type(message).__name__, "", message))
+
+    def send(self, kind: _Kind, number: int, value: object = None) -> None:
+        """Sends a frame. Callers wait for their results, which bounds the buffer."""
+        frame = msgpack.encode((kind, number, value), enc_hook=os.fsencode)
+        if not self._writer.is_closing():
+            self._writer.write(len(frame).to_bytes(_SIZE_BYTES) + frame)
+
+    async def serve(self, handlers: Handlers, failures: Failures) -> None:
+        """Serves calls until the other process ends, and then cancels those that still run."""
+        by_name = {kind.__name__: kind for kind in handlers}
+
+        async def answer(number: int, body: Raw) -> None:
+            name, user, message = msgpack.decode(body, type=tuple[str, str, Raw])
+            current_phases.set((call := Call(self, number),))
+            other_account.set(lambda seconds: self.send("cpu", number, seconds))
+            try:
+                with counted_as(user):
+                    result = await handlers[by_name[name]](_decoded(message, by_name[name]), call)
+                self.send("result", number, result)
+            except FatalError as error:
+                failures.on_fatal(error)
+            except (QuorepoError, ConnectionError) as error:
+                self.send("error", number, _encoded_error(error))
+            except Exception as error:  # noqa: BLE001 - the caller gets an answer
+                failure = QuorepoError(failures.report(log, f"call {name} failed", "", error))
+                self.send("error", number, _encoded_error(failure))
+
+        def start(number: int, body: Raw) -> None:
+            task = self._served[number] = asyncio.create_task(answer(number, body))
+            task.add_done_callback(lambda _task: self._served.pop(number))
+
+        try:
+            with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
+                await self._read(start)
+        finally:
+            self._writer.close()
+            for task in self._served.values():
+                task.cancel()
+            for waiter in self._waiters.values():
+                if not waiter.result.done():
+                    waiter.result.set_exception(LinkClosed())
+
+    async def _read(self, start: Callable[[int, Raw], None]) -> None:
+        decode = msgpack.Decoder(tuple[_Kind, int, Raw]).decode
+        while True:
+            size = int.from_bytes(await self._reader.readexactly(_SIZE_BYTES))
+            kind, number, body = decode(await self._reader.readexactly(size))
+            if kind == "call":
+                start(number, body)
+            elif kind == "cancel":
+                if task := self._served.get(number):
+                    task.cancel()
+            elif (waiter := self._waiters.get(number)) and not waiter.result.done():
+                if kind == "result":
+                    waiter.result.set_result(body)
+                else:
+                    waiter.note(kind, msgpack.decode(body))
+
+    async def _call(self, number: int, message: Message[_T], tell: Tell | None) -> _T:
+        if self._writer.is_closing():
+            raise LinkClosed
+        kind: Any = type(message)
+        self.send("call", number, (kind.__name__, user_served(), message))
+        waiter = self._waiters[number] = _Waiter(tell)
+        try:
+            result: _T = _decoded(await waiter.result, get_args(kind.__orig_bases__[0])[0])
+            return result
+        finally:
+            del self._waiters[number]
+            while waiter.phases:
+                waiter.note("leave", waiter.phases[-1])
+
+
+class LinkClosed(Unavailable):
+    """Raised when the process at the other end of a link has ended."""
+
+    def __init__(self) -> None:
+        super().__init__("a process of this node has ended", next_step="try again")
+
+
+def _decoded(body: Raw, kind: Any) -> Any:
+    return msgpack.decode(body, type=kind, dec_hook=lambda _path, name: Path(os.fsdecode(name)))
+
+
+def _encoded_error(error: Exception) -> str:
+    """Encodes an error as JSON, which can hold text that is not valid Unicode."""
+    name = f"{type(error).__module__}:{type(error).__name__}"
+    return json.dumps([name, error.args, vars(error)], default=str)
+
+
+def _decoded_error(text: str) -> Exception:
+    name, arguments, attributes = json.loads(text)
+    kind = pkgutil.resolve_name(name)
+    assert issubclass(kind, QuorepoError | ConnectionError)
+    error: Exception = kind.__new__(kind, *arguments)  # the constructors differ
+    vars(error).update(attributes)
+    return error

@@ -1,0 +1,152 @@
+"""The calls between the edge and its fronts."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+from quorepo.rpc.edge.audit.audit_entries import Entry
+from quorepo.rpc.edge.fetch.builds import PackSource
+from quorepo.rpc.edge.fronts.link import Message
+from quorepo.rpc.edge.metrics import Figure
+from quorepo.rpc.edge.ssh.commands import Session
+from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.packs.pack_set import PackSetDescription
+from quorepo.storage.workers.jobs import Order
+
+StopStep = Literal["end_keep_alive", "stop_listening", "close"]
+
+
+class CachedPack(NamedTuple):
+    """The leading fields of an `Answer`."""
+
+    pack_bytes: int
+    objects: int
+    parts: tuple[tuple[Path, int, int], ...]
+    file: Path
+    file_bytes: int
+    object_format: ObjectFormat
+    is_sealed: bool
+    packs: frozenset[bytes]
+    only_for: bytes | None
+
+
+# ---- from a front to the edge
+
+
+class RunJob(Message[bytes]):
+    """Runs a job in a worker, and returns its encoded result."""
+
+    order: Order
+    job: bytes
+    negotiation_key: bytes = b""  # equal negotiations run once
+    question_on: str = ""  # a path: the job waits with the questions, and not with the fetches
+
+
+class ClaimPack(Message[tuple[str, CachedPack | None]]):
+    """Holds a `Claim`, which later calls name by `claim`."""
+
+    claim: int
+    key: bytes
+    seen: bytes
+    packs: tuple[bytes, ...]
+
+
+class BuildClaimed(Message[CachedPack | None]):
+    """Builds a claim's answer. Without `job` it only joins a build, or else returns None."""
+
+    claim: int
+    packs: PackSource
+    job: bytes = b""
+
+
+class UseClaim(Message[bytes | None]):
+    """Calls a method of a claim, or returns its answer's trailer."""
+
+    claim: int
+    method: Literal["check_room", "narrow", "drop", "trailer"]
+
+
+class TakeSlot(Message[None]):
+    """Holds a slot for an LFS download, or for a load from cold storage."""
+
+    kind: Literal["download", "load"]
+
+
+class CheckKey(Message[str]):
+    """Returns the user of an SSH key that only a login callback may know."""
+
+    key: bytes
+
+
+class RunCommand(Message[int]):
+    """Serves an SSH command, and returns its exit status."""
+
+    channel: int
+    session: Session
+
+
+class Records(Message[None]):
+    """What a front has noted for the edge since its last report."""
+
+    audit: list[tuple[str, Entry, str]]  # the tally's name, and the arguments of `count`
+    refused_logins: list[list[str]]
+    used_credentials: list[bytes]
+    viewed: list[str]  # paths with large packs, which may lack derived files
+    loaded: list[PackSetDescription]
+
+
+# ---- from the edge to a front
+
+
+class Report(Message[None]):
+    """Tells a front the node's role, and makes it send its `Records`."""
+
+    is_learner: bool
+    is_superseded: bool
+
+
+class GetMetrics(Message[list[Figure]]):
+    """Returns the figures that add to the edge's."""
+
+
+class GetReaders(Message[bytes]):
+    """Returns a serialized PackReaders."""
+
+
+class GetActivity(Message[bytes]):
+    """Returns a serialized GetActivityResponse."""
+
+
+class CancelRequest(Message[bytes]):
+    """Returns a serialized CancelRequestResponse; empty if the request does not run here."""
+
+    request_id: str
+    admin: str
+
+
+class ReleasePacks(Message[bool]):
+    """Closes removed packs, and gives up a repository's lease. Returns False if that is in use."""
+
+    group: int
+    repository_id: str
+
+
+class ReadChannel(Message[bytes]):
+    """Reads the input of a relayed SSH command."""
+
+    channel: int
+    bytes_max: int
+
+
+class WriteChannel(Message[None]):
+    """Writes the output of a relayed SSH command, and waits while its client is slow."""
+
+    channel: int
+    data: bytes
+
+
+class Stop(Message[None]):
+    """Takes a step of the graceful shutdown."""
+
+    step: StopStep

@@ -1,0 +1,251 @@
+"""The fronts as the edge sees them: it gives them connections, and asks all of them questions.
+
+Without a front that answers, the edge serves a connection itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import functools
+import logging
+import socket
+from collections.abc import AsyncIterator, Callable, Coroutine
+from pathlib import Path
+from typing import Any, TypeVar
+
+from quorepo.cluster.peer.sockets import listening_sockets
+from quorepo.internal.v1.core_pb2 import PackReaders
+from quorepo.rpc.config.config_types import split_address
+from quorepo.rpc.edge.background import BackgroundJob
+from quorepo.rpc.edge.fronts import messages
+from quorepo.rpc.edge.fronts.handover import FRONTS_SOCKET, SSH, Endpoint, Handover, greet_front
+from quorepo.rpc.edge.fronts.link import Handlers, Link, LinkClosed, Message
+from quorepo.rpc.edge.fronts.relay import RELAY_SOCKET, RelayedConnection
+from quorepo.rpc.edge.listening import BACKLOG, when_free
+from quorepo.rpc.edge.metrics import EdgeMetrics, Figure, summed
+from quorepo.rpc.edge.reads.stale_reads import StaleReads
+from quorepo.rpc.edge.request.failures import Failures
+from quorepo.storage.errors import QuorepoError
+from quorepo.storage.logs import fields
+from quorepo.storage.tasks import log_failure
+from quorepo.v1.observation_pb2 import CancelRequestResponse, GetActivityResponse
+
+log = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
+_REPORT_INTERVAL_S = 1.0
+_ANSWER_S = 1.0  # other nodes wait 1.5 s for this node's activity
+_SILENCE_S = 3.0  # then a front gets no connections until it answers again
+_START_S = 10.0
+_CLOSE_S = 12.0  # running reads get 10 s
+_ACCEPTS_MAX = 64  # at once
+
+
+@dataclasses.dataclass(eq=False)
+class _Front:
+    """A connected front. Its last reports count for as long as it sends no newer ones."""
+
+    link: Link
+    handover: Handover
+    is_up: bool = False
+    probe: asyncio.Task[None] | None = None
+    readers: bytes = b""  # without a report, no pack may be freed
+    figures: list[Figure] = dataclasses.field(default_factory=list)
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class Fronts:
+    """The edge's fronts; a node may have none."""
+
+    count: int
+    stale_reads: StaleReads
+    failures: Failures
+    metrics: EdgeMetrics
+
+    def __post_init__(self) -> None:
+        self._fronts: list[_Front] = []  # the one that has waited longest for a connection first
+        self._figures_of_ended: list[Figure] = []
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._ports = contextlib.ExitStack()
+        self._all_up = asyncio.Event()
+        self._step: messages.StopStep | None = None
+        self.metrics.fronts.labels("configured").set(self.count)
+        self.metrics.fronts.labels("up").set_function(lambda: len(self._up()))
+
+    @contextlib.asynccontextmanager
+    async def connected(
+        self,
+        runtime_dir: Path,
+        handlers: Callable[[Link], Handlers],
+        http: Callable[[], asyncio.Protocol],
+    ) -> AsyncIterator[None]:
+        """Serves the fronts during the block, and first waits a while for them to start."""
+        loop = asyncio.get_running_loop()
+        relay = await loop.create_unix_server(
+            lambda: RelayedConnection(http), str(runtime_dir / RELAY_SOCKET), backlog=BACKLOG
+        )
+        with contextlib.closing(relay), contextlib.ExitStack() as stack, self._ports:
+            listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            (runtime_dir / FRONTS_SOCKET).unlink(missing_ok=True)
+            listener.bind(str(runtime_dir / FRONTS_SOCKET))
+            _accept(stack, listener, lambda channel: self._spawn(self._serve(channel, handlers)))
+            try:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._all_up.wait(), _START_S)
+                yield
+            finally:
+                for task in self._tasks:
+                    task.cancel()
+
+    async def listen(
+        self, address: str, kind: int, own: Endpoint, is_full: Callable[[], bool] = bool
+    ) -> None:
+        """Gives an address's connections to the least busy front. While `is_full`, the edge's `own`
+        server gets them, and refuses them. Raises OSError."""
+
+        def pass_on(connection: socket.socket) -> None:
+            for front in [] if is_full() else sorted(self._up(), key=lambda f: f.handover.load()):
+                if front.handover.give(kind, connection):
+                    self._fronts.remove(front)
+                    self._fronts.append(front)
+                    return
+            self._spawn(own.adopt(connection))
+
+        bind = functools.partial(asyncio.to_thread, listening_sockets, *split_address(address))
+        for listener in await when_free(bind):
+            _accept(self._ports, listener, pass_on)
+
+    def logins(self) -> int:
+        """Returns the number of SSH clients that are logging in at fronts."""
+        return sum(front.handover.pending(SSH) for front in self._fronts)
+
+    def jobs(self) -> list[BackgroundJob]:
+        """Returns the job that collects the fronts' records, if the node has fronts."""
+
+        async def step() -> None:
+            for front in self._fronts:
+                if front.probe is None or front.probe.done():
+                    front.probe = self._spawn(self._probe(front))
+
+        return [BackgroundJob("fronts", step, _REPORT_INTERVAL_S)] if self.count else []
+
+    async def collect_records(self) -> None:
+        """Waits until the edge has what the fronts have noted for the audit."""
+        await self._ask(self._report())
+
+    async def figures(self) -> list[Figure]:
+        """Returns the fronts' metrics. The counts of ended fronts stay, so no sum goes back."""
+        for front, figures in (await self._ask(messages.GetMetrics())).items():
+            front.figures = figures
+        return [*self._figures_of_ended, *(one for front in self._fronts for one in front.figures)]
+
+    async def readers(self) -> list[PackReaders]:
+        """Returns which revisions each front may be reading."""
+        for front, readers in (await self._ask(messages.GetReaders())).items():
+            front.readers = readers
+        return [PackReaders.FromString(front.readers) for front in self._fronts]
+
+    async def activity(self) -> list[GetActivityResponse]:
+        """Returns the activity of the fronts that answer."""
+        answers = await self._ask(messages.GetActivity())
+        return [GetActivityResponse.FromString(answer) for answer in answers.values()]
+
+    async def cancel(self, request_id: str, admin: str) -> CancelRequestResponse | None:
+        """Cancels a front's request; returns None if no front has it."""
+        answers = await self._ask(messages.CancelRequest(request_id, admin), _SILENCE_S)
+        return next(map(CancelRequestResponse.FromString, filter(None, answers.values())), None)
+
+    async def release_packs(self, group: int, repository_id: str) -> bool:
+        """Makes all fronts give up a repository's lease. Returns whether all did."""
+        answers = await self._ask(messages.ReleasePacks(group, repository_id), _SILENCE_S)
+        return all(answers.get(front) for front in self._fronts)
+
+    async def stop(self, step: messages.StopStep) -> None:
+        """Makes all fronts take a step of the graceful shutdown."""
+        self._step = step
+        if step != "end_keep_alive":
+            self._ports.close()
+        await self._ask(messages.Stop(step), _CLOSE_S if step == "close" else _ANSWER_S)
+        await self.collect_records()
+
+    def _up(self) -> list[_Front]:
+        return [front for front in self._fronts if front.is_up]
+
+    def _report(self) -> messages.Report:
+        return messages.Report(self.stale_reads.is_learner, self.stale_reads.is_superseded)
+
+    async def _ask(self, message: Message[_T], timeout_s: float = _ANSWER_S) -> dict[_Front, _T]:
+        """Returns the answers that came in time. `_probe` reports a front that is silent."""
+        answers: dict[_Front, _T] = {}
+
+        async def ask(front: _Front) -> None:
+            with contextlib.suppress(QuorepoError, TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    answers[front] = await front.link.call(message)
+
+        await asyncio.gather(*map(ask, self._up()))
+        return answers
+
+    async def _probe(self, front: _Front) -> None:
+        def note_silence() -> None:
+            if front.is_up:
+                log.warning("a front does not answer, and gets no new connections")
+            front.is_up = False
+
+        timer = asyncio.get_running_loop().call_later(_SILENCE_S, note_silence)
+        with contextlib.suppress(LinkClosed):
+            await front.link.call(self._report())
+            if self._step is not None and not front.is_up:
+                front.link.notify(messages.Stop("end_keep_alive"))
+            front.is_up = True
+        timer.cancel()
+        if len(self._up()) >= self.count:
+            self._all_up.set()
+
+    async def _serve(self, channel: socket.socket, handlers: Callable[[Link], Handlers]) -> None:
+        with channel:
+            if (ends := await greet_front(channel)) is None:
+                return
+            self._fronts.append(front := _Front(*ends))
+            front.probe = self._spawn(self._probe(front))
+            try:
+                await front.link.serve(handlers(front.link), self.failures)
+            finally:
+                self._fronts.remove(front)
+                counts = [figure for figure in front.figures if not figure.is_gauge]
+                self._figures_of_ended = summed([*self._figures_of_ended, *counts])
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        self._tasks.add(task := asyncio.create_task(work))
+        task.add_done_callback(self._tasks.discard)
+        log_failure(task, "serve fronts")
+        return task
+
+
+def _accept(
+    stack: contextlib.ExitStack, listener: socket.socket, take: Callable[[socket.socket], object]
+) -> None:
+    """Accepts connections until `stack` is closed."""
+    loop = asyncio.get_running_loop()
+
+    def watch() -> None:
+        if listener.fileno() >= 0:
+            loop.add_reader(listener.fileno(), accept)
+
+    def accept() -> None:
+        try:
+            for _ in range(_ACCEPTS_MAX):
+                take(listener.accept()[0])
+        except (BlockingIOError, ConnectionAbortedError):
+            return
+        except OSError as error:  # such as too many open files
+            log.warning("cannot accept connections", extra=fields(error=str(error)))
+            loop.remove_reader(listener.fileno())
+            loop.call_later(1.0, watch)
+
+    stack.enter_context(listener).listen(BACKLOG)
+    stack.callback(loop.remove_reader, listener.fileno())
+    listener.setblocking(False)
+    watch()

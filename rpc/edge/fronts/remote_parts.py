@@ -1,0 +1,207 @@
+"""What a front uses in place of the parts that only the edge has."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import dataclasses
+import functools
+import itertools
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+from quorepo.cluster.state.mirror_lookups import mirrors_of
+from quorepo.rpc.edge.access.guests import Credential
+from quorepo.rpc.edge.access.mirror_records import folder_of
+from quorepo.rpc.edge.fetch.builds import PackSource, Prepare
+from quorepo.rpc.edge.fetch.fetch_cache import Answer
+from quorepo.rpc.edge.fronts import messages
+from quorepo.rpc.edge.fronts.link import Link
+from quorepo.rpc.edge.lfs.tokens import Operation
+from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.mirrors.records import Mirror
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.sources import Need
+from quorepo.rpc.edge.request.rights import Identity
+from quorepo.rpc.edge.shared_calls import Tell
+from quorepo.storage.errors import QuorepoError, Unavailable
+from quorepo.storage.git.fetch_jobs import Negotiate
+from quorepo.storage.git.fetch_request import Negotiation
+from quorepo.storage.packs.pack_set import PackSetDescription
+from quorepo.storage.workers.jobs import Job, Order, encode
+
+_T = TypeVar("_T")
+_claims = itertools.count()
+
+
+class NeedsEdge(Unavailable):
+    """Raised when only the edge can serve a request. A client sees it only if its repository or
+    credential has changed since the request was routed."""
+
+    def __init__(self) -> None:
+        super().__init__("the repository or its access changed meanwhile", next_step="try again")
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class RemoteBuilds:
+    """Implements `Builds` by calls to the edge."""
+
+    link: Link
+
+    async def run(self, job: Job[_T], repository: PackSetDescription, **how: Any) -> _T:
+        asked = messages.RunJob(Order.of(job, repository), encode(job), **how)
+        return job.decode_result(await self.link.call(asked))
+
+    async def negotiate(
+        self, key: bytes, job: Negotiate, repository: PackSetDescription
+    ) -> Negotiation:
+        return await self.run(job, repository, negotiation_key=key)
+
+    @contextlib.asynccontextmanager
+    async def claim(self, key: bytes, seen: bytes, packs: Sequence[bytes]) -> AsyncIterator[_Claim]:
+        asked = messages.ClaimPack(next(_claims), key, seen, tuple(packs))
+        async with self.link.holding(asked) as (source, cached):
+            yield _Claim(self.link, asked.claim, source, cached)
+
+
+class _Answer(Answer):
+    """An answer in the edge's cache. The front reads its files, and the edge hashes them."""
+
+    ask_trailer: Callable[[], Awaitable[bytes | None]]
+
+    def start_trailer(self) -> None:
+        """Does nothing, because the edge has begun."""
+
+    async def trailer(self) -> bytes:
+        return b"" if self.is_sealed else await self.ask_trailer() or b""
+
+
+class _Claim:
+    """Implements `Claim` by calls to the edge."""
+
+    def __init__(
+        self, link: Link, number: int, source: str, cached: messages.CachedPack | None
+    ) -> None:
+        self._link, self._number, self.source = link, number, source
+        self.answer = self._answer(cached) if cached else None
+
+    async def check_room(self) -> None:
+        await self._link.call(messages.UseClaim(self._number, "check_room"))
+
+    async def narrow(self) -> None:
+        await self._link.call(messages.UseClaim(self._number, "narrow"))
+
+    async def drop(self) -> None:
+        await self._link.call(messages.UseClaim(self._number, "drop"))
+
+    async def build(self, packs: PackSource, prepare: Prepare, tell: Tell) -> Answer:
+        asked = messages.BuildClaimed(self._number, packs)
+        while (cached := await self._link.call(asked, tell)) is None:
+            asked.job = encode(await prepare(Path()))  # it lists all tips, so only one sends it
+        return self._answer(cached)
+
+    def _answer(self, cached: messages.CachedPack) -> Answer:
+        answer, asked = _Answer(*cached), messages.UseClaim(self._number, "trailer")
+        answer.ask_trailer = functools.partial(self._link.call, asked)
+        return answer
+
+
+class RemoteTransferSlots(TransferSlots):
+    """Counts a front's LFS downloads, which take the edge's slots."""
+
+    def __init__(self, link: Link, metrics: EdgeMetrics) -> None:
+        self._link, self._metrics = link, metrics
+
+    async def wait(self, stack: contextlib.AsyncExitStack, operation: Operation) -> None:
+        assert operation == "download"
+        await stack.enter_async_context(self._link.holding(messages.TakeSlot(operation)))
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class RemoteLogins:
+    """Leaves callbacks, issuers and forges to the edge, which limits the requests to them."""
+
+    link: Link
+
+    async def identify(self, credential: Credential, _path: str) -> Identity:
+        """Returns an identity without rights for a guest's SSH connection. Raises as `Guests`."""
+        if credential.key is None:
+            raise NeedsEdge
+        return await _Guest(self.link, base64.b64decode(credential.key.split()[-1])).renewed()
+
+    async def refuse(self, *_arguments: object) -> None:
+        """Raises NeedsEdge."""
+        raise NeedsEdge
+
+
+class _Guest:
+    """A `Revalidator` that asks the edge whether a guest's SSH connection may stay open."""
+
+    _verdict: Identity | QuorepoError
+
+    def __init__(self, link: Link, key: bytes) -> None:
+        self._link, self._key = link, key
+        self._asking: asyncio.Task[None] | None = None
+
+    def now(self) -> Identity:
+        if self._asking is None or self._asking.done():
+            self._asking = asyncio.create_task(self._ask(rest_s=0.5))
+        return self._known()
+
+    async def renewed(self, path: str = "") -> Identity:
+        await self._ask()
+        return self._known()
+
+    def _known(self) -> Identity:
+        if isinstance(self._verdict, QuorepoError):
+            raise self._verdict
+        return self._verdict
+
+    async def _ask(self, rest_s: float = 0.0) -> None:
+        try:
+            user = await self._link.call(messages.CheckKey(self._key))
+            self._verdict = Identity(user, "none", revalidator=self)
+        except QuorepoError as error:
+            self._verdict = error
+        await asyncio.sleep(rest_s)
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class NoSources:
+    """Implements `Sources` for the repositories that no mirrored folder has created."""
+
+    directory: Directory
+
+    def is_plain(self, path: str) -> bool:
+        """Returns whether a repository exists, and reads of it never ask another server."""
+        exists = bool(self.directory.resource(path).repository_id)
+        return exists and not (folder_of(self.directory, path) or self.is_partial(path))
+
+    def is_partial(self, path: str) -> bool:
+        directory = self.directory
+        if not directory.is_in_use:
+            return False
+        rows = directory.rows(mirrors_of, directory.resource(path).repository_id)
+        return any(Mirror.of(row).record.inherits for row in rows)
+
+    async def cache(self, path: str) -> None:
+        if self.is_partial(path):  # an SSH session can outlast a rename
+            raise NeedsEdge
+
+    async def refresh(
+        self, path: str, need: Need, tell: Tell | None = None, refs: Collection[bytes] | None = None
+    ) -> bool:
+        await self.cache(path)
+        return False
+
+    async def refresh_revision(self, path: str, revision: bytes) -> None:
+        await self.cache(path)
+
+    def corrected(self, path: str, listing: bytes) -> bytes:
+        return listing
+
+    def warning(self, path: str) -> str:
+        return ""

@@ -1,0 +1,139 @@
+"""Decides for each request and each SSH command whether a front serves it or relays it.
+
+A front serves a fetch or an LFS download if it knows the repository and the caller by itself. In
+any doubt it relays, so the edge alone asks other servers.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from quorepo.rpc.common.git_over_ssh import parse_command
+from quorepo.rpc.edge.access.logins import Logins
+from quorepo.rpc.edge.fronts import messages
+from quorepo.rpc.edge.fronts.handover import Handover
+from quorepo.rpc.edge.fronts.link import Call, Link, LinkClosed
+from quorepo.rpc.edge.fronts.relay import Relay
+from quorepo.rpc.edge.fronts.remote_parts import NoSources
+from quorepo.rpc.edge.http.http_server import note_running
+from quorepo.rpc.edge.http.smart_http import RAW_BODIES
+from quorepo.rpc.edge.lfs.tokens import SCHEME, TransferTokens
+from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK
+from quorepo.rpc.edge.request.rights import Identity
+from quorepo.rpc.edge.shared_calls import Tell
+from quorepo.rpc.edge.ssh.commands import FAILED, Session, SshCommands
+from quorepo.rpc.edge.ssh.ssh_client import Streams
+from quorepo.storage.errors import QuorepoError
+from quorepo.storage.moments import path_of
+from quorepo.storage.names import AT
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class HttpRouting:
+    """Routes a front's HTTP requests."""
+
+    handover: Handover
+    logins: Logins
+    relay: Relay
+    sources: NoSources
+    tokens: TransferTokens
+
+    def install(self, application: web.Application, reads: list[web.RouteDef]) -> None:
+        """Makes an application serve `reads` where it can, and relay all else."""
+
+        async def leave_to_edge(_request: web.Request) -> None:
+            """Sends no `100 Continue`."""
+
+        @web.middleware
+        async def route(request: web.Request, handler: Handler) -> web.StreamResponse:
+            note_running(request)
+            if not await self._is_local(request):
+                return await self.relay.serve(request)  # the edge logs and counts it
+            with self.handover.running():
+                return await handler(request)
+
+        application.add_routes(
+            web.route(each.method, each.path, each.handler, expect_handler=leave_to_edge)
+            for each in (*reads, web.route("*", "/{other:(?s:.*)}", self.relay.serve))
+        )
+        application.middlewares.insert(0, route)
+        application[RAW_BODIES] = True
+
+    async def _is_local(self, request: web.Request) -> bool:
+        if request.match_info.http_exception is not None:  # it names no path, as in CONNECT
+            return True
+        asked, headers = request.match_info.get("path"), request.headers
+        if asked is None or asked.find(".git/") != asked.find(AT):  # a file may be `info/refs`
+            return False
+        if "Expect" in headers or headers.get("Content-Encoding", "gzip") != "gzip":
+            return False
+        header = headers.get("Authorization")
+        if request.path.endswith("/info/refs") and request.query.get("service") != UPLOAD_PACK:
+            return not header  # every push begins with this 401
+        try:
+            if not self.sources.is_plain(path := path_of(asked)):
+                return False
+            if header and header.startswith(SCHEME):
+                await self.tokens.holder(header, path, "download")
+            elif header:
+                await self.logins.by_header(header)
+        except QuorepoError:
+            return False
+        return True
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class SshRouting:
+    """Routes a front's SSH commands."""
+
+    commands: SshCommands
+    handover: Handover
+    link: Link
+    sources: NoSources
+
+    def __post_init__(self) -> None:
+        self._numbers = itertools.count()
+        self._relayed: dict[int, Streams] = {}
+
+    async def serve(
+        self, identity: Identity, session: Session, streams: Streams, tell: Tell
+    ) -> int:
+        """Serves or relays one command, and returns its exit status."""
+        if identity.proof is not None and self._is_local(identity, session.command):
+            with self.handover.running():
+                return await self.commands.serve(identity, session, streams, tell)
+        self._relayed[number := next(self._numbers)] = streams
+        try:
+            return await self.link.call(messages.RunCommand(number, session), tell)
+        except LinkClosed:  # the outcome is unknown
+            return FAILED
+        except QuorepoError as error:
+            tell(f"quorepo: {error}\n")
+            return FAILED
+        finally:
+            del self._relayed[number]
+
+    async def read(self, asked: messages.ReadChannel, _call: Call) -> bytes:
+        """Serves `ReadChannel`."""
+        return await self._streams(asked.channel).read(asked.bytes_max)
+
+    async def write(self, asked: messages.WriteChannel, _call: Call) -> None:
+        """Serves `WriteChannel`."""
+        await self._streams(asked.channel).send(asked.data)
+
+    def _streams(self, number: int) -> Streams:
+        if number not in self._relayed:
+            raise ConnectionResetError("the client is gone")
+        return self._relayed[number]
+
+    def _is_local(self, identity: Identity, command: str) -> bool:
+        try:
+            if lfs := self.commands.lfs_commands.parse(identity, command, "", ""):
+                return lfs.operation == "download" and self.sources.is_plain(path_of(lfs.path))
+            return self.sources.is_plain(path_of(parse_command(command, [UPLOAD_PACK])[1]))
+        except QuorepoError:
+            return False

@@ -1,0 +1,80 @@
+"""A front's HTTP and SSH servers, which get their connections from the edge and stop with it."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import socket
+import ssl
+from typing import TYPE_CHECKING
+
+from aiohttp import web
+
+from quorepo.rpc.edge.fronts import messages
+from quorepo.rpc.edge.fronts.handover import HTTP, SSH, Endpoint, Handover
+from quorepo.rpc.edge.fronts.link import Call
+from quorepo.rpc.edge.http.http_server import end_keep_alive, stop_listening
+from quorepo.rpc.edge.request.tasks import Tasks
+from quorepo.rpc.edge.request.traces import Traces
+
+if TYPE_CHECKING:  # a node without listen.ssh does not load that library
+    from quorepo.rpc.edge.ssh.ssh_server import SshServer
+
+READS_GRACE_S = 10.0
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class FrontServers:
+    """Takes connections from the edge, and tells it how many have finished their handshake."""
+
+    handover: Handover
+    http: web.AppRunner
+    tls: ssl.SSLContext | None
+    ssh: SshServer | None
+    tasks: Tasks
+    traces: Traces | None
+
+    def start(self) -> None:
+        """Begins to take connections."""
+        assert self.http.server is not None
+        self._endpoints = {HTTP: Endpoint(self.http.server, self.tls)}
+        self._adopted = [0, 0]
+        if self.ssh is not None:
+            self._endpoints[SSH], self.ssh.on_login_end = Endpoint(self.ssh.protocol), self._publish
+        asyncio.get_running_loop().add_reader(self.handover.channel.fileno(), self._take)
+
+    async def stop(self, asked: messages.Stop, _call: Call) -> None:
+        """Takes a step of the edge's shutdown (rpc/node/edge_stop.py)."""
+        end_keep_alive(self.http)
+        if asked.step == "stop_listening":
+            await stop_listening(self.http)
+            if self.ssh is not None:
+                self.ssh.stop_listening()
+        elif asked.step == "close":
+            ssh = [] if self.ssh is None else [self.ssh.stop(READS_GRACE_S)]
+            await asyncio.gather(self.http.cleanup(), *ssh)
+            if self.traces is not None:
+                await self.traces.close()
+
+    def _take(self) -> None:
+        try:
+            kind, descriptors, _flags, _address = socket.recv_fds(self.handover.channel, 1, 1)
+        except BlockingIOError:
+            return
+        if kind:
+            self.tasks.spawn(self._adopt(kind[0], descriptors), "handshake")
+        else:  # the edge has ended
+            asyncio.get_running_loop().remove_reader(self.handover.channel.fileno())
+
+    async def _adopt(self, kind: int, descriptors: list[int]) -> None:
+        try:
+            for descriptor in descriptors:  # none if this process has too many open files
+                await self._endpoints[kind].adopt(socket.socket(fileno=descriptor))
+        finally:
+            self._adopted[kind] += 1
+            self._publish()
+
+    def _publish(self) -> None:
+        self.handover.counters[HTTP] = self._adopted[HTTP]
+        if self.ssh is not None:
+            self.handover.counters[SSH] = self._adopted[SSH] - len(self.ssh.logging_in)

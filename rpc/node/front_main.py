@@ -1,0 +1,92 @@
+"""Entry point of a front process (rpc/edge/fronts/DESIGN.md).
+
+A front ends when its edge does, because the next edge would not know what it holds. It stores
+nothing, so it needs no cleanup.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import logging
+import os
+import signal
+import sys
+from pathlib import Path
+from typing import NoReturn
+
+from quorepo.storage.errors import FatalError
+from quorepo.storage.process import EXIT_OK, report_io_error, report_listening, run_child
+
+log = logging.getLogger(__name__)
+
+
+async def _serve(arguments: argparse.Namespace) -> NoReturn:
+    # Imported here: a child first ties its life to its parent's, and that must not take long.
+    from quorepo.cluster.state.changes import Changes
+    from quorepo.rpc.config.node_config import load_config
+    from quorepo.rpc.config.sections import start_logging
+    from quorepo.rpc.edge.access.tls import listener_certificates
+    from quorepo.rpc.edge.access.users_file import load_users
+    from quorepo.rpc.edge.core_client.client import CoreClient
+    from quorepo.rpc.edge.front_wiring import Front
+    from quorepo.rpc.edge.fronts.handover import join_edge
+    from quorepo.rpc.edge.fronts.messages import Stop
+    from quorepo.rpc.edge.fronts.servers import FrontServers
+    from quorepo.rpc.edge.http.http_server import start_server
+    from quorepo.rpc.edge.metrics import EdgeMetrics
+    from quorepo.rpc.edge.request.failures import exit_at_once
+    from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
+    from quorepo.storage.garbage import freeze_imports
+
+    def fail(error: FatalError) -> None:
+        report_io_error(error)
+        exit_at_once(error)
+
+    config, runtime_dir = load_config(arguments.config), arguments.runtime_dir
+    start_logging(arguments.name, config.node.name, config.log)
+    link, handover = await join_edge(runtime_dir)
+    core = CoreClient(runtime_dir / "core.sock", config.proposals)
+    users = load_users(config.auth.tokens_file)
+    front = Front(config, core, users, fail, Changes(arguments.changes_fd))
+    front.wire(link, handover, arguments.fronts)
+    jobs, tls, ssh = [*front.vital_jobs(), *front.jobs()], None, None
+    # With metrics of its own, because the edge counts each reload for the node.
+    if certificate := listener_certificates(config, EdgeMetrics(), ["http"]).get("http"):
+        tls = certificate.ssl_context()
+        jobs.append(certificate.job())
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, certificate.refresh)
+    if config.listen.ssh is not None:
+        host_keys, _ = load_ssh_credentials(config)
+        ssh = front.ssh_server(front.ssh_routing.serve, config.listen.ssh, host_keys)
+    http = await start_server(front.git_application(runtime_dir), None)
+    servers = FrontServers(handover, http, tls, ssh, front.tasks, front.traces)
+    async with front.job_runner.running(jobs):
+        servers.start()
+        report_listening()
+        freeze_imports()
+        log.info("front is serving")
+        await link.serve({**front.handlers, Stop: servers.stop}, front.failures)
+        os._exit(EXIT_OK)
+
+
+def main() -> int:
+    """Runs a front until its edge ends; returns the exit code of a failed start."""
+    parser = argparse.ArgumentParser(prog="quorepo front")
+    parser.add_argument("--config", type=Path, required=True)
+    parser.add_argument("--runtime-dir", type=Path, required=True)
+    parser.add_argument("--changes-fd", type=int, required=True)
+    parser.add_argument("--fronts", type=int, required=True)
+    parser.add_argument("--name", required=True)
+    arguments = parser.parse_args()
+
+    def run() -> int:
+        import uvloop
+
+        return uvloop.run(_serve(arguments))
+
+    return run_child(f"quorepo {arguments.name}", run)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
