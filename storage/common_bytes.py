@@ -6,28 +6,32 @@ It compares blocks and bisects, so that the interpreter's native comparison does
 from __future__ import annotations
 
 _PIECE_BYTES = 16 * 1024
+_XOR_BYTES_MAX = 256  # so few bytes are compared faster as two numbers
 
 
 def common_start(one: bytes, other: bytes) -> int:
     """The length of the common prefix."""
     low, high = 0, min(len(one), len(other))
-    while low < high:
+    while high - low > _XOR_BYTES_MAX:
         # By pieces that fit into the processor's cache, and then by halves.
         middle = min(low + _PIECE_BYTES, (low + high + 1) // 2)
         if one.startswith(other[low:middle], low):
             low = middle
         else:
             high = middle - 1
-    return low
+    difference = int.from_bytes(one[low:high]) ^ int.from_bytes(other[low:high])
+    return high - (difference.bit_length() + 7) // 8
 
 
 def common_end(one: bytes, other: bytes, at_most: int) -> int:
     """The length of the common suffix."""
     low, high = 0, at_most
-    while low < high:
+    while high - low > _XOR_BYTES_MAX:
         middle = min(low + _PIECE_BYTES, (low + high + 1) // 2)
         if one.endswith(other[len(other) - middle : len(other) - low], 0, len(one) - low):
             low = middle
         else:
             high = middle - 1
-    return low
+    difference = int.from_bytes(one[len(one) - high : len(one) - low], "little")
+    difference ^= int.from_bytes(other[len(other) - high : len(other) - low], "little")
+    return high - (difference.bit_length() + 7) // 8

@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import functools
 import re
+from collections.abc import Iterator
+from itertools import accumulate
 
 from quorepo.storage.common_bytes import common_end, common_start
 
@@ -18,7 +20,7 @@ from quorepo.storage.common_bytes import common_end, common_start
 # able to make every delta that a merge has reversed.
 DELTA_OBJECT_BYTES_MAX = 32 << 20
 
-_COPY_BYTES_MAX = 0xFFFF
+_COPY_BYTES_MIN, _COPY_BYTES_MAX = 8, 0xFFFF
 _INSERT_BYTES_MAX = 127
 _OFFSET_MAX = 0xFFFFFFFF
 _PROBE_BYTES = 16  # the shortest match, as in git
@@ -30,13 +32,16 @@ _BLOCKS_MAX = 1 << 17  # in the table; a larger base has gaps between them
 _SURE_MATCH_BYTES = 128  # a shorter match may be chance, and tells nothing of the next one
 # Beyond the free probes, each one must be paid for with so many bytes of the target.
 _FREE_PROBES, _BYTES_PER_PROBE = 500, 24
+_IS_NONZERO = bytes(map(bool, range(256)))
+_COPY_FLAGS = {bytes(n >> bit & 1 for bit in range(6)): bytes([0x80 | n]) for n in range(64)}
 
 
-def may_be_similar(base: bytes, target: bytes) -> bool:
-    """Tells whether `base` has any of some samples of `target`. It is far quicker than a delta, and
-    seldom misses a base that has a quarter of the target."""
+def may_be_similar(base: bytes, target: bytes, hits_min: int = 1) -> bool:
+    """Tells whether `base` has `hits_min` of twelve samples of `target`. It is far quicker than a
+    delta, and by default seldom misses a base that has a quarter of the target."""
     starts = range(0, max(1, len(target) - _PROBE_BYTES), 1 + len(target) // _SAMPLES)
-    return any(target[start : start + _PROBE_BYTES] in base for start in starts)
+    hits = (target[start : start + _PROBE_BYTES] in base for start in starts)
+    return hits_min in accumulate(hits)
 
 
 def make_delta(base: bytes, target: bytes) -> bytes:
@@ -48,6 +53,67 @@ def make_delta(base: bytes, target: bytes) -> bytes:
     _write_matches(writer, base, target[head : len(target) - tail], head)
     writer.copy(len(base) - tail, tail)
     return writer.finish()
+
+
+def reverse_delta(delta: bytes, base: bytes) -> bytes:
+    """Returns a delta that makes `base` of the result of `delta`, which must be valid for `base`.
+
+    It needs no search: each range that `delta` copies is copied back, and the rest is inserted.
+    """
+    copies, result_bytes = [], 0
+    for offset, size in instructions_of(delta):
+        if offset is not None:
+            copies.append((offset, -size, result_bytes))  # the longest sorts first
+        result_bytes += size
+    writer, written = _DeltaWriter(result_bytes, len(base)), 0
+    for offset, negative_size, place in sorted(copies):
+        start, end = max(offset, written), offset - negative_size
+        if end - start >= _COPY_BYTES_MIN:
+            writer.insert(base[written:start])
+            writer.copy(place + start - offset, end - start)
+            written = end
+    writer.insert(base[written:])
+    return writer.finish()
+
+
+def instructions_of(delta: bytes) -> Iterator[tuple[int | None, int]]:
+    """Yields (offset in the base, length) of each copy, and (None, length) of each insertion."""
+    position = 0
+    for _ in range(2):  # the two sizes
+        while delta[position] & 0x80:
+            position += 1
+        position += 1
+    end = len(delta)
+    while position < end:
+        instruction = delta[position]
+        position += 1
+        if not instruction & 0x80:
+            yield None, instruction
+            position += instruction
+            continue
+        offset = length = 0
+        if instruction & 0x01:
+            offset = delta[position]
+            position += 1
+        if instruction & 0x02:
+            offset |= delta[position] << 8
+            position += 1
+        if instruction & 0x04:
+            offset |= delta[position] << 16
+            position += 1
+        if instruction & 0x08:
+            offset |= delta[position] << 24
+            position += 1
+        if instruction & 0x10:
+            length = delta[position]
+            position += 1
+        if instruction & 0x20:
+            length |= delta[position] << 8
+            position += 1
+        if instruction & 0x40:
+            length |= delta[position] << 16
+            position += 1
+        yield offset, length or 0x10000
 
 
 def _write_matches(writer: _DeltaWriter, base: bytes, target: bytes, expected: int) -> None:
@@ -163,11 +229,5 @@ def _copy_instruction(offset: int, size: int) -> bytes:
     """Encodes a delta's copy instruction: flags, then the nonzero bytes of offset and size."""
     assert offset <= _OFFSET_MAX
     assert 0 < size <= _COPY_BYTES_MAX
-    command = 0x80
-    encoded = bytearray(1)
-    for bit, byte in enumerate(offset.to_bytes(4, "little") + size.to_bytes(2, "little")):
-        if byte:
-            command |= 1 << bit
-            encoded.append(byte)
-    encoded[0] = command
-    return bytes(encoded)
+    fields = (offset | size << 32).to_bytes(6, "little")
+    return _COPY_FLAGS[fields.translate(_IS_NONZERO)] + fields.replace(b"\0", b"")

@@ -9,9 +9,11 @@ from __future__ import annotations
 import re
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import accumulate, islice
 from typing import NamedTuple
+
+from quorepo.storage.git.deltas import instructions_of
 
 # What is kept in all, in numbers of 4 bytes; a place in the table takes as much as some 30 of them.
 _KEPT_MAX = 1_000_000
@@ -108,7 +110,7 @@ def replaced_ranges(delta: bytes, size: int) -> list[tuple[int, int]] | None:
     """
     ranges = []
     at = 0
-    for offset, length in _instructions(delta):
+    for offset, length in instructions_of(delta):
         if offset is None:
             ranges.append((at, at + length))
         elif offset != at:
@@ -139,7 +141,7 @@ def outline_of(
         return position == stop
 
     at = 0
-    for offset, length in _instructions(delta):
+    for offset, length in instructions_of(delta):
         at += length
         if offset is None:
             continue
@@ -156,43 +158,3 @@ def outline_of(
         borders += entry.findall(content, start, base_ends[first] + shift)
         borders += entry.findall(content, ends[-2], parsed)
     return Outline(new, borders, ends) if parse_up_to(len(content)) else None
-
-
-def _instructions(delta: bytes) -> Iterator[tuple[int | None, int]]:
-    """(offset in the base, length) of each copy, (None, length) of each insertion."""
-    position = 0
-    for _ in range(2):  # the two sizes
-        while delta[position] & 0x80:
-            position += 1
-        position += 1
-    end = len(delta)
-    while position < end:
-        instruction = delta[position]
-        position += 1
-        if not instruction & 0x80:
-            yield None, instruction
-            position += instruction
-            continue
-        offset = length = 0
-        if instruction & 0x01:
-            offset = delta[position]
-            position += 1
-        if instruction & 0x02:
-            offset |= delta[position] << 8
-            position += 1
-        if instruction & 0x04:
-            offset |= delta[position] << 16
-            position += 1
-        if instruction & 0x08:
-            offset |= delta[position] << 24
-            position += 1
-        if instruction & 0x10:
-            length = delta[position]
-            position += 1
-        if instruction & 0x20:
-            length |= delta[position] << 8
-            position += 1
-        if instruction & 0x40:
-            length |= delta[position] << 16
-            position += 1
-        yield offset, length or 0x10000

@@ -36,6 +36,7 @@ _BULK_COMMITS_MIN: Final = 50
 _CARRIER_DEPTH_MAX: Final = 16  # for the base of an object that may carry a stored chain
 _SKETCHED_BYTES_MIN, _SKETCHED_BYTES_MAX = 256, 32 * 1024
 _SKETCH_KEYS, _SKETCH_KEYS_KEPT = 8, 1_000_000
+_SHARED_KEYS_MIN: Final = 0.25  # of a sketch; unrelated files share a licence or an import
 _PIECE_ENDS: Final = bytes.maketrans(b";,", b"\n\n")  # minified files have no lines
 
 
@@ -156,7 +157,7 @@ class DeltaSearch:
 
     def _similar(self, sketch: list[int]) -> list[bytes]:
         found = Counter(self._by_sketch[key] for key in sketch if key in self._by_sketch)
-        return [oid for oid, _ in found.most_common(2)]
+        return [oid for oid, keys in found.most_common(2) if keys >= _SHARED_KEYS_MIN * len(sketch)]
 
     def _remember(self, oid: bytes, sketch: list[int]) -> None:
         if oid in self._merger.numbers and len(self._by_sketch) < _SKETCH_KEYS_KEPT:

@@ -20,7 +20,12 @@ from collections.abc import Callable, Container, Iterable
 from itertools import compress
 from typing import IO, Final
 
-from quorepo.storage.git.deltas import DELTA_OBJECT_BYTES_MAX, make_delta, may_be_similar
+from quorepo.storage.git.deltas import (
+    DELTA_OBJECT_BYTES_MAX,
+    make_delta,
+    may_be_similar,
+    reverse_delta,
+)
 from quorepo.storage.git.entry_types import entry_types
 from quorepo.storage.git.pack_entries import deflate, encode_distance, encode_header
 from quorepo.storage.packs.pack_set import PackSet
@@ -31,6 +36,9 @@ CHAIN_DEPTH_MAX: Final = 50  # git's pack.depth
 STORED_DEPTH_MAX: Final = 2 * CHAIN_DEPTH_MAX
 
 _SMALL_DELTA_BYTES: Final = 96  # no other base could save much
+_BETTER_HITS_MIN: Final = 4  # samples of a delta that a base must have to promise a smaller delta
+_REVERSED_BYTES_MAX: Final = 1 << 20  # each instruction takes memory
+_TRUSTED_BYTES_MAX: Final = 2048  # a larger reversed delta may insert what the base has elsewhere
 _DELTA_PART_MAX: Final = 0.75  # of the entry that it replaces
 _LISTED_OBJECTS_MAX: Final = 250_000
 _PROGRESS_EVERY_OBJECTS: Final = 20_000
@@ -180,24 +188,9 @@ class Merger:
         A base at `depth_max` gives way to a shortcut. `bytes_now` is the inflated size of what
         would be written otherwise. Returns whether it wrote.
         """
-        packs = self._packs
-        if packs.object_size(oid) > DELTA_OBJECT_BYTES_MAX:
+        if self._packs.object_size(oid) > DELTA_OBJECT_BYTES_MAX:
             return False
-        (kind, content), best = packs.get(oid), None
-        for wanted in bases:
-            is_shortcut = self.depth_of(wanted) >= depth_max
-            base = self._shortcuts[self.numbers[wanted]] if is_shortcut else wanted
-            is_large = packs.object_size(base) > DELTA_OBJECT_BYTES_MAX
-            if is_large or self.depth_of(base) >= CHAIN_DEPTH_MAX:
-                continue
-            base_kind, base_content = packs.get(base)
-            if base_kind != kind or not may_be_similar(base_content, content):
-                continue
-            delta = make_delta(base_content, content)
-            if best is None or len(delta) < len(best[0]):
-                best = delta, base, is_shortcut
-            if len(delta) < _SMALL_DELTA_BYTES + len(content) // 16:
-                break
+        best = self._best_delta(oid, bases, depth_max)
         if best is None or len(best[0]) > _DELTA_PART_MAX * bytes_now:
             return False
         delta, base, is_shortcut = best
@@ -210,6 +203,42 @@ class Merger:
         if is_shortcut:
             self._shortcuts[-1] = oid
         return True
+
+    def _best_delta(
+        self, oid: bytes, bases: Iterable[bytes], depth_max: int
+    ) -> tuple[bytes, bytes, bool] | None:
+        """Returns the smallest delta that it finds, its base, and whether it is a shortcut."""
+        packs = self._packs
+        (kind, content), best = packs.get(oid), None
+        good_bytes = _SMALL_DELTA_BYTES + len(content) // 16
+        for wanted in bases:
+            is_shortcut = self.depth_of(wanted) >= depth_max
+            base = self._shortcuts[self.numbers[wanted]] if is_shortcut else wanted
+            is_large = packs.object_size(base) > DELTA_OBJECT_BYTES_MAX
+            if is_large or self.depth_of(base) >= CHAIN_DEPTH_MAX:
+                continue
+            if best is None and (delta := self._reversed(base, oid, content)):
+                best = delta, base, is_shortcut
+                if len(delta) < min(good_bytes, _TRUSTED_BYTES_MAX):
+                    break
+            base_kind, base_content = packs.get(base)
+            # A large delta consists mostly of what it inserts, and a better base must have that.
+            sought = (best[0], _BETTER_HITS_MIN) if best else (content, 1)
+            if base_kind == kind and may_be_similar(base_content, *sought):
+                delta = make_delta(base_content, content)
+                if best is None or len(delta) < len(best[0]):
+                    best = delta, base, is_shortcut
+            if best and len(best[0]) < good_bytes:
+                break
+        return best
+
+    def _reversed(self, base: bytes, oid: bytes, content: bytes) -> bytes | None:
+        """Returns the object's delta against `base`, if the opposite delta is stored."""
+        pack, offset = self._packs.delta_of(base) or self._packs.located(base)
+        header = pack.header(offset)
+        if header.size > _REVERSED_BYTES_MAX or base_of(pack, offset, header) != oid:
+            return None
+        return reverse_delta(pack.inflate(offset, header)[0], content)
 
     def _whole_entry(self, oid: bytes) -> bytes | None:
         located = self._packs.locate(oid)

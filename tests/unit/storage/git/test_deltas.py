@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from support.repositories.contents import SHAPES
 from support.repositories.packing import PackWriter, git_bytes, object_id
 
-from quorepo.storage.git.deltas import make_delta
+from quorepo.storage.git.deltas import make_delta, reverse_delta
 from quorepo.storage.packs.packfile import BLOB
 
 LINES = st.lists(st.sampled_from([b"one\n", b"two\n", b"three\r\n", b"", b"\n", b"four " * 40]))
@@ -24,6 +24,7 @@ TEXTS = st.one_of(st.binary(max_size=300), LINES.map(b"".join))
 def test_any_two_contents_round_trip(base: bytes, target: bytes) -> None:
     delta = make_delta(base, target)
     assert b"".join(apply_delta(base, delta)) == target
+    assert b"".join(apply_delta(target, reverse_delta(delta, base))) == base
 
 
 @given(seed=st.integers(0, 1 << 30))
@@ -88,6 +89,19 @@ def test_a_delta_costs_what_was_edited_with_or_without_lines(shape):
     fresh = functools.partial(SHAPES[shape], chance)
     base = fresh(300_000)
     assert len(zlib.compress(make_delta(base, edited(chance, base, fresh, 50)))) < 50 * 100
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_a_delta_with_moved_and_overlapping_copies_is_reversed(shape):
+    chance = random.Random(shape)
+    fresh = functools.partial(SHAPES[shape], chance)
+    base = fresh(100_000)
+    for _ in range(10):
+        target = edited(chance, base, fresh, 30)
+        delta = reverse_delta(make_delta(base, target), base)
+        assert b"".join(apply_delta(target, delta)) == base
+    target = base[40_000:] + base[:60_000] + base[:50]
+    assert len(reverse_delta(make_delta(base, target), base)) < 200
 
 
 def test_moved_parts_of_a_large_file_are_found_beyond_three_bytes_of_offset():

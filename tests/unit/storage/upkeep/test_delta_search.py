@@ -97,6 +97,23 @@ def test_a_file_that_changes_and_moves_costs_what_it_costs_with_git(tmp_path, sh
     history.store.fsck(history.head)
 
 
+def test_the_deltas_of_pushes_are_reversed_without_a_search(tmp_path):
+    history = History(tmp_path)
+    history.edit(5, thin=True)
+    with mock.patch.object(merger, "make_delta", side_effect=AssertionError):
+        assert consolidate(history.store, head=history.head).pack_bytes < 1.1 * SIZE
+    assert depths(history.store)[object_id(BLOB, history.content)] == 0
+
+
+def test_a_delta_is_computed_where_the_reversed_one_is_poor(tmp_path):
+    history = History(tmp_path)
+    history.content *= 3
+    history.edit()
+    before, history.content = history.content, history.content[:SIZE]
+    history.edit(base=before)
+    assert consolidate(history.store, head=history.head).pack_bytes < 1.1 * SIZE
+
+
 def test_a_bundle_with_a_new_name_in_each_commit_gets_deltas(tmp_path):
     history = History(tmp_path, "minified")
     for number in range(40):
@@ -167,7 +184,7 @@ def test_the_deltas_of_clients_stay_where_no_new_ones_are_made(tmp_path, monkeyp
     history = History(tmp_path)
     history.edit(10, thin=True)
     if lack == "memory":
-        monkeypatch.setattr(merger, "make_delta", mock.Mock(side_effect=MemoryError))
+        monkeypatch.setattr(merger, "reverse_delta", mock.Mock(side_effect=MemoryError))
     if lack == "size":
         monkeypatch.setattr(delta_search, "DELTA_OBJECT_BYTES_MAX", 1000)
     history.store.digests.reverse()  # the whole copies come first
