@@ -19,6 +19,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 _FACTOR: Final = 2
+_HISTORY_FACTOR: Final = 4
 # Into so many parts the grace time is divided: an object may seem younger than it is by one.
 _AGES: Final = 4
 # Each pack takes 34 bytes of the command, two descriptors in a worker, and two renames in apply.
@@ -90,6 +91,22 @@ def sparing(packs: Sequence[PackSize], packs_max: int) -> list[PackSize]:
     for split in range(len(packs) - staying + 1, len(chosen)):
         if chosen[split].object_count > _FACTOR * chosen[split - 1].object_count:
             return chosen[:split]
+    return chosen
+
+
+def without_history(packs: Sequence[PackSize]) -> list[PackSize]:
+    """Leaves out the largest packs while each has far more objects than all smaller ones together.
+
+    Every replica inflates and hashes each object of a merged pack. For many versions of a large
+    file, that costs far more than their packed bytes suggest.
+    """
+    chosen = sorted(packs, key=lambda pack: pack.object_count)
+    total = sum(pack.object_count for pack in chosen)
+    while len(chosen) > 1:
+        total -= chosen[-1].object_count
+        if chosen[-1].object_count <= _HISTORY_FACTOR * total:
+            break
+        chosen.pop()
     return chosen
 
 

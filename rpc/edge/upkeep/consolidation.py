@@ -66,6 +66,7 @@ from quorepo.storage.upkeep.upkeep_plan import (
     smallest,
     sparing,
     within,
+    without_history,
 )
 from quorepo.storage.verify.ingest import IngestResult
 
@@ -79,6 +80,7 @@ _LOOK_INTERVAL_S_MIN = 0.05
 _SHORT_MERGES_MAX = 8  # at a time; they mostly wait for the replicas
 _FAILURE_PAUSE_S_MAX = 3600.0
 _SHORT_SEARCH_S_MAX = 3.0  # for deltas; the short merges of other repositories wait meanwhile
+_BURST_MS = 600_000
 _GAIN_MIN = 0.1  # a new pack costs each replica a check, and the tier and the backup an upload
 
 _Kind = Literal["short", "long", "repack", "prune"]
@@ -355,7 +357,7 @@ class Upkeep:
         """Merges the packs of a repository that has too many, or too many repeated objects."""
         is_crowded = self._due.is_crowded(use)
         packs_min = self._storage_config.packs_max + 1 if is_crowded else PACKS_MIN
-        plan = await self._plan(self._sparing if is_crowded else list)
+        plan = await self._plan(self._sparing if is_crowded else without_history)
 
         def choose(packs: Sequence[PackSize]) -> Sequence[PackSize]:
             own = self._own(packs)
@@ -472,7 +474,7 @@ class Upkeep:
         is_short, pace = kind == "short", self._short_search_pace
         search_s = self._pack_switch.search_s_max
         if is_short:  # under many pushes, a later repack makes the deltas
-            search_s = 0.0 if pace.pause_s() else _SHORT_SEARCH_S_MAX
+            search_s = 0.0 if pace.pause_s() or _is_thin_burst(chosen) else _SHORT_SEARCH_S_MAX
         gain_min = _GAIN_MIN if kind == "repack" or len(chosen) == 1 else 0.0
         options = SearchOptions(view.resolve(b"HEAD"), search_s, gain_min)
         digests = [pack.digest for pack in chosen]
@@ -513,6 +515,16 @@ class Upkeep:
         return self._pack_switch.switched(
             command, applied, view.pack_rows, digests, result, repeated
         )
+
+
+def _is_thin_burst(packs: Sequence[PackRow]) -> bool:
+    """Tells whether most packs came within minutes, and with deltas against earlier pushes.
+
+    A copy of them is about as small as a searched pack, and their files will soon change again.
+    """
+    since_ms = max(pack.arrived_ms for pack in packs) - _BURST_MS
+    thin = (pack for pack in packs if pack.thin_object_count < pack.object_count)
+    return 2 * sum(pack.arrived_ms > since_ms for pack in thin) > len(packs)
 
 
 def _unchanged(view: RepositoryView) -> Outcome:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from quorepo.rpc.config.sections import StorageSection
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
@@ -24,6 +24,7 @@ from quorepo.storage.upkeep.upkeep_plan import (
     own_packs,
     smallest,
     within,
+    without_history,
 )
 
 _GROWTH = 2  # so all repacks together read at most twice what was pushed
@@ -42,7 +43,8 @@ class Repacks:
         """Returns packs of similar age whose total size has doubled since the last delta search.
 
         Without `has_turn`, a pack that has no mark counts as searched. So the large pack of an
-        earlier release or a first push waits for its repository's turn. Loads nothing.
+        earlier release or a first push waits for its repository's turn. So does a long history
+        that got only a few new objects. Loads nothing.
         """
         reader, settings = self._states.reader(GROUP_STORAGE), self._settings
         rows = await asyncio.to_thread(reader.packs, repository_id)
@@ -57,22 +59,30 @@ class Repacks:
                 packs, reader.log_time_ms(), int(settings.prune_grace_s * 1000)
             ):
                 chosen = within(age, bound, list) or keeping_shared(smallest(age))
-                if bound.holds(chosen) and self._has_grown(repository_id, chosen, has_turn):
-                    return chosen
+                if bound.holds(chosen) and (
+                    due := self._worth_repacking(repository_id, chosen, has_turn)
+                ):
+                    return due
             return []
 
         chosen = await asyncio.to_thread(choose)
         return chosen if chosen and await self._pack_switch.is_here(repository_id) else []
 
-    def _has_grown(self, repository_id: str, packs: Sequence[PackSize], has_turn: bool) -> bool:
-        total = sum(pack.pack_bytes for pack in packs)
-        if total < REPACK_BYTES_MIN:
-            return False
-        layout = self._states.layout(GROUP_STORAGE)
+    def _worth_repacking(
+        self, repository_id: str, packs: list[PackSize], has_turn: bool
+    ) -> list[PackSize]:
+        layout, searched = self._states.layout(GROUP_STORAGE), {}
         for pack in packs:
             before = searched_bytes(layout.pack_paths(repository_id, pack.digest)[0], pack.digest)
             if before is None:
                 before = 0 if has_turn else pack.pack_bytes
-            if total < _GROWTH * before:
-                return False
-        return True
+            searched[pack] = before
+        if not has_turn and _has_grown(packs, searched):
+            recent = set(without_history(packs))
+            packs = keeping_shared([one for one in packs if one in recent or not searched[one]])
+        return packs if _has_grown(packs, searched) else []
+
+
+def _has_grown(packs: Sequence[PackSize], searched: Mapping[PackSize, int]) -> bool:
+    total = sum(pack.pack_bytes for pack in packs)
+    return total >= REPACK_BYTES_MIN and all(total >= _GROWTH * searched[pack] for pack in packs)

@@ -8,7 +8,7 @@ import time
 from unittest import mock
 
 import pytest
-from support.git import clone
+from support.git import WorkTree, clone, git
 from support.grpc_api import serving_api
 from support.load.operators import ADA
 
@@ -100,6 +100,39 @@ def test_under_many_pushes_a_short_merge_leaves_the_deltas_to_a_repack(repos, pa
     assert max(repos.packs(path).values()) > 7 * SIZE
     repos.maintain()
     assert repos.size(path) < 1.1 * SIZE
+
+
+def push_edits(repos, path, work, count):
+    """Pushes thin packs, each of which is stored with a whole copy of the file."""
+    for _ in range(count):
+        work.commit("edit", {"file": (NOISE + random.randbytes(9)).hex()})
+        git("push", repos.server.url(path), "HEAD:refs/heads/main", cwd=work.path)
+
+
+@pytest.mark.parametrize("thin", [False, True])
+def test_a_few_pushes_are_merged_without_a_long_history(repos, path, tmp_path, thin):
+    work = WorkTree(tmp_path / "work")
+    work.commit("many objects", {f"{number}": f"{number}" for number in range(200)})
+    push_edits(repos, path, work, 1)
+    (history,) = repos.packs(path)
+    if thin:
+        push_edits(repos, path, work, 8)
+    else:
+        repos.edit(path, 8)
+    repos.maintain()
+    assert history in repos.packs(path)
+    assert len(repos.packs(path)) == 2
+
+
+def test_a_burst_of_thin_pushes_is_merged_without_a_search(repos, path, tmp_path):
+    push_edits(repos, path, WorkTree(tmp_path / "work"), PACKS_MAX + 1)
+    rows, switch = repos.view(path).pack_rows, repos.server.edge.pack_switch
+    hourly = [row._replace(arrived_ms=3_600_000 * hour) for hour, row in enumerate(rows)]
+    assert not consolidation._is_thin_burst(hourly)
+    with mock.patch.object(switch, "build", wraps=switch.build) as build:
+        repos.server.do(repos.upkeep._merge_short(repos.view(path).repository_id))
+    assert build.call_args.args[0].options.cpu_s_max == 0
+    assert max(repos.packs(path).values()) < 1.3 * SIZE
 
 
 def test_the_pause_follows_the_length_of_the_work():
