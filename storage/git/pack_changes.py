@@ -151,9 +151,9 @@ class PackChanges:
         `marks` come from `ancestors`, and the table must be closed.
         """
         others = [rank for rank, mark in enumerate(marks) if not mark]
-        found = set(self.changed(others))
-        starts, low = self._starts, 0
-        for high in (*others, self.commit_count):  # a marked commit may have brought the same
+        found = {number for number in self.changed(others) if not marks[self._first[number]]}
+        starts, low = self._starts, min(others, default=self.commit_count)
+        for high in (*others, self.commit_count):  # a later commit may have brought the same
             found.difference_update(self._entries[starts[low] : starts[high]])
             low = high + 1
         found.update(self._places(NOTHING, self._firsts, 0, len(self._first)))

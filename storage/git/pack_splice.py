@@ -8,7 +8,7 @@ know why an entry is left out.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Set
+from collections.abc import Callable, Iterator, Set
 
 from quorepo.storage.git.pack_changes import PackChanges
 from quorepo.storage.git.pack_entries import encode_distance, split_ofs_delta
@@ -16,6 +16,7 @@ from quorepo.storage.git.pack_output import HEADER_BYTES, PackOutput
 from quorepo.storage.packs.packfile import OFS_DELTA, PackFile
 
 _ENTRY_HEADER_BYTES_MAX = 32  # with a distance
+_BLOCK_ENTRIES = 128  # most blocks are ruled out without a loop in Python
 
 
 class Splice:
@@ -32,6 +33,7 @@ class Splice:
         self._out = out
         self._copy = copy
         self._copied = HEADER_BYTES
+        self._resized = -1  # the number of the last entry whose size has changed
         # From each offset on, the entries lie so many bytes later in the answer than in the pack.
         self._offsets = [HEADER_BYTES]
         self._shifts = [out.position - HEADER_BYTES]
@@ -46,10 +48,7 @@ class Splice:
         """Writes the pack without the entries `numbers`, up to the last byte that this changes.
         `resolved` turns the delta at an offset into a whole entry."""
         offsets = changes.offsets
-        resized = -1  # the last entry whose size has changed
-        for number, base in enumerate(changes.bases):  # NOTHING is higher than any number
-            if base > resized and base not in numbers and number not in numbers:
-                continue
+        for number, base in self._affected(numbers, changes.bases):
             start, end = offsets[number], offsets[number + 1]
             if number in numbers:
                 edit = start, end, b""
@@ -62,7 +61,17 @@ class Splice:
             if growth := self._replace(*edit):
                 self._offsets.append(end)
                 self._shifts.append(self._shifts[-1] + growth)
-                resized = number
+                self._resized = number
+
+    def _affected(self, numbers: Set[int], bases: memoryview) -> Iterator[tuple[int, int]]:
+        """Yields the number and base of each entry that may change, given the edits so far."""
+        with_gaps = {number - number % _BLOCK_ENTRIES for number in numbers}
+        for start in range(0, len(bases), _BLOCK_ENTRIES):
+            block = bases[start : start + _BLOCK_ENTRIES].tolist()  # NOTHING is above any number
+            if start in with_gaps or min(block) <= self._resized or not numbers.isdisjoint(block):
+                for number, base in enumerate(block, start):
+                    if base <= self._resized or base in numbers or number in numbers:
+                        yield number, base
 
     def finish(self) -> None:
         """Writes the rest of the pack's entries."""

@@ -133,6 +133,7 @@ def deleted(bench: Bench) -> Rows:
         now, then = pick(after), pick(before)
         figure = f"{now / then:.2f} ({now * 1e3:.0f} against {then * 1e3:.0f} ms)"
         yield f"{what} of six clones after a branch was deleted, before = 1", figure
+    yield "that first clone, a cached one = 1", f"{after[0] / statistics.median(after[1:]):.2f}"
 
 
 def history(bench: Bench) -> Rows:

@@ -73,3 +73,10 @@ def test_common_ends_are_measured_in_bytes() -> None:
         one, other = text + b"a" + text, text + b"b" + text
         assert common_start(one, other) == common_end(one, other, len(one)) == len(text)
         assert common_start(text, one) == len(text)
+
+
+def test_one_differing_bit_is_found_at_every_place() -> None:
+    for place in range(600):
+        other = bytes(place) + bytes([1 << place % 8]) + bytes(599 - place)
+        assert common_start(bytes(700), other) == place
+        assert common_end(bytes(700), other, 500) == min(500, 599 - place)
