@@ -20,6 +20,7 @@ from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
 from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.phases import current_phases
+from quorepo.rpc.edge.request.reply import Bytes
 from quorepo.rpc.edge.request.visits import count_received, count_sent
 from quorepo.rpc.edge.ssh.commands import SshCommands
 from quorepo.storage.git.fetch_jobs import BuildPack
@@ -134,9 +135,9 @@ class _Channel:
         count_received(len(data))
         return data
 
-    async def send(self, data: bytes) -> None:
+    async def send(self, data: Bytes) -> None:
         count_sent(len(data))
-        await self._link.call(messages.WriteChannel(self._channel, data))
+        await self._link.call(messages.WriteChannel(self._channel, bytes(data)))
 
     def close(self) -> None:
         if self._reading is not None:

@@ -37,7 +37,7 @@ async def send_file(
         raise ConnectionResetError("the client is gone")
     # Bytes that wait in this process, such as the headers, must not be overtaken.
     if request.secure or transport.get_write_buffer_size():
-        async for piece in file.pieces(part.start, part.stop):
+        async for piece in file.buffers(part.start, part.stop):
             await response.write(piece)
             on_bytes(len(piece))
         return

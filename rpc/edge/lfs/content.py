@@ -76,6 +76,13 @@ class OpenFile:
 
     async def pieces(self, start: int = 0, end: int | None = None) -> AsyncIterator[bytes]:
         """The bytes from `start` to before `end`. Raises DamagedPack."""
+        async for buffer in self.buffers(start, end):
+            yield bytes(buffer)
+
+    async def buffers(
+        self, start: int = 0, end: int | None = None
+    ) -> AsyncIterator[bytes | bytearray]:
+        """Yields the same as `pieces` with one copy less. The caller may keep each buffer."""
         end = self.size if end is None else min(end, self.size)
         for offset in range(start, end, _PIECE_BYTES):
             count = min(_PIECE_BYTES, end - offset)
@@ -92,7 +99,7 @@ class OpenFile:
         Close the file before the socket. Raises DamagedPack, ConnectionError."""
         return await asyncio.to_thread(self._send, connection, start, end)
 
-    def _read_cached(self, offset: int, count: int) -> bytes | None:
+    def _read_cached(self, offset: int, count: int) -> bytearray | None:
         """Returns the bytes if all are in the page cache; a thread costs more than their copy."""
         if not hasattr(os, "RWF_NOWAIT"):  # a Python built for an old C library
             return None
@@ -101,7 +108,7 @@ class OpenFile:
             found = os.preadv(self._file.fileno(), [piece], offset, os.RWF_NOWAIT)
         except OSError:  # not cached, or unsupported by the file system; `_read` reports damage
             return None
-        return bytes(piece) if found == count else None
+        return piece if found == count else None
 
     def _read(self, offset: int, count: int) -> bytes:
         try:

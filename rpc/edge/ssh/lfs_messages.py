@@ -91,10 +91,14 @@ def text(lines: Iterable[str]) -> bytes:
     return b"".join(encode(f"{line}\n".encode("utf-8", "backslashreplace")) for line in lines)
 
 
-def data(piece: bytes) -> bytes:
+def data(piece: bytes | bytearray) -> bytes:
     """Encodes a piece of a body as pkt-lines."""
-    starts = range(0, len(piece), _DATA_BYTES)
-    return b"".join(encode(piece[start : start + _DATA_BYTES]) for start in starts)
+    view = memoryview(piece)  # so that the content is copied only once
+    parts: list[bytes | memoryview] = []
+    for start in range(0, len(view), _DATA_BYTES):
+        payload = view[start : start + _DATA_BYTES]
+        parts += (b"%04x" % (len(payload) + 4), payload)
+    return b"".join(parts)
 
 
 def answer(status: int, arguments: Iterable[str] = (), lines: Iterable[str] | None = None) -> bytes:

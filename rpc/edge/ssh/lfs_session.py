@@ -207,7 +207,7 @@ class _Transfer:
         async with self._command.visit("lfs_download"), self._files.open(self._path, oid) as file:
             self._is_sending = True
             await self._reply.write(text(["status 200", f"size={file.size}"]) + DELIM)
-            async for piece in file.pieces():
+            async for piece in file.buffers():
                 await self._reply.write(data(piece))
         self._is_sending = False
         return FLUSH

@@ -16,7 +16,8 @@ from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.storage.errors import InvalidArgument
 
 _READ_BYTES = 256 * 1024
-_WRITE_BYTES = 128 * 1024  # encrypted at a time, while nothing else happens in this process
+# Encrypted at a time, while nothing else happens in this process. 256 KiB and their framing fit.
+_WRITE_BYTES = 288 * 1024
 
 
 class Streams(Protocol):
@@ -25,8 +26,8 @@ class Streams(Protocol):
     async def read(self, bytes_max: int) -> bytes:
         """What was received; b"" when the client has closed its end."""
 
-    async def send(self, data: bytes) -> None:
-        """Sends bytes, and waits until more may be sent."""
+    async def send(self, data: Bytes) -> None:
+        """Sends a copy of the bytes, and waits until more may be sent."""
 
 
 class SshReply:
@@ -53,7 +54,7 @@ class SshReply:
         for start in range(0, len(view), _WRITE_BYTES):
             try:
                 async with asyncio.timeout(self._idle_timeout_s):
-                    await self._streams.send(bytes(view[start : start + _WRITE_BYTES]))
+                    await self._streams.send(view[start : start + _WRITE_BYTES])
             except TimeoutError as error:
                 raise ConnectionResetError("the client has stopped reading") from error
         self._on_bytes(len(view))

@@ -13,7 +13,7 @@ import time
 import warnings
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, cast
 
 from quorepo.cluster.peer.sockets import host_to_bind
 from quorepo.rpc.config.config_types import split_address
@@ -23,6 +23,7 @@ from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.listening import BACKLOG, when_free
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.request.reply import Bytes
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.visits import Visit, count_received, count_sent
 from quorepo.rpc.edge.ssh.algorithms import Algorithms
@@ -154,6 +155,9 @@ class _Streams:
     def __init__(self, stdin: asyncssh.SSHReader[bytes], stdout: asyncssh.SSHWriter[bytes]) -> None:
         self._stdin = stdin
         self._stdout = stdout
+        # asyncssh formats a log line for each packet, even while its log is off.
+        for method in ("log_sent_packet", "log_received_packet"):
+            setattr(stdout.channel, method, lambda *_args, **_options: None)
 
     async def read(self, bytes_max: int) -> bytes:
         with _gone():
@@ -161,9 +165,9 @@ class _Streams:
         count_received(len(data))
         return data
 
-    async def send(self, data: bytes) -> None:
+    async def send(self, data: Bytes) -> None:
         with _gone():
-            self._stdout.write(data)
+            self._stdout.write(cast("bytes", data))  # asyncssh copies any buffer
             count_sent(len(data))
             await self._stdout.drain()
 
