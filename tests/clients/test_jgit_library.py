@@ -1,9 +1,11 @@
 """JGit as Maven delivers it, which lacks Ed25519, uses SSH with a new cluster's default keys."""
 
+import itertools
 import subprocess
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from support.demo import Demo
 from support.git import ENVIRONMENT, WorkTree, git
 from support.other_clients import installed
@@ -14,10 +16,22 @@ pytestmark = [pytest.mark.system, needs_openssh]
 PROGRAM = Path(__file__).with_name("jgit-library") / "CloneAndPush.java"
 
 
+def key_for_jsch(folder):
+    """Makes an ECDSA key, since JSch signs with SHA-1 for RSA.
+
+    JSch 0.1.55 erases a key at its first use if the key's highest bit is set.
+    """
+    keys = (keygen(folder / f"key{n}", "-tecdsa", "-mPEM") for n in itertools.count())
+    numbers = (
+        (key, load_pem_private_key(key.read_bytes(), None).private_numbers()) for key in keys
+    )
+    return next(key for key, one in numbers if one.private_value.bit_length() == 255)
+
+
 def test_both_ssh_modules_clone_and_push(tmp_path):
     jars = installed("jgit-library/.complete").parent
     (tmp_path / ".ssh").mkdir()
-    key = keygen(tmp_path / "key", "-tecdsa", "-mPEM")  # with RSA, JSch would sign with SHA-1
+    key = key_for_jsch(tmp_path)
     (tmp_path / ".ssh/config").write_text(f"Host *\n  IdentityFile {key}\n")
     with Demo(tmp_path / "demo", "--ssh-key", f"{key}.pub", nodes=1) as demo:
         work = WorkTree(tmp_path / "work")
