@@ -41,7 +41,7 @@ def may_be_similar(base: bytes, target: bytes, hits_min: int = 1) -> bool:
     delta, and by default seldom misses a base that has a quarter of the target."""
     starts = range(0, max(1, len(target) - _PROBE_BYTES), 1 + len(target) // _SAMPLES)
     hits = (target[start : start + _PROBE_BYTES] in base for start in starts)
-    return hits_min in accumulate(hits)
+    return hits_min in accumulate(map(int, hits))
 
 
 def make_delta(base: bytes, target: bytes) -> bytes:

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from support.git import ENVIRONMENT, git
 from support.git_http import StoredRepository
 
-from quorepo.storage.git import pack_changes, pack_part, pack_writer, whole_pack
+from quorepo.storage.git import pack_changes, pack_part, pack_splice, pack_writer, whole_pack
 from quorepo.storage.git.pack_changes_build import write_pack_changes
 from quorepo.storage.git.pktline import FLUSH, Marker, PktLineReader, encode
 from quorepo.storage.objectformat import ObjectFormat
@@ -297,6 +297,7 @@ def test_a_pack_is_sent_without_what_is_not_wanted(changes, data) -> None:
         source = repository.source
         for name, value in (("_OBJECTS_MIN", 1), ("_SHARE_MIN", 0)):
             stack.enter_context(mock.patch.object(whole_pack, name, value))
+        stack.enter_context(mock.patch.object(pack_splice, "_BLOCK_ENTRIES", 2))
         git("tag", "-m", "a tree", "tree", "b0^{tree}", cwd=source)
         tags = git("rev-parse", "tree", *(f"t{n}" for n in tagged), cwd=source).stdout.split()
         old = [*commits[: data.draw(number, label="old") + 1], *tags[: data.draw(number)]]
