@@ -161,21 +161,24 @@ class NodeConfig(Section):
         return self
 
 
-def load_config(path: Path | str, environment: Mapping[str, str] | None = None) -> NodeConfig:
+def load_config(
+    path: Path | str, environment: Mapping[str, str] | None = None, *, text: str | None = None
+) -> NodeConfig:
     """Reads and checks one node's configuration file, as the environment overrides it.
 
     Args:
         environment: instead of the process's own.
+        text: what the file held when it was read earlier.
 
     Raises:
         ConfigError: unreadable, not TOML, unknown keys, wrong values, or parts that do not fit
             together; the message lists every problem found.
     """
-    return load_with_origins(path, environment)[0]
+    return load_with_origins(path, environment, text=text)[0]
 
 
 def load_with_origins(
-    path: Path | str, environment: Mapping[str, str] | None = None
+    path: Path | str, environment: Mapping[str, str] | None = None, *, text: str | None = None
 ) -> tuple[NodeConfig, list[dict[str, Any]]]:
     """The configuration, and every setting with its value and origin (see `effective`).
 
@@ -183,7 +186,7 @@ def load_with_origins(
         ConfigError: as `load_config`.
     """
     path = Path(path).absolute()
-    data = _read_toml(path)
+    data = _parse_toml(path, read_config_text(path) if text is None else text)
     variables = apply_environment(data, os.environ if environment is None else environment)
     unit_problems = _convert_units(data)
     try:
@@ -212,9 +215,10 @@ def load_peer_credentials(config: NodeConfig) -> Credentials:
     )
 
 
-def _read_toml(path: Path) -> dict[str, Any]:
+def read_config_text(path: Path) -> str:
+    """Returns a configuration file's text. Raises ConfigError."""
     try:
-        text = path.read_bytes().decode()
+        return path.read_bytes().decode()
     except OSError as error:
         raise ConfigError(
             f"cannot read configuration {str(path)!r}: {error.strerror}",
@@ -222,6 +226,9 @@ def _read_toml(path: Path) -> dict[str, Any]:
         ) from error
     except UnicodeDecodeError as error:
         raise ConfigError(f"configuration {str(path)!r} is not UTF-8: {error}") from error
+
+
+def _parse_toml(path: Path, text: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:

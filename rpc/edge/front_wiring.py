@@ -44,6 +44,7 @@ class Front(ReadPath):
         config, builds, remote = self.config, RemoteBuilds(link), RemoteLogins(link)
         absent: Any = _OnlyInEdge()
         self.history = self.pushes = self.readiness = absent
+        self.directory.polls_for_use = False
         self._handover = handover
         self.reads.sources = self._sources = NoSources(self.directory)
         self.refused_logins = refusals = ForwardedRefusals()
@@ -67,11 +68,10 @@ class Front(ReadPath):
             Readers(self.states, self.guard.visits), self.reads, refusals, self.stale_reads,
             self.trail, self.metrics,
         )
-        self.handlers: Handlers = {
-            **calls.handlers,
-            messages.ReadChannel: self.ssh_routing.read,
-            messages.WriteChannel: self.ssh_routing.write,
-        }
+        self.handlers: Handlers = {**calls.handlers, messages.ChannelData: self.ssh_routing.write}
+
+    async def _has_tier(self) -> bool:
+        return self.loads.is_on  # the edge's report sets it
 
     def git_application(self, runtime_dir: Path) -> web.Application:
         """Creates the HTTP application that serves reads and relays the rest."""

@@ -157,7 +157,10 @@ class ReadPath:
 
     def vital_jobs(self) -> list[BackgroundJob]:
         """Returns the jobs without which no request may be served."""
-        return [self.guard.job(), self.directory.job(), self.loads.job(self.states.has_tier)]
+        return [self.guard.job(), self.directory.job(), self.loads.job(self._has_tier)]
+
+    async def _has_tier(self) -> bool:
+        return await self.states.has_tier()
 
     def _smart_http(self, pages: Pages | None) -> SmartHttp:
         public_url = self.config.advertise.public_url

@@ -204,7 +204,7 @@ class Edge(ReadPath):
         front_count: int = 0,
     ) -> None:
         super().__init__(config, core, file_users, on_fatal, changes)
-        self.fronts = Fronts(front_count, self.stale_reads, self.failures, self.metrics)
+        self.fronts = Fronts(front_count, self.loads, self.stale_reads, self.failures, self.metrics)
         self._wire_resources(config)
         self._wire_reads(config)
         self._wire_access(config)

@@ -37,7 +37,7 @@ log = logging.getLogger(__name__)
 
 async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None, fronts: int) -> int:
     # Imported here: a child first ties its life to its parent's, and that must not take long.
-    from quorepo.rpc.config.node_config import load_config
+    from quorepo.rpc.config.node_config import load_config, read_config_text
     from quorepo.rpc.config.sections import start_logging
     from quorepo.rpc.edge.access.tls import listener_certificates
     from quorepo.rpc.edge.access.users_file import load_users
@@ -48,7 +48,8 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None, 
     from quorepo.storage.garbage import freeze_imports
     from quorepo.storage.logs import fields
 
-    config = load_config(config_path)
+    config_text = read_config_text(config_path)
+    config = load_config(config_path, text=config_text)
     start_logging("edge", config.node.name, config.log)
     file_users = load_users(config.auth.tokens_file)
     stop, failed = asyncio.Event(), asyncio.Event()
@@ -70,7 +71,7 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None, 
         tls = listener_certificates(config, edge.metrics)
         edge.node_reports.certificates += [certificate.report for certificate in tls.values()]
         contexts = {name: certificate.ssl_context() for name, certificate in tls.items()}
-        http, ssh = await _listen(stack, edge, contexts, runtime_dir)
+        http, ssh = await _listen(stack, edge, contexts, runtime_dir, config_text)
         grpc_tls = tls["grpc"].grpc_credentials() if "grpc" in tls else None
         grpc_server = edge.grpc_server(config.listen.grpc, grpc_tls)
         await grpc_server.start()
@@ -98,7 +99,11 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None, 
 
 
 async def _listen(
-    stack: contextlib.AsyncExitStack, edge: Edge, tls: dict[str, ssl.SSLContext], runtime_dir: Path
+    stack: contextlib.AsyncExitStack,
+    edge: Edge,
+    tls: dict[str, ssl.SSLContext],
+    runtime_dir: Path,
+    config_text: str,
 ) -> tuple[web.AppRunner, SshServer | None]:
     """Starts the servers of SSH, /metrics and git's HTTP, after the fronts if there are any."""
     from quorepo.rpc.edge.fronts.handover import HTTP, Endpoint
@@ -109,7 +114,9 @@ async def _listen(
         http = await start_server(edge.git_application(), None)
         assert http.server is not None
         own = http.server
-        await stack.enter_async_context(fronts.connected(runtime_dir, edge.front_handlers, own))
+        await stack.enter_async_context(
+            fronts.connected(runtime_dir, config_text, edge.front_handlers, own)
+        )
     # First, because it is slow, and the others would say "ready" before.
     ssh = None if listen.ssh is None else await edge.start_ssh(listen.ssh)
     metrics = await start_server(edge.metrics_application(), listen.metrics, tls.get("metrics"))

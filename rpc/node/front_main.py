@@ -13,7 +13,6 @@ import os
 import signal
 import sys
 from pathlib import Path
-from typing import NoReturn
 
 from quorepo.storage.errors import FatalError
 from quorepo.storage.process import EXIT_OK, report_io_error, report_listening, run_child
@@ -21,7 +20,7 @@ from quorepo.storage.process import EXIT_OK, report_io_error, report_listening, 
 log = logging.getLogger(__name__)
 
 
-async def _serve(arguments: argparse.Namespace) -> NoReturn:
+async def _serve(arguments: argparse.Namespace) -> int:
     # Imported here: a child first ties its life to its parent's, and that must not take long.
     from quorepo.cluster.state.changes import Changes
     from quorepo.rpc.config.node_config import load_config
@@ -43,9 +42,11 @@ async def _serve(arguments: argparse.Namespace) -> NoReturn:
         report_io_error(error)
         exit_at_once(error)
 
-    config, runtime_dir = load_config(arguments.config), arguments.runtime_dir
+    if (joined := await join_edge(runtime_dir := arguments.runtime_dir)) is None:
+        return EXIT_OK
+    link, handover, config_text = joined
+    config = load_config(arguments.config, text=config_text)
     start_logging(arguments.name, config.node.name, config.log)
-    link, handover = await join_edge(runtime_dir)
     core = CoreClient(runtime_dir / "core.sock", config.proposals)
     users = load_users(config.auth.tokens_file)
     front = Front(config, core, users, fail, Changes(arguments.changes_fd))

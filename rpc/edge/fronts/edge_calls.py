@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import dataclasses
 from pathlib import Path
@@ -15,13 +14,12 @@ from quorepo.rpc.edge.audit.trail import Trail
 from quorepo.rpc.edge.fetch.builds import EdgeBuilds, EdgeClaim
 from quorepo.rpc.edge.fetch.fetch_cache import Answer
 from quorepo.rpc.edge.fronts import messages
+from quorepo.rpc.edge.fronts.channels import RelayedStreams
 from quorepo.rpc.edge.fronts.link import Call, Handlers, Link
 from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
 from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.phases import current_phases
-from quorepo.rpc.edge.request.reply import Bytes
-from quorepo.rpc.edge.request.visits import count_received, count_sent
 from quorepo.rpc.edge.ssh.commands import SshCommands
 from quorepo.storage.git.fetch_jobs import BuildPack
 from quorepo.storage.workers.jobs import decode, encode
@@ -43,6 +41,7 @@ class EdgeCalls:
 
     def __post_init__(self) -> None:
         self._claims: dict[int, EdgeClaim] = {}
+        self._channels: dict[int, RelayedStreams] = {}
         self.handlers: Handlers = {
             messages.RunJob: self._run_job,
             messages.ClaimPack: self._claim,
@@ -51,6 +50,7 @@ class EdgeCalls:
             messages.TakeSlot: self._take_slot,
             messages.CheckKey: self._check_key,
             messages.RunCommand: self._run_command,
+            messages.ChannelData: self._feed,
             messages.Records: self._record,
         }
 
@@ -98,9 +98,16 @@ class EdgeCalls:
 
     async def _run_command(self, asked: messages.RunCommand, call: Call) -> int:
         current_phases.set(())  # the request belongs to this process
-        identity = await self.logins.by_key(asked.session.key)
-        with contextlib.closing(_Channel(self.link, asked.channel)) as streams:
+        streams = self._channels[asked.channel] = RelayedStreams(self.link, asked.channel)
+        try:
+            identity = await self.logins.by_key(asked.session.key)
             return await self.ssh_commands.serve(identity, asked.session, streams, call.tell)
+        finally:
+            self._channels.pop(asked.channel).has_room.set()
+
+    async def _feed(self, asked: messages.ChannelData, _call: Call) -> None:
+        if streams := self._channels.get(asked.channel):
+            await streams.feed(asked.data)
 
     async def _record(self, records: messages.Records, _call: Call) -> None:
         for tally, entry, share_of in records.audit:
@@ -117,28 +124,3 @@ class EdgeCalls:
 def _offered(answer: Answer) -> messages.CachedPack:
     answer.start_trailer()  # once for all fronts
     return messages.CachedPack(*(getattr(answer, name) for name in messages.CachedPack._fields))
-
-
-class _Channel:
-    """The `Streams` of an SSH session that a front holds."""
-
-    def __init__(self, link: Link, channel: int) -> None:
-        self._link, self._channel = link, channel
-        self._reading: asyncio.Task[bytes] | None = None
-
-    async def read(self, bytes_max: int) -> bytes:
-        if self._reading is None:
-            asked = messages.ReadChannel(self._channel, bytes_max)
-            self._reading = asyncio.create_task(self._link.call(asked))
-        data = await asyncio.shield(self._reading)  # a timeout must lose no bytes
-        self._reading = None
-        count_received(len(data))
-        return data
-
-    async def send(self, data: Bytes) -> None:
-        count_sent(len(data))
-        await self._link.call(messages.WriteChannel(self._channel, bytes(data)))
-
-    def close(self) -> None:
-        if self._reading is not None:
-            self._reading.cancel()

@@ -66,6 +66,7 @@ class FrontCalls:
     async def _report(self, asked: messages.Report, _call: Call) -> None:
         self.stale_reads.is_learner = asked.is_learner
         self.stale_reads.is_superseded = asked.is_superseded
+        self.reads.loads.is_on |= asked.has_tier
         records, self._records = self._records, messages.Records([], [], [], [], [])
         records.refused_logins, self.refusals.kept = self.refusals.kept, []
         records.used_credentials, self.logins.used = list(self.logins.used), set()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import mmap
 import os
 import socket
@@ -21,7 +22,7 @@ FRONTS_SOCKET = "fronts.sock"  # in the node's private folder
 HTTP, SSH, _RUNNING = range(3)  # the counters; the first two are also the kinds of connections
 _COUNTERS_BYTES = 3 * 8
 _RETRY_S = 0.05
-_BUFFER_BYTES = 1024 * 1024
+_BUFFER_BYTES = 16 * 1024 * 1024
 
 
 class Endpoint(NamedTuple):
@@ -79,8 +80,11 @@ class Handover:
         return True
 
 
-async def join_edge(runtime_dir: Path) -> tuple[Link, Handover]:
-    """Connects a front to its edge, and waits for one that is still starting."""
+async def join_edge(runtime_dir: Path) -> tuple[Link, Handover, str] | None:
+    """Connects a front to its edge, once that has started. Returns None if it ends meanwhile.
+
+    Also returns the text of the edge's configuration, because the file may have changed since.
+    """
     channel = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     while channel.connect_ex(str(runtime_dir / FRONTS_SOCKET)):  # noqa: ASYNC110
         await asyncio.sleep(_RETRY_S)
@@ -88,10 +92,13 @@ async def join_edge(runtime_dir: Path) -> tuple[Link, Handover]:
     os.ftruncate(memory := os.memfd_create("quorepo-front"), _COUNTERS_BYTES)
     with theirs, contextlib.suppress(ConnectionError):  # the link is then closed too
         socket.send_fds(channel, [b"1"], [theirs.fileno(), memory])
-    return await _link(ours), Handover(channel, memory)
+    reader, writer = await asyncio.open_unix_connection(sock=ours, limit=_BUFFER_BYTES)
+    if not (line := await reader.readline()).endswith(b"\n"):
+        return None
+    return Link(reader, writer), Handover(channel, memory), json.loads(line)
 
 
-async def greet_front(channel: socket.socket) -> tuple[Link, Handover] | None:
+async def greet_front(channel: socket.socket, config_text: str) -> tuple[Link, Handover] | None:
     """Answers `join_edge`. Returns None if the front has ended meanwhile."""
     loop, readable = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(channel.fileno(), readable.set)
@@ -103,9 +110,7 @@ async def greet_front(channel: socket.socket) -> tuple[Link, Handover] | None:
         return None
     calls, memory = descriptors
     os.set_inheritable(calls, False)
-    handover = Handover(channel, memory)
-    return await _link(socket.socket(fileno=calls)), handover
-
-
-async def _link(connection: socket.socket) -> Link:
-    return Link(*await asyncio.open_unix_connection(sock=connection, limit=_BUFFER_BYTES))
+    handover, connection = Handover(channel, memory), socket.socket(fileno=calls)
+    reader, writer = await asyncio.open_unix_connection(sock=connection, limit=_BUFFER_BYTES)
+    writer.write(json.dumps(config_text).encode() + b"\n")
+    return Link(reader, writer), handover

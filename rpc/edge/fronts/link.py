@@ -92,7 +92,7 @@ class Link:
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
-        self._numbers = itertools.count()
+        self._numbers = itertools.count(1)  # negated for a call that gets no answer
         self._waiters: dict[int, _Waiter] = {}
         self._served: dict[int, asyncio.Task[None]] = {}
 
@@ -115,13 +115,13 @@ class Link:
             self.send("cancel", number)
 
     def notify(self, message: Message[None]) -> None:
-        """Makes a call without waiting for it."""
-        self.send("call", next(self._numbers), (type(message).__name__, "", message))
+        """Makes a call that gets no answer. Calls start in the order in which they were made."""
+        self.send("call", -next(self._numbers), (type(message).__name__, "", message))
 
     def send(self, kind: _Kind, number: int, value: object = None) -> None:
         """Sends a frame. Callers wait for their results, which bounds the buffer."""
         frame = msgpack.encode((kind, number, value), enc_hook=os.fsencode)
-        if not self._writer.is_closing():
+        if (number > 0 or kind == "call") and not self._writer.is_closing():
             self._writer.write(len(frame).to_bytes(_SIZE_BYTES) + frame)
 
     async def serve(self, handlers: Handlers, failures: Failures) -> None:

@@ -31,6 +31,13 @@ class CachedPack(NamedTuple):
     only_for: bytes | None
 
 
+class ChannelData(Message[None]):
+    """The input or output of a relayed SSH command. Empty input is its end."""
+
+    channel: int
+    data: bytes
+
+
 # ---- from a front to the edge
 
 
@@ -104,6 +111,7 @@ class Report(Message[None]):
 
     is_learner: bool
     is_superseded: bool
+    has_tier: bool
 
 
 class GetMetrics(Message[list[Figure]]):
@@ -130,20 +138,6 @@ class ReleasePacks(Message[bool]):
 
     group: int
     repository_id: str
-
-
-class ReadChannel(Message[bytes]):
-    """Reads the input of a relayed SSH command."""
-
-    channel: int
-    bytes_max: int
-
-
-class WriteChannel(Message[None]):
-    """Writes the output of a relayed SSH command, and waits while its client is slow."""
-
-    channel: int
-    data: bytes
 
 
 class Stop(Message[None]):

@@ -25,6 +25,7 @@ from quorepo.rpc.edge.fronts.link import Handlers, Link, LinkClosed, Message
 from quorepo.rpc.edge.fronts.relay import RELAY_SOCKET, RelayedConnection
 from quorepo.rpc.edge.listening import BACKLOG, when_free
 from quorepo.rpc.edge.metrics import EdgeMetrics, Figure, summed
+from quorepo.rpc.edge.reads.loads import Loads
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.storage.errors import QuorepoError
@@ -60,6 +61,7 @@ class Fronts:
     """The edge's fronts; a node may have none."""
 
     count: int
+    loads: Loads
     stale_reads: StaleReads
     failures: Failures
     metrics: EdgeMetrics
@@ -78,11 +80,12 @@ class Fronts:
     async def connected(
         self,
         runtime_dir: Path,
+        config_text: str,
         handlers: Callable[[Link], Handlers],
         http: Callable[[], asyncio.Protocol],
     ) -> AsyncIterator[None]:
         """Serves the fronts during the block, and first waits a while for them to start."""
-        loop = asyncio.get_running_loop()
+        loop, self._config_text = asyncio.get_running_loop(), config_text
         relay = await loop.create_unix_server(
             lambda: RelayedConnection(http), str(runtime_dir / RELAY_SOCKET), backlog=BACKLOG
         )
@@ -174,7 +177,9 @@ class Fronts:
         return [front for front in self._fronts if front.is_up]
 
     def _report(self) -> messages.Report:
-        return messages.Report(self.stale_reads.is_learner, self.stale_reads.is_superseded)
+        return messages.Report(
+            self.stale_reads.is_learner, self.stale_reads.is_superseded, self.loads.is_on
+        )
 
     async def _ask(self, message: Message[_T], timeout_s: float = _ANSWER_S) -> dict[_Front, _T]:
         """Returns the answers that came in time. `_probe` reports a front that is silent."""
@@ -206,7 +211,7 @@ class Fronts:
 
     async def _serve(self, channel: socket.socket, handlers: Callable[[Link], Handlers]) -> None:
         with channel:
-            if (ends := await greet_front(channel)) is None:
+            if (ends := await greet_front(channel, self._config_text)) is None:
                 return
             self._fronts.append(front := _Front(*ends))
             front.probe = self._spawn(self._probe(front))

@@ -6,8 +6,11 @@ any doubt it relays, so the edge alone asks other servers.
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import itertools
+import logging
+from typing import Any
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -15,6 +18,7 @@ from aiohttp.typedefs import Handler
 from quorepo.rpc.common.git_over_ssh import parse_command
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.fronts import messages
+from quorepo.rpc.edge.fronts.channels import Outflow
 from quorepo.rpc.edge.fronts.handover import Handover
 from quorepo.rpc.edge.fronts.link import Call, Link, LinkClosed
 from quorepo.rpc.edge.fronts.relay import Relay
@@ -26,10 +30,12 @@ from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.shared_calls import Tell
 from quorepo.rpc.edge.ssh.commands import FAILED, Session, SshCommands
-from quorepo.rpc.edge.ssh.ssh_client import Streams
+from quorepo.rpc.edge.ssh.ssh_client import Streams, pieces
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.moments import path_of
 from quorepo.storage.names import AT
+
+log = logging.getLogger(__name__)
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -107,6 +113,9 @@ class SshRouting:
             with self.handover.running():
                 return await self.commands.serve(identity, session, streams, tell)
         self._relayed[number := next(self._numbers)] = streams
+        task = asyncio.current_task()
+        assert task is not None
+        passing = asyncio.create_task(self._pass_input(streams, number, task))
         try:
             return await self.link.call(messages.RunCommand(number, session), tell)
         except LinkClosed:  # the outcome is unknown
@@ -115,20 +124,24 @@ class SshRouting:
             tell(f"quorepo: {error}\n")
             return FAILED
         finally:
+            passing.cancel()
             del self._relayed[number]
 
-    async def read(self, asked: messages.ReadChannel, _call: Call) -> bytes:
-        """Serves `ReadChannel`."""
-        return await self._streams(asked.channel).read(asked.bytes_max)
-
-    async def write(self, asked: messages.WriteChannel, _call: Call) -> None:
-        """Serves `WriteChannel`."""
-        await self._streams(asked.channel).send(asked.data)
-
-    def _streams(self, number: int) -> Streams:
-        if number not in self._relayed:
+    async def write(self, asked: messages.ChannelData, _call: Call) -> None:
+        """Writes a relayed command's output, and waits while its client is slow."""
+        if (streams := self._relayed.get(asked.channel)) is None:
             raise ConnectionResetError("the client is gone")
-        return self._relayed[number]
+        await streams.send(asked.data)
+
+    async def _pass_input(self, streams: Streams, number: int, command: asyncio.Task[Any]) -> None:
+        outflow = Outflow(self.link, number)
+        try:
+            async for piece in pieces(streams):
+                await outflow.send(piece)
+            await outflow.send(b"")
+        except Exception as error:
+            log.debug("the input of an ssh command broke off", exc_info=error)
+            command.cancel()
 
     def _is_local(self, identity: Identity, command: str) -> bool:
         try:

@@ -80,6 +80,7 @@ class Directory:
         self._timed_number: int | None = None  # of `_changes`, when log time was last read
         self._was_stale = False
         self.is_cut_off = False  # no majority answered the last question
+        self.polls_for_use = True  # else only requests find out that `is_in_use`
 
     def close(self) -> None:
         """Closes the state file."""
@@ -213,7 +214,8 @@ class Directory:
         Reads in a thread, so that the event loop answers health checks even if the disk hangs.
         """
         number = None if self._changes is None else self._changes.number
-        if not self._was_in_use and (number is None or number != self._watched_number):
+        has_changed = number is None or number != self._watched_number
+        if self.polls_for_use and has_changed and not self._was_in_use:
             with contextlib.suppress(Unavailable):  # no state yet
                 found = await asyncio.to_thread(self._reader.read, uses_access)
                 self._was_in_use |= found
