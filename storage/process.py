@@ -17,6 +17,7 @@ import threading
 import traceback
 from collections.abc import Callable
 from pathlib import Path
+from typing import IO
 
 from quorepo.storage.errors import NO_ROOM, ConfigError, FatalError, QuorepoError
 from quorepo.storage.garbage import collect_regularly, collect_seldom
@@ -57,6 +58,16 @@ def die_with_parent(parent: int | None = None) -> None:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
     if os.getppid() != expected:
         os._exit(EXIT_OK)
+
+
+def shared_file(name: str) -> IO[bytes]:
+    """Creates an unnamed file in memory. On a full disk, a write to a mapped page would end the
+    process."""
+    if hasattr(os, "memfd_create"):
+        return open(os.memfd_create(f"quorepo-{name}"), "r+b")
+    import tempfile  # workers never need it
+
+    return tempfile.TemporaryFile()
 
 
 def raise_oom_score() -> None:

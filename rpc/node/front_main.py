@@ -32,6 +32,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
     from quorepo.rpc.edge.fronts.handover import join_edge
     from quorepo.rpc.edge.fronts.messages import Stop
     from quorepo.rpc.edge.fronts.servers import FrontServers
+    from quorepo.rpc.edge.health.loop_lag import watch_loop_lag
     from quorepo.rpc.edge.http.http_server import start_server
     from quorepo.rpc.edge.metrics import EdgeMetrics
     from quorepo.rpc.edge.request.failures import exit_at_once
@@ -67,7 +68,8 @@ async def _serve(arguments: argparse.Namespace) -> int:
         report_listening()
         freeze_imports()
         log.info("front is serving")
-        await link.serve({**front.handlers, Stop: servers.stop}, front.failures)
+        with watch_loop_lag(lambda _lag_s: None):  # it logs; the metric is the edge's
+            await link.serve({**front.handlers, Stop: servers.stop}, front.failures)
         os._exit(EXIT_OK)
 
 

@@ -12,11 +12,10 @@ import logging
 import os
 import signal
 import sys
-import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import TYPE_CHECKING
 
 from quorepo.rpc.node.memory_guard import guard_memory
 from quorepo.rpc.node.pid_file import AlreadyRunning, pid_file
@@ -28,7 +27,13 @@ from quorepo.storage.errors import FatalError
 from quorepo.storage.log_relay import relayed_stderr
 from quorepo.storage.logs import fields, print_error
 from quorepo.storage.machine import MemoryLimits, usable_memory_bytes
-from quorepo.storage.process import EXIT_ALREADY_RUNNING, EXIT_OK, print_traceback, run_process
+from quorepo.storage.process import (
+    EXIT_ALREADY_RUNNING,
+    EXIT_OK,
+    print_traceback,
+    run_process,
+    shared_file,
+)
 from quorepo.storage.sampler import FIFO_NAME, FOLDER_VARIABLE, offer_samples
 
 if TYPE_CHECKING:
@@ -138,7 +143,7 @@ def _serve(config_argument: str, stops_on_hangup: bool, last: contextlib.ExitSta
         os.mkfifo(fifo := runtime_dir / FIFO_NAME, 0o600)
         os.environ[FOLDER_VARIABLE] = str(runtime_dir)  # for all processes of the node
         offer_samples("supervisor")
-        changes = stack.enter_context(_shared_file())
+        changes = stack.enter_context(shared_file("changes"))
         finish_s = config.node.stop_delay_s + config.node.stop_timeout_s
         fronts = config.workers.front_count
         children = node_children(path, runtime_dir, changes.fileno(), finish_s, fronts)
@@ -198,13 +203,6 @@ def _own_argument(config: str) -> str:
     """The argument that identifies this process: its configuration, if that was named."""
     named = any(argument in (config, f"--config={config}") for argument in sys.argv)
     return config if named else "serve"
-
-
-def _shared_file() -> IO[bytes]:
-    """An unnamed file in memory. On a full disk, a write to a mapped page would end the process."""
-    if hasattr(os, "memfd_create"):
-        return open(os.memfd_create("quorepo-changes"), "r+b")
-    return tempfile.TemporaryFile()  # not Linux
 
 
 def _say(text: str) -> None:

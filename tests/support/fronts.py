@@ -24,12 +24,12 @@ def check_serving(demo, name):
     with socket.create_connection((url.hostname, url.port), PATIENCE_S) as client:
         ports = [url.port, client.getsockname()[1]]
         eventually(
-            lambda: any(_has_connection(pid, ports) for pid in demo.child_pids(name, "front")),
+            lambda: any(has_connection(pid, ports) for pid in demo.child_pids(name, "front")),
             what=f"a front of {name} accepts a connection",
         )
 
 
-def _has_connection(pid, ports):
+def has_connection(pid, ports):
     files = set()
     for link in Path(f"/proc/{pid}/fd").iterdir():
         with contextlib.suppress(FileNotFoundError):  # closed meanwhile

@@ -6,6 +6,7 @@ import asyncio
 
 from quorepo.rpc.edge.fronts.link import Link
 from quorepo.rpc.edge.fronts.messages import ChannelData
+from quorepo.rpc.edge.request.reply import Bytes
 from quorepo.rpc.edge.request.visits import count_received, count_sent
 
 _WINDOW_BYTES = 256 * 1024
@@ -18,13 +19,13 @@ class Outflow:
     def __init__(self, link: Link, channel: int) -> None:
         self._link, self._channel, self._unconfirmed = link, channel, 0
 
-    async def send(self, data: bytes) -> None:
+    async def send(self, data: Bytes) -> None:
         """Sends bytes. Raises ConnectionError or LinkClosed."""
         self._unconfirmed += max(len(data), _PIECE_BYTES_MIN)
         if self._unconfirmed <= _WINDOW_BYTES:
-            self._link.notify(ChannelData(self._channel, data))
+            self._link.notify(ChannelData(self._channel, bytes(data)))
         else:
-            await self._link.call(ChannelData(self._channel, data))
+            await self._link.call(ChannelData(self._channel, bytes(data)))
             self._unconfirmed = 0
 
 
@@ -56,6 +57,6 @@ class RelayedStreams(Outflow):
         count_received(len(data))
         return data
 
-    async def send(self, data: bytes) -> None:
+    async def send(self, data: Bytes) -> None:
         count_sent(len(data))
         await super().send(data)

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from quorepo.rpc.edge.fronts.link import Link
+from quorepo.storage.process import shared_file
 
 FRONTS_SOCKET = "fronts.sock"  # in the node's private folder
 HTTP, SSH, _RUNNING = range(3)  # the counters; the first two are also the kinds of connections
@@ -51,6 +52,10 @@ class Handover:
         self.counters = memoryview(mmap.mmap(memory, _COUNTERS_BYTES)).cast("q")
         os.close(memory)
         self._sent = [0, 0]
+
+    def peer_pid(self) -> int:
+        """Returns the id of the process at the other end (unix(7))."""
+        return self.channel.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED)
 
     def pending(self, kind: int) -> int:
         """Returns how many connections have not finished their handshake or login."""
@@ -89,7 +94,8 @@ async def join_edge(runtime_dir: Path) -> tuple[Link, Handover, str] | None:
     while channel.connect_ex(str(runtime_dir / FRONTS_SOCKET)):  # noqa: ASYNC110
         await asyncio.sleep(_RETRY_S)
     ours, theirs = socket.socketpair()
-    os.ftruncate(memory := os.memfd_create("quorepo-front"), _COUNTERS_BYTES)
+    with shared_file("front") as file:
+        os.ftruncate(memory := os.dup(file.fileno()), _COUNTERS_BYTES)
     with theirs, contextlib.suppress(ConnectionError):  # the link is then closed too
         socket.send_fds(channel, [b"1"], [theirs.fileno(), memory])
     reader, writer = await asyncio.open_unix_connection(sock=ours, limit=_BUFFER_BYTES)

@@ -136,6 +136,10 @@ class Link:
                 with counted_as(user):
                     result = await handlers[by_name[name]](_decoded(message, by_name[name]), call)
                 self.send("result", number, result)
+            except asyncio.CancelledError:
+                if not self._served[number].cancelling():  # not the call, but what it waited for
+                    self.send("error", number, _encoded_error(LinkClosed()))
+                raise
             except FatalError as error:
                 failures.on_fatal(error)
             except (QuorepoError, ConnectionError) as error:

@@ -10,6 +10,8 @@ import contextlib
 import dataclasses
 import functools
 import logging
+import os
+import signal
 import socket
 from collections.abc import AsyncIterator, Callable, Coroutine
 from pathlib import Path
@@ -28,19 +30,22 @@ from quorepo.rpc.edge.metrics import EdgeMetrics, Figure, summed
 from quorepo.rpc.edge.reads.loads import Loads
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.failures import Failures
-from quorepo.storage.errors import QuorepoError
+from quorepo.storage.errors import OutcomeUnknown, QuorepoError
 from quorepo.storage.logs import fields
 from quorepo.storage.tasks import log_failure
-from quorepo.v1.observation_pb2 import CancelRequestResponse, GetActivityResponse
+from quorepo.v1.observation_pb2 import ActivityNode, CancelRequestResponse, GetActivityResponse
 
 log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
 _REPORT_INTERVAL_S = 1.0
 _ANSWER_S = 1.0  # other nodes wait 1.5 s for this node's activity
-_SILENCE_S = 3.0  # then a front gets no connections until it answers again
+_ACTION_S = 3.0
+# In missed reports and not in seconds, because the whole machine may have been paused.
+_DOWN_AFTER, _KILL_AFTER = 3, 60
 _START_S = 10.0
 _CLOSE_S = 12.0  # running reads get 10 s
+_SILENT = "has a front that does not answer"
 _ACCEPTS_MAX = 64  # at once
 
 
@@ -51,9 +56,21 @@ class _Front:
     link: Link
     handover: Handover
     is_up: bool = False
-    probe: asyncio.Task[None] | None = None
+    missed_reports: int = 0
+    is_probed: bool = True
     readers: bytes = b""  # without a report, no pack may be freed
     figures: list[Figure] = dataclasses.field(default_factory=list)
+
+    def note_silence(self) -> None:
+        self.missed_reports += 1
+        about = fields(pid=(pid := self.handover.peer_pid()))
+        if self.is_up and self.missed_reports >= _DOWN_AFTER:
+            self.is_up = False
+            log.warning("a front does not answer, and gets no new connections", extra=about)
+        if self.missed_reports == _KILL_AFTER:  # it holds packs and slots
+            log.error("killing a front that does not answer", extra=about)
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -72,7 +89,6 @@ class Fronts:
         self._tasks: set[asyncio.Task[None]] = set()
         self._ports = contextlib.ExitStack()
         self._all_up = asyncio.Event()
-        self._step: messages.StopStep | None = None
         self.metrics.fronts.labels("configured").set(self.count)
         self.metrics.fronts.labels("up").set_function(lambda: len(self._up()))
 
@@ -122,15 +138,17 @@ class Fronts:
 
     def logins(self) -> int:
         """Returns the number of SSH clients that are logging in at fronts."""
-        return sum(front.handover.pending(SSH) for front in self._fronts)
+        return sum(front.handover.pending(SSH) for front in self._up())
 
     def jobs(self) -> list[BackgroundJob]:
         """Returns the job that collects the fronts' records, if the node has fronts."""
 
         async def step() -> None:
             for front in self._fronts:
-                if front.probe is None or front.probe.done():
-                    front.probe = self._spawn(self._probe(front))
+                if front.is_probed:
+                    front.note_silence()
+                else:
+                    self._spawn(self._probe(front))
 
         return [BackgroundJob("fronts", step, _REPORT_INTERVAL_S)] if self.count else []
 
@@ -151,23 +169,30 @@ class Fronts:
         return [PackReaders.FromString(front.readers) for front in self._fronts]
 
     async def activity(self) -> list[GetActivityResponse]:
-        """Returns the activity of the fronts that answer."""
+        """Returns the activity of each front."""
         answers = await self._ask(messages.GetActivity())
-        return [GetActivityResponse.FromString(answer) for answer in answers.values()]
+        silent = GetActivityResponse(nodes=[ActivityNode(problem=_SILENT)])
+        return [
+            GetActivityResponse.FromString(answers[front]) if front in answers else silent
+            for front in self._fronts
+        ]
 
     async def cancel(self, request_id: str, admin: str) -> CancelRequestResponse | None:
-        """Cancels a front's request; returns None if no front has it."""
-        answers = await self._ask(messages.CancelRequest(request_id, admin), _SILENCE_S)
-        return next(map(CancelRequestResponse.FromString, filter(None, answers.values())), None)
+        """Cancels a front's request; returns None if no front has it. Raises OutcomeUnknown."""
+        answers = await self._ask(messages.CancelRequest(request_id, admin), _ACTION_S)
+        if found := b"".join(answers.values()):
+            return CancelRequestResponse.FromString(found)
+        if any(front not in answers for front in self._fronts):
+            raise OutcomeUnknown(f"this node {_SILENT}", next_step="look again with: quorepo top")
+        return None
 
     async def release_packs(self, group: int, repository_id: str) -> bool:
         """Makes all fronts give up a repository's lease. Returns whether all did."""
-        answers = await self._ask(messages.ReleasePacks(group, repository_id), _SILENCE_S)
+        answers = await self._ask(messages.ReleasePacks(group, repository_id), _ACTION_S)
         return all(answers.get(front) for front in self._fronts)
 
     async def stop(self, step: messages.StopStep) -> None:
         """Makes all fronts take a step of the graceful shutdown."""
-        self._step = step
         if step != "end_keep_alive":
             self._ports.close()
         await self._ask(messages.Stop(step), _CLOSE_S if step == "close" else _ANSWER_S)
@@ -182,7 +207,7 @@ class Fronts:
         )
 
     async def _ask(self, message: Message[_T], timeout_s: float = _ANSWER_S) -> dict[_Front, _T]:
-        """Returns the answers that came in time. `_probe` reports a front that is silent."""
+        """Returns the answers that came in time. The job reports a front that is silent."""
         answers: dict[_Front, _T] = {}
 
         async def ask(front: _Front) -> None:
@@ -194,18 +219,10 @@ class Fronts:
         return answers
 
     async def _probe(self, front: _Front) -> None:
-        def note_silence() -> None:
-            if front.is_up:
-                log.warning("a front does not answer, and gets no new connections")
-            front.is_up = False
-
-        timer = asyncio.get_running_loop().call_later(_SILENCE_S, note_silence)
+        front.is_probed = True
         with contextlib.suppress(LinkClosed):
             await front.link.call(self._report())
-            if self._step is not None and not front.is_up:
-                front.link.notify(messages.Stop("end_keep_alive"))
-            front.is_up = True
-        timer.cancel()
+            front.is_up, front.is_probed, front.missed_reports = True, False, 0
         if len(self._up()) >= self.count:
             self._all_up.set()
 
@@ -214,7 +231,7 @@ class Fronts:
             if (ends := await greet_front(channel, self._config_text)) is None:
                 return
             self._fronts.append(front := _Front(*ends))
-            front.probe = self._spawn(self._probe(front))
+            self._spawn(self._probe(front))
             try:
                 await front.link.serve(handlers(front.link), self.failures)
             finally:

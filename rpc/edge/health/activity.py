@@ -152,6 +152,8 @@ class Activity:
         self._questions.charge_running_jobs()
         answer = self._joined([self.own.report(), *await self._fronts.activity()], _BUSIEST_OF_NODE)
         answer.nodes[0].requests = sum(process.requests for process in answer.nodes)
+        answer.nodes[0].name = self._node.name
+        answer.nodes[0].problem = max(process.problem for process in answer.nodes)
         del answer.nodes[1:], answer.requests[_REQUESTS_MAX:]
         return answer
 

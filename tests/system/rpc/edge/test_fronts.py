@@ -1,0 +1,491 @@
+"""A node with front processes behaves as one server. n1 has two fronts, and its peers have none."""
+
+import contextlib
+import functools
+import gzip
+import http.client
+import os
+import re
+import select
+import signal
+import socket
+import ssl
+import subprocess
+import time
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+from support import fronts
+from support.callbacks import SECRET, YES, serving_hook
+from support.demo import Demo, standing_still
+from support.git import WorkTree, git, refs_of
+from support.lfs_http import lfs_at
+from support.nodes.demo_access import new_user
+from support.nodes.small_disks import SmallDisks, can_mount
+from support.raw_http import FETCH_TYPE, packet
+from support.ssh import make_key, needs_openssh, ssh_command, with_key
+from support.waiting import PATIENCE_S, eventually, listens
+
+import quorepo
+
+pytestmark = [pytest.mark.system, needs_openssh]
+
+MIB = 1024**2
+LARGE = 16 * MIB  # more than all buffers between a node and a client hold
+REFS = "/large/info/refs?service=git-upload-pack"
+SETTINGS = (
+    *("workers.queue_max=1", "callbacks.allow_http=true", "callbacks.allow_private=true"),
+    *("storage.sweep_interval_s=1", "storage.consolidate=false", f"storage.reserve_bytes={MIB}"),
+)
+
+
+class Node:
+    """n1, and the clients that one test has opened."""
+
+    def __init__(self, demo, key):
+        self.demo, self.key, self.port = demo, key, demo.base_port
+        self.ssh_port = int(demo.status()["nodes"][0]["ssh"].rpartition(":")[2])
+        self.ssh_url = f"ssh://git@127.0.0.1:{self.ssh_port}"
+        self.disk = demo.disk("n1") if can_mount() else demo.nodes["n1"].data_dir
+        self.stack, self.variables = contextlib.ExitStack(), None
+
+    def restart(self, **variables):
+        self.demo.kill("n1")
+        self.demo.restart("n1", QUOREPO_SSH__LOGINS_MAX="3", **{fronts.VARIABLE: "2"}, **variables)
+        self.variables = variables
+        self.wait_for_fronts()
+
+    def wait_for_fronts(self):
+        eventually(lambda: listens(self.demo.nodes["n1"].grpc))
+        eventually(lambda: self.metric('fronts{state="up"}') == 2)
+
+    def pids(self, kind="front"):
+        return self.demo.child_pids("n1", kind)
+
+    def metric(self, series):
+        found = re.search(rf"^quorepo_{re.escape(series)} (.+)", self.demo.metrics("n1"), re.M)
+        return float(found[1]) if found else 0
+
+    def connect(self, source="127.0.0.1"):
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, PATIENCE_S, (source, 0))
+        connection.connect()
+        connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 128 * 1024)
+        return self.stack.enter_context(contextlib.closing(connection))
+
+    def front_of(self, client):
+        ports = [client.getpeername()[1], client.getsockname()[1]]
+        return eventually(lambda: [p for p in self.pids() if fronts.has_connection(p, ports)])[0]
+
+    def at_each_front(self):
+        """Returns a connection to each front, by its process id."""
+        found = {}
+
+        def add():
+            connection = self.connect()
+            found[self.front_of(connection.sock)] = connection
+            return len(found) == 2
+
+        eventually(add)
+        return found
+
+    def send(self, connection, target, body=None, token=None, **headers):
+        headers = {name.replace("_", "-"): value for name, value in headers.items()}
+        headers["Authorization"] = f"Bearer {token or self.demo.token}"
+        connection.request("POST" if body else "GET", target, body, headers)
+        return connection
+
+    def get(self, connection, target, **options):
+        return self.send(connection, target, **options).getresponse().read()
+
+    def fetch(self, connection, path="large", want=None, token=None):
+        body = packet(f"want {want or self.large_head} side-band-64k\n".encode())
+        body += b"0000" + packet(b"done\n")
+        target = f"/{path}/git-upload-pack"
+        return self.send(connection, target, body, token, Content_Type=FETCH_TYPE)
+
+    def stalled_clones(self, **options):
+        """Returns the unread response of a large clone at each front."""
+        connections = self.at_each_front().items()
+        return {pid: self.fetch(each, **options).getresponse() for pid, each in connections}
+
+    def running(self, action="fetch"):
+        return [one for one in self.api.observation.activity().requests if one.action == action]
+
+    def audit(self, path):
+        return [record for page in self.api.audit.pages(path) for record in page.records]
+
+    def push(self, work, path, files=None, at="n1"):
+        head = work.commit("more", files or {"file": os.urandom(100)})
+        work.git("push", "--force", self.demo.url(at, path), "main")
+        return head
+
+    def hook(self, path, **options):
+        hook = self.stack.enter_context(serving_hook())
+        self.api.callbacks.set(path, hook.url, secret=SECRET, **options)
+        return hook
+
+
+def is_whole(response):
+    try:
+        return len(response.read()) > LARGE
+    except (http.client.IncompleteRead, ConnectionError):
+        return False
+
+
+@pytest.fixture(scope="module")
+def shared_node(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("fronts")
+    make_key(key := folder / "key")
+    options = [f"--set={setting}" for setting in SETTINGS]
+    kind = functools.partial(SmallDisks, size_bytes=400 * MIB) if can_mount() else Demo
+    with kind(folder / "demo", f"--ssh-key={key}.pub", *options) as demo:
+        node, work = Node(demo, key), WorkTree(folder / "large")
+        node.large_head = node.push(work, "large", {"file": os.urandom(LARGE)})
+        yield node
+
+
+@pytest.fixture
+def node(shared_node):
+    node, demo = shared_node, shared_node.demo
+    if node.variables != {} or not demo.nodes["n1"].alive():
+        node.restart()
+    node.wait_for_fronts()
+    demo.wait_until_whole()
+    with quorepo.Client(demo.nodes["n1"].grpc, token=demo.token) as node.api, node.stack:
+        eventually(lambda: not node.running())
+        yield node
+
+
+def test_each_request_of_a_connection_is_routed_by_itself(node):
+    connection = node.connect()
+    assert node.get(connection, "/healthz") == b"ok\n"
+    with standing_still(node.pids("edge")):
+        assert node.large_head.encode() in node.get(connection, REFS)
+        node.send(connection, REFS.replace("upload", "receive"))
+    assert b"report-status" in connection.getresponse().read()
+
+
+def test_unusual_requests_get_the_answers_of_a_node_without_fronts(node, work, path):
+    node.push(work, path, {"info/refs": "a file"})
+    listing = packet(b"command=ls-refs\n") + b"0000"
+    git_type = {"Content-Type": FETCH_TYPE, "Git-Protocol": "version=2"}
+    call = f'{{"repository": "{path}", "name": "refs/heads/main"}}'.encode()
+    json_type = {"Content-Type": "application/json", "Quorepo-Bytes": "text"}
+    fetch, api = f"/{path}/git-upload-pack", "/quorepo.v1.RefService/GetRef"
+    requests = [
+        ("POST", fetch, gzip.compress(listing), git_type | {"Content-Encoding": "gzip"}),
+        ("POST", fetch, gzip.compress(listing), git_type | {"Content-Encoding": "x-gzip"}),
+        ("POST", fetch, [listing[:5], listing[5:]], git_type | {"Expect": "100-continue"}),
+        ("POST", fetch, listing, git_type | {"Expect": "more"}),
+        ("POST", f"/{path}/git-receive-pack", bytes(4 * MIB), {"Authorization": "Bearer no"}),
+        ("POST", api, gzip.compress(call), json_type | {"Content-Encoding": "gzip"}),
+        ("POST", api, [call], json_type | {"Connection": "close"}),
+        ("POST", api, [], json_type),
+        ("GET", f"/{path}.git/raw/main/info/refs", None, {"Range": "bytes=1-3"}),
+        ("HEAD", f"/{path}.git/raw/main/info/refs", None, {}),
+        ("HEAD", f"/{path}.git/archive/main.zip", None, {}),
+        ("GET", f"/{path}/info/refs", None, {"Authorization": ""}),
+        ("GET", "/%ff%0d%0a/info/refs?service=git-upload-pack", None, {"Cookie": "\xff" * 20_000}),
+        ("DELETE", fetch, None, {}),
+        ("OPTIONS", "*", None, {}),
+    ]
+
+    def answer(connection, method, target, body, headers):
+        login = {"Authorization": f"Bearer {node.demo.token}"}
+        connection.request(method, target, body, login | headers)
+        response = connection.getresponse()
+        return response.status, response.read(), dict(response.headers) | {"Date": ""}
+
+    ours, theirs = node.connect(), http.client.HTTPConnection(node.demo.nodes["n2"].http[7:])
+    with contextlib.closing(theirs):
+        for request in requests:
+            assert answer(ours, *request) == answer(theirs, *request), request[:2]
+
+
+def test_a_front_lists_what_another_node_has_just_acknowledged(node, work, path):
+    node.push(work, path)
+    target, connections = REFS.replace("large", path), node.at_each_front().values()
+    with standing_still(node.pids("core")):
+        eventually(lambda: "n1" not in (node.demo.leader(0, "n2"), node.demo.leader(1, "n2")))
+        head = node.push(work, path, at="n2")
+        for connection in connections:
+            node.send(connection, target)
+        assert not select.select([each.sock for each in connections], [], [], 0.3)[0]
+    assert all(head.encode() in each.getresponse().read() for each in connections)
+
+
+def test_a_revocation_ends_clones_at_every_front_within_a_second(node):
+    user = new_user(node.demo)
+    clones = node.stalled_clones(token=user.token)
+    assert len(node.running()) == 2
+    node.api.users.disable(user.user)
+    time.sleep(1)  # the promise
+    assert not any(map(is_whole, clones.values()))
+
+
+def test_the_limit_of_ssh_logins_holds_for_the_node(node):
+    def is_greeted():
+        client = socket.create_connection(("127.0.0.1", node.ssh_port), PATIENCE_S)
+        clients.append(node.stack.enter_context(client))
+        with contextlib.suppress(ConnectionError):
+            return client.recv(4) == b"SSH-"
+        return False
+
+    clients = []
+    assert [is_greeted() for _ in range(5)] == [True, True, True, False, False]
+    assert len({node.front_of(client) for client in clients[:3]}) == 2
+    clients[0].close()
+    eventually(is_greeted)
+
+
+def test_a_users_share_of_lfs_downloads_holds_for_the_node(node):
+    lfs, content = lfs_at(node.demo, "n1", "large"), os.urandom(LARGE)
+    lfs.upload(content)
+    target = urlsplit(lfs.link("download", content)["href"]).path
+    for _ in range(8):
+        node.send(node.connect(), target)
+    expected = ["send"] * 5 + ["wait"] * 3  # four slots, and one of the reserve
+    eventually(lambda: sorted(one.phase for one in node.running("lfs_download")) == expected)
+    assert node.get(node.connect(), target, token=new_user(node.demo).token) == content
+    assert node.metric('git_requests_in_flight{service="lfs"}') in (5, 6)
+
+
+def test_equal_clones_at_different_fronts_are_built_once(node, work, path):
+    for name in "ab":
+        head = node.push(work, path, {name: os.urandom(MIB)})
+    builds = node.metric("fetch_build_seconds_count")
+    for _ in range(2):
+        asked = [node.fetch(each, path, head) for each in node.at_each_front().values()]
+        assert all(len(each.getresponse().read()) > 2 * MIB for each in asked)
+    assert node.metric("fetch_build_seconds_count") == builds + 1
+
+
+def test_an_erasure_reaches_the_caches_of_every_front(node, work, path):
+    first, leaked = node.push(work, path), node.push(work, path, {"key": os.urandom(100_000)})
+    connections = node.at_each_front()
+
+    def answers(want):
+        return [node.fetch(each, path, want).getresponse().read() for each in connections.values()]
+
+    assert all(b"PACK" in answer for answer in answers(leaked) + answers(leaked))
+    work.git("push", "--force", node.demo.url("n1", path), f"{first}:refs/heads/main")
+    node.api.repositories.erase(path)
+    assert all(b"not our ref" in answer for answer in answers(leaked))
+    eventually(lambda: node.metric("fetch_cache_answers") == 0)
+    for pid in connections:
+        maps = Path(f"/proc/{pid}/maps")
+        eventually(lambda maps=maps: not re.search(r"retired|pack \(deleted", maps.read_text()))
+
+
+def test_metrics_audit_top_cancel_and_profile_cover_the_fronts(node):
+    user, series = new_user(node.demo), 'fetches_total{kind="clone",result="ok"}'
+    before, clones = node.metric(series), node.stalled_clones(token=user.token)
+    first, second = node.running()
+    assert first.user == second.user == user.user
+    assert node.metric('git_requests_in_flight{service="git-upload-pack"}') == 2
+    assert node.api.observation.cancel(first.id).cancelled
+    assert sorted(map(is_whole, clones.values())) == [False, True]
+    eventually(lambda: not node.running())
+    assert node.metric(series) == before + 1
+    (usage,) = (one for one in node.api.observation.activity().users if one.name == user.user)
+    assert (usage.requests, usage.sent_bytes > LARGE) == (2, True)
+    records = [record for record in node.audit("large") if record.user == user.user]
+    assert sum(record.count for record in records if not record.reason) == 2
+    assert [record.reason for record in records if record.reason] == ["CANCELLED_BY_ADMIN"]
+    profile = node.api.observation.profile("n1", duration_s=0.2)
+    assert {"front-1", "front-2"} <= {process.name for process in profile.processes}
+    assert 'process_cpu_seconds_total{process="front-2"}' in node.demo.metrics("n1")
+
+
+def test_the_edge_gets_the_clients_address_whatever_the_client_claims(node, work, path):
+    node.push(work, path)
+    claims = {"X_Forwarded_For": "192.0.2.1", "X_Real_IP": "192.0.2.1"}
+    assert b"file" in node.get(node.connect("127.0.0.7"), f"/{path}.git/", **claims)
+    assert {record.client for record in node.audit(path) if record.node} == {"127.0.0.7"}
+    client = node.connect().sock
+    client.sendall(b'{"peername":["192.0.2.1",1]}\nGET /healthz HTTP/1.1\r\nHost: a\r\n\r\n')
+    assert b" 400 " in client.recv(100)
+
+
+def test_the_relay_reads_an_upload_only_as_fast_as_the_edge(node):
+    lfs, content = lfs_at(node.demo, "n1", "large"), os.urandom(MIB) * 64
+    upload = lfs.begin(lfs.link("upload", content), len(content))
+    node.stack.callback(upload.close)
+    eventually(lambda: node.running("lfs_upload"))
+    with standing_still(node.pids("edge")):
+        sent = 0
+        while select.select([], [upload.sock], [], 0.5)[1]:
+            sent += upload.sock.send(content[sent : sent + MIB])
+            assert sent < len(content)
+    upload.close()
+    eventually(lambda: not node.running("lfs_upload"))
+
+
+@pytest.mark.parametrize("version", ["1.0", "1.1"])
+def test_a_relayed_download_waits_for_its_client_and_never_ends_as_if_whole(node, version):
+    client = node.connect().sock
+    login = f"Host: a\r\nAuthorization: Bearer {node.demo.token}"
+    client.sendall(f"GET /large.git/archive/main.tar.gz HTTP/{version}\r\n{login}\r\n\r\n".encode())
+    with contextlib.closing(http.client.HTTPResponse(client)) as response:
+        response.begin()
+        assert response.status == 200
+        sent = [-1]
+
+        def stalled():
+            time.sleep(0.3)
+            (request,) = node.api.observation.activity().requests
+            sent.append(request.sent_bytes)
+            return sent[-1] == sent[-2] and request
+
+        assert node.api.observation.cancel(eventually(stalled).id).cancelled
+        with pytest.raises((http.client.IncompleteRead, ConnectionResetError)):
+            response.read()
+
+
+def test_large_pushes_clones_and_archives_pass_over_ssh(node, work, path, tmp_path):
+    head, url = work.commit("first", {"file": os.urandom(4 * MIB)}), f"{node.ssh_url}/{path}"
+    work.git("push", url, "main", environment=(key := with_key(node.key)))
+    git("clone", url, str(tmp_path / "clone"), environment=key)
+    assert git("rev-parse", "HEAD", cwd=tmp_path / "clone").stdout.strip() == head
+    git("archive", f"--remote={url}", f"--output={tmp_path}/a.tar", "main", environment=key)
+    assert (work.path / "file").read_bytes() in (tmp_path / "a.tar").read_bytes()
+
+
+def test_the_node_asks_a_login_callback_once_for_all_fronts(node, work, tmp_path):
+    head = node.push(work, "guests/app")
+    hook = node.hook("guests/", authenticates=True, remember_s=60)
+    hook.answer = lambda asked: YES | {"user": "guest", "operations": ["read"]}
+    for connection in node.at_each_front().values():
+        assert head.encode() in node.get(connection, REFS.replace("large", "guests/app"), token="t")
+    assert len(hook.asked) == 1
+    make_key(key := tmp_path / "key")
+    assert head in git("ls-remote", f"{node.ssh_url}/guests/app", environment=with_key(key)).stdout
+    assert git(
+        "ls-remote", f"{node.ssh_url}/large", environment=with_key(key), check=False
+    ).returncode
+    logins = node.metric('ssh_logins_total{result="ok"}')
+    idle = node.stack.enter_context(subprocess.Popen([*ssh_command(key), "-N", node.ssh_url]))
+    node.stack.callback(idle.kill)
+    eventually(lambda: node.metric('ssh_logins_total{result="ok"}') > logins)
+    node.api.callbacks.remove("guests/")
+    assert idle.wait(PATIENCE_S)
+
+
+def test_a_drained_node_refuses_pushes_and_serves_clones(node, work):
+    node.demo.cli("node", "drain", "n1")
+    node.stack.callback(node.demo.cli, "node", "undrain", "n1")
+    for connection in node.at_each_front().values():
+        eventually(lambda each=connection: b"not ready" in node.get(each, "/readyz"))
+        assert node.large_head.encode() in node.get(connection, REFS)
+    work.commit("first")
+    assert "drained" in work.git("push", node.demo.url("n1", "new"), "main", check=False).stderr
+
+
+def test_a_front_that_dies_fails_only_its_own_connections(node):
+    config = Path(node.demo.nodes["n1"].argv[-1])
+    node.stack.callback(config.write_text, config.read_text())
+    config.write_text("its successor must not read this")
+    for connection in node.at_each_front().values():
+        node.get(connection, REFS)
+    counted = node.metric(series := 'ref_advertisements_total{service="git-upload-pack"}')
+    (victim, lost), (_, kept) = node.stalled_clones().items()
+    os.kill(victim, signal.SIGKILL)
+    assert (is_whole(lost), is_whole(kept)) == (False, True)
+    assert node.metric(series) == counted
+    assert all(node.get(node.connect(), "/readyz") == b"ready\n" for _ in range(4))
+    node.wait_for_fronts()
+    assert victim not in node.at_each_front()
+
+
+def test_the_edge_serves_while_all_fronts_hang(node):
+    with standing_still(node.pids()):
+        eventually(lambda: node.metric('fronts{state="up"}') == 0)
+        assert node.large_head.encode() in node.get(node.connect(), REFS)
+        assert git("ls-remote", f"{node.ssh_url}/large", environment=with_key(node.key)).stdout
+        assert "n1 has a front that does not answer" in node.demo.cli("top").stderr
+
+
+def test_without_its_edge_the_node_is_not_ready_and_no_push_is_retried(node, work, path):
+    first, hook = node.push(work, path), node.hook(path)
+    (edge,), kept = node.pids("edge"), node.at_each_front()
+    hook.answer = lambda asked: os.kill(edge, signal.SIGKILL) or YES
+    work.commit("second", {"file": "2"})
+    with standing_still([node.demo.nodes["n1"].pid]):  # so that it starts no other edge yet
+        assert work.git("push", node.demo.url("n1", path), "main", check=False).returncode
+        eventually(lambda: not listens(f"127.0.0.1:{node.port}"))
+        for connection in kept.values():
+            with pytest.raises(ConnectionError):
+                node.get(connection, "/readyz")
+    node.wait_for_fronts()
+    assert (len(hook.asked), refs_of(node.demo.url("n1", path))["HEAD"]) == (1, first)
+
+
+def test_a_stop_lets_relayed_writes_and_clones_finish_and_keeps_their_audit(node):
+    lfs, content, user = lfs_at(node.demo, "n1", "large"), os.urandom(1000), new_user(node.demo)
+    upload = lfs.begin(lfs.link("upload", content), len(content))
+    node.stack.callback(upload.close)
+    eventually(lambda: node.running("lfs_upload"))
+    idle, clones = node.at_each_front(), node.stalled_clones(token=user.token)
+    node.demo.process_of("n1").terminate()
+    assert all(each.sock.recv(1) == b"" for each in idle.values())
+    assert not listens(f"127.0.0.1:{node.port}")
+    upload.send(content)
+    with upload.getresponse() as response:
+        assert response.status == 200
+    assert all(map(is_whole, clones.values()))
+    assert node.demo.process_of("n1").wait(PATIENCE_S) == 0
+    files = node.disk.glob("audit/reads-*")
+    assert any(user.user in file.read_text() for file in files)
+
+
+def test_every_front_reloads_its_certificate_and_demands_the_clients(node, tmp_path):
+    certificate, key = tmp_path / "tls.pem", tmp_path / "tls.key"
+
+    def renew():
+        command = (
+            "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 365"
+            " -subj /CN=test -addext subjectAltName=IP:127.0.0.1 -keyout tls.key -out tls.pem"
+        )
+        subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)
+
+    def page(connection, has_certificate=True):
+        context = ssl.create_default_context(cafile=certificate)
+        if has_certificate:
+            context.load_cert_chain(certificate, key)
+        with contextlib.suppress(OSError):
+            connection.sock = context.wrap_socket(connection.sock, server_hostname="127.0.0.1")
+            return node.get(connection, "/healthz")
+
+    renew()
+    files = {"CERTIFICATE": certificate, "CLIENT_CA": certificate, "KEY": key}
+    node.restart(**{f"QUOREPO_HTTP__TLS__{name}_FILE": str(file) for name, file in files.items()})
+    assert all(map(page, node.at_each_front().values()))
+    assert not page(node.connect(), has_certificate=False)
+    renew()
+    node.demo.process_of("n1").send_signal(signal.SIGHUP)
+    eventually(lambda: all(map(page, node.at_each_front().values())))
+
+
+@pytest.mark.skipif(not can_mount(), reason="no mount namespaces here (unshare --mount)")
+def test_a_full_disk_frees_no_pack_that_a_front_reads(node, work, path):
+    def retired():
+        return set(node.disk.glob("groups/1/retired/packs/*.pack"))
+
+    def merge(path):
+        before = retired()
+        node.api.repositories.optimize(path)
+        return eventually(lambda: len(packs := retired() - before) == 2 and packs)
+
+    for _ in range(2):
+        node.push(work, f"{path}-unread")
+    node.push(work, path)
+    head = node.push(work, path, {"file": os.urandom(LARGE)})
+    response = node.fetch(node.connect(), path, head).getresponse()
+    read, unread = merge(path), merge(f"{path}-unread")
+    node.demo.fill("n1", 32 * MIB)
+    node.stack.callback(node.demo.make_room, "n1")
+    eventually(lambda: not unread & retired())
+    assert read <= retired()
+    assert is_whole(response)
+    eventually(lambda: not read & retired())
