@@ -220,7 +220,9 @@ def test_a_revocation_ends_clones_at_every_front_within_a_second(node):
     clones = node.stalled_clones(token=user.token)
     assert len(node.running()) == 2
     node.api.users.disable(user.user)
-    time.sleep(1)  # the promise
+    deadline = time.monotonic() + 1
+    eventually(lambda: time.monotonic() > deadline or not node.running())
+    assert not node.running()
     assert not any(map(is_whole, clones.values()))
 
 
@@ -333,10 +335,9 @@ def test_a_relayed_download_waits_for_its_client_and_never_ends_as_if_whole(node
         sent = [-1]
 
         def stalled():
-            time.sleep(0.3)
             (request,) = node.api.observation.activity().requests
             sent.append(request.sent_bytes)
-            return sent[-1] == sent[-2] and request
+            return len(set(sent[-8:])) == 1 and request
 
         assert node.api.observation.cancel(eventually(stalled).id).cancelled
         with pytest.raises((http.client.IncompleteRead, ConnectionResetError)):
