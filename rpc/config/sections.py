@@ -179,7 +179,7 @@ class WorkersSection(Section):
     @classmethod
     def _one_message(cls, value: object, validate: Callable[[object], object]) -> object:
         try:
-            return validate(value)
+            return validate(str(value).lower())  # as text, so that `true` does not count as 1
         except ValueError:  # it would name each side of the union as a key
             raise ValueError(f'must be "auto" or a number from 0 to 64, not {value!r}') from None
 

@@ -60,6 +60,9 @@ def test_fronts_lower_only_the_default_limit_of_a_worker(monkeypatch, tmp_path):
     assert limits == [3.5 * GIB, 3 * GIB, 4 * GIB]
     with pytest.raises(ConfigError, match=r'workers\.fronts: must be "auto" or a number'):
         load_config(file, {"QUOREPO_WORKERS__FRONTS": "all"})
+    with pytest.raises(ValueError, match="not True"):
+        WorkersSection(fronts=True)
+    assert [WorkersSection(fronts=one).fronts for one in ("AUTO", 2)] == ["auto", 2]
 
 
 def test_only_a_large_pack_may_inflate_to_the_size_of_linux():
