@@ -27,7 +27,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from released.program import OURS, RELEASES, provide
+from released.program import OURS, RELEASES, ROOT, provide
 from support.demo import Demo
 from support.fronts import VARIABLE
 from support.git import WorkTree, git
@@ -300,8 +300,10 @@ def main():
     with contextlib.ExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorepo-bench-")))
         inputs, release = Inputs(root), RELEASES[-1]
+        cache = ROOT / ".pytest_cache/d/released"  # as in tests/released; an install is slow
+        cache.mkdir(parents=True, exist_ok=True)
         nodes = [
-            Node(release.version, inputs, stack, provide(release, root)),
+            Node(release.version, inputs, stack, provide(release, cache)),
             Node("no fronts", inputs, stack, OURS),
             Node(f"{arguments.fronts} fronts", inputs, stack, OURS, arguments.fronts),
         ]
