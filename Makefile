@@ -31,9 +31,10 @@ EVICTING_TESTS := $(addprefix tests/edge/, \
     lfs/test_lfs_transfers.py mirrors/test_sending.py)
 # Clients, access, drain, full disks, the tier, and chaos.
 FRONTS_TESTS := tests/clients/test_every_client.py tests/clients/test_git_lfs.py $(addprefix tests/system/, \
-    $(addprefix rpc/edge/test_, access_nodes.py activity_of_nodes.py audit_of_nodes.py bad_input.py git_protocol.py \
-        health.py lfs_over_http.py push_and_clone.py sign_in_everywhere.py ssh.py without_majority.py) \
-    $(addprefix rpc/node/test_, certificate_renewal.py rolling_restart.py stop.py) \
+    $(addprefix rpc/edge/, test_access_nodes.py test_activity_of_nodes.py test_audit_of_nodes.py test_bad_input.py \
+        test_git_protocol.py test_health.py test_lfs_over_http.py test_push_and_clone.py test_sign_in_everywhere.py \
+        test_ssh.py test_without_majority.py) \
+    $(addprefix rpc/node/, test_certificate_renewal.py test_rolling_restart.py test_stop.py) \
     cluster/disk/test_full_disk.py cluster/packs/test_leaked_secret.py cluster/packs/test_merged_packs.py cluster/tier \
     test_mixed_work.py::test_every_answer_and_every_restore_is_right_whatever_happens)
 
