@@ -47,6 +47,7 @@ def test_deleted_data_leaves_disks_and_states_even_of_a_node_that_was_down(work,
 
         eventually(lambda: is_clean("n1") and is_clean("n2"), timeout_s=90)
         demo.restart("n3")
+        demo.wait_until_serving("n3")
         eventually(lambda: is_clean("n3"), timeout_s=90)
         check_replicas(demo, "fork", "n1")
         clone(demo.url("n3", "fork"), tmp_path / "clone")
