@@ -1,5 +1,6 @@
 """Recipes that overwrite or delete lose nothing when they are pasted twice, or a command fails."""
 
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -112,7 +113,7 @@ def test_the_original_stays_if_the_clean_copy_fails(run, leak, client, path):
 def test_a_user_replaces_the_token_that_she_logs_in_with(run, path, tmp_path):
     user = path.replace("/", "-")
     add, replace = (
-        block_with("docs/access.md", words).replace("alice ", f"{user} ").replace("tools", user)
+        re.sub(r"alice(?=[ )])|tools", user, block_with("docs/access.md", words))
         for words in ("user add", "token create")
     )
     as_alice = 'unset QUOREPO_TOKEN; alias quorepo="quorepo --token-file alice.token"\n'
