@@ -8,6 +8,7 @@ from quorepo.cluster.state import (
     access_schema,
     formats,
     lfs_schema,
+    local_indexes,
     path_schema,
     recovery_schema,
     tier_schema,
@@ -32,5 +33,6 @@ def migrate(connection: sqlite3.Connection, target: int) -> None:
         if found < number <= target:
             for statement in (*statements, f"PRAGMA user_version={number}"):
                 connection.execute(statement)
+            local_indexes.create_missing(connection, number)
     if found < formats.ACCESS_FORMAT < target:  # it got the tables for users, but no user
         connection.execute("INSERT INTO access_unused VALUES (1)")

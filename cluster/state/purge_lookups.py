@@ -6,7 +6,6 @@ from sqlite3 import Connection
 
 from quorepo.cluster.state.formats import LFS_FORMAT, RECOVERY_FORMAT, has_format
 from quorepo.cluster.state.pack_table import has_pack
-from quorepo.cluster.state.recovery_schema import purged_repositories
 
 _WITH_LFS_FILES = """UNION SELECT repository_id FROM lfs_files WHERE oid IN (
     SELECT oid FROM lfs_files WHERE repository_id = ?1
@@ -14,15 +13,23 @@ _WITH_LFS_FILES = """UNION SELECT repository_id FROM lfs_files WHERE oid IN (
 )"""
 
 
+def is_purged(connection: Connection, repository_id: str) -> bool:
+    """Returns whether a repository was removed permanently."""
+    if not has_format(connection, RECOVERY_FORMAT):
+        return False
+    query = "SELECT 1 FROM purged WHERE repository_id = ?"
+    return connection.execute(query, (repository_id,)).fetchone() is not None
+
+
 def deleted_at_path(connection: Connection, path: str) -> list[str]:
     """Returns the ids of the unpurged tombstones at a path; if all are purged, the newest's id."""
     rows = connection.execute(
         "SELECT repository_id FROM repositories WHERE deleted_ms IS NOT NULL AND deleted_path = ?"
-        " ORDER BY deleted_ms",
+        " ORDER BY deleted_ms, repository_id",
         (path,),
     )
-    found, purged = [row[0] for row in rows], set(purged_repositories(connection))
-    return [each for each in found if each not in purged] or found[-1:]
+    found = [row[0] for row in rows]
+    return [each for each in found if not is_purged(connection, each)] or found[-1:]
 
 
 def was_deleted_since(connection: Connection, path: str, since_ms: int) -> bool:
@@ -53,8 +60,7 @@ def sharing_repositories(
         ) ORDER BY repository_id""",  # noqa: S608
         (repository_id,),
     ).fetchall()
-    purged = set(purged_repositories(connection))
-    return [row for row in rows if row[0] not in purged]
+    return [row for row in rows if not is_purged(connection, row[0])]
 
 
 def last_purge_index(connection: Connection) -> int:

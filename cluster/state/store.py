@@ -24,6 +24,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import itertools
+import logging
 import sqlite3
 import threading
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
@@ -31,6 +32,7 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from quorepo.cluster.raft.interface import Entry
+from quorepo.cluster.state import local_indexes
 from quorepo.cluster.state.database import (
     check_format,
     connect_reader,
@@ -58,6 +60,8 @@ from quorepo.storage.disk.lfs_files import lfs_name
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.objectformat import ObjectFormat
+
+log = logging.getLogger(__name__)
 
 _BUSY_TIMEOUT_S = 5.0
 
@@ -111,6 +115,16 @@ def _fork_of(effect: Applied, evicted: Container[tuple[str, bytes]]) -> Fork:
     return Fork(repository_id, effect.source, object_format, digests)
 
 
+def _create_indexes(connection: sqlite3.Connection) -> None:
+    """Creates the local indexes. A node with a full disk starts without them."""
+    try:
+        local_indexes.create_missing(connection)
+    except sqlite3.OperationalError as error:
+        if error.sqlite_errorcode != sqlite3.SQLITE_FULL:
+            raise
+        log.warning("no disk space to index the state; some lookups are slow until the next start")
+
+
 class StateStore:
     """Applies log entries to one group's SQLite state, as its only writer. Make one with `open`.
 
@@ -154,6 +168,7 @@ class StateStore:
                 store = cls(layout, group, generation, connection)
                 store.sync()
                 remove_stale(layout, generation)
+                _create_indexes(connection)
             except BaseException:
                 connection.close()
                 raise

@@ -21,6 +21,7 @@ MODULES = [
     FOLDER / "formats.py",
     FOLDER / "levels.py",
     FOLDER / "lfs_schema.py",
+    FOLDER / "local_indexes.py",
     FOLDER / "lock_lookups.py",
     FOLDER / "migrations.py",
     FOLDER / "path_schema.py",

@@ -1,0 +1,24 @@
+"""SQLite indexes that belong to no state format. Pure, see machine.py.
+
+A state may lack them, so they may change the cost of a query but never its result.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+
+from quorepo.cluster.state import formats
+
+# By name: the format that added the table, and the definition. A changed index needs a new name.
+_INDEXES = {
+    "forks": (0, "repositories (forked_from) WHERE forked_from IS NOT NULL"),
+    "deleted_paths": (0, "repositories (deleted_path) WHERE deleted_path IS NOT NULL"),
+    "removed_digests": (0, "removed_packs (digest)"),
+}
+
+
+def create_missing(connection: sqlite3.Connection, only_format: int | None = None) -> None:
+    """Creates the missing indexes of all tables, or of those that `only_format` added."""
+    for name, (since, definition) in _INDEXES.items():
+        if only_format in (None, since) and formats.has_format(connection, since):
+            connection.execute(f"CREATE INDEX IF NOT EXISTS local_{name} ON {definition}")
