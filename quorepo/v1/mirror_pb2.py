@@ -27,7 +27,7 @@ from quorepo.v1 import access_pb2 as quorepo_dot_v1_dot_access__pb2
 from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorepo/v1/mirror.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorepo/v1/access.proto\x1a\x18quorepo/v1/options.proto\"\xbc\x02\n\x06Mirror\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0b\n\x03url\x18\x02 \x01(\t\x12/\n\tdirection\x18\x03 \x01(\x0e\x32\x1c.quorepo.v1.Mirror.Direction\x12\x0c\n\x04refs\x18\x04 \x03(\t\x12\x11\n\toverwrite\x18\x05 \x01(\x08\x12\x12\n\ninterval_s\x18\x06 \x01(\x01\x12\r\n\x05owner\x18\x07 \x01(\t\x12(\n\x06status\x18\x08 \x01(\x0b\x32\x18.quorepo.v1.MirrorStatus\x12(\n\x06\x66older\x18\t \x01(\x0b\x32\x18.quorepo.v1.MirrorFolder\"N\n\tDirection\x12\x19\n\x15\x44IRECTION_UNSPECIFIED\x10\x00\x12\x12\n\x0e\x44IRECTION_PULL\x10\x01\x12\x12\n\x0e\x44IRECTION_PUSH\x10\x02\"\xb3\x01\n\x0cMirrorFolder\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x14\n\x0crepositories\x18\x02 \x03(\t\x12\x11\n\tmax_age_s\x18\x03 \x01(\x01\x12\x0e\n\x06wait_s\x18\x04 \x01(\x01\x12\x14\n\x0crefuse_stale\x18\x05 \x01(\x08\x12\x10\n\x08\x65xpire_s\x18\x06 \x01(\x01\x12\x17\n\ton_demand\x18\x07 \x01(\x08\x42\x04\xe8\x84\x1c\r\x12\x1b\n\rforge_decides\x18\x08 \x01(\x08\x42\x04\xe8\x84\x1c\r\"\x8b\x02\n\x0cMirrorStatus\x12\x30\n\x0csuccess_time\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nerror_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\nlast_error\x18\x03 \x01(\t\x12\x12\n\nis_failing\x18\x04 \x01(\x08\x12)\n\nleft_alone\x18\x05 \x03(\x0b\x32\x15.quorepo.v1.MirrorRef\x12\x18\n\x10left_alone_count\x18\x06 \x01(\r\x12\r\n\x05waits\x18\x07 \x01(\t\x12\x0c\n\x04node\x18\x08 \x01(\t\x12\x0f\n\x07warning\x18\t \x01(\t\")\n\tMirrorRef\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\"a\n\x10\x41\x64\x64MirrorRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\"\n\x06mirror\x18\x02 \x01(\x0b\x32\x12.quorepo.v1.Mirror\x12\x15\n\rauthorization\x18\x03 \x01(\t\"D\n\x13RemoveMirrorRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0b\n\x03url\x18\x03 \x01(\t\"\xb4\x01\n\x13ResumeMirrorRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0b\n\x03url\x18\x03 \x01(\t\x12\x1a\n\rauthorization\x18\x04 \x01(\tH\x00\x88\x01\x01\x12\x16\n\toverwrite\x18\x05 \x01(\x08H\x01\x88\x01\x01\x12\x1a\n\x12\x61\x63\x63\x65pt_missing_lfs\x18\x06 \x01(\x08\x42\x10\n\x0e_authorizationB\x0c\n\n_overwrite\"C\n\x12SyncMirrorsRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0b\n\x03url\x18\x03 \x01(\t\":\n\x13SyncMirrorsResponse\x12#\n\x07mirrors\x18\x01 \x03(\x0b\x32\x12.quorepo.v1.Mirror\"I\n\x12ListMirrorsRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\"S\n\x13ListMirrorsResponse\x12#\n\x07mirrors\x18\x01 \x03(\x0b\x32\x12.quorepo.v1.Mirror\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t2\xd0\x03\n\rMirrorService\x12R\n\tAddMirror\x12\x1c.quorepo.v1.AddMirrorRequest\x1a\x18.quorepo.v1.AccessChange\"\r\x90\x02\x02\xe2\x84\x1c\x06\x08\x03\x10\x00\x18x\x12V\n\x0cRemoveMirror\x12\x1f.quorepo.v1.RemoveMirrorRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12V\n\x0cResumeMirror\x12\x1f.quorepo.v1.ResumeMirrorRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12^\n\x0bSyncMirrors\x12\x1e.quorepo.v1.SyncMirrorsRequest\x1a\x1f.quorepo.v1.SyncMirrorsResponse\"\x0e\x90\x02\x02\xe2\x84\x1c\x07\x08\x03\x10\x00\x18\x90\x1c\x12[\n\x0bListMirrors\x12\x1e.quorepo.v1.ListMirrorsRequest\x1a\x1f.quorepo.v1.ListMirrorsResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorepo/v1/mirror.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorepo/v1/access.proto\x1a\x18quorepo/v1/options.proto\"\xbc\x02\n\x06Mirror\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0b\n\x03url\x18\x02 \x01(\t\x12/\n\tdirection\x18\x03 \x01(\x0e\x32\x1c.quorepo.v1.Mirror.Direction\x12\x0c\n\x04refs\x18\x04 \x03(\t\x12\x11\n\toverwrite\x18\x05 \x01(\x08\x12\x12\n\ninterval_s\x18\x06 \x01(\x01\x12\r\n\x05owner\x18\x07 \x01(\t\x12(\n\x06status\x18\x08 \x01(\x0b\x32\x18.quorepo.v1.MirrorStatus\x12(\n\x06\x66older\x18\t \x01(\x0b\x32\x18.quorepo.v1.MirrorFolder\"N\n\tDirection\x12\x19\n\x15\x44IRECTION_UNSPECIFIED\x10\x00\x12\x12\n\x0e\x44IRECTION_PULL\x10\x01\x12\x12\n\x0e\x44IRECTION_PUSH\x10\x02\"\xc8\x01\n\x0cMirrorFolder\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x14\n\x0crepositories\x18\x02 \x03(\t\x12\x11\n\tmax_age_s\x18\x03 \x01(\x01\x12\x0e\n\x06wait_s\x18\x04 \x01(\x01\x12\x14\n\x0crefuse_stale\x18\x05 \x01(\x08\x12\x10\n\x08\x65xpire_s\x18\x06 \x01(\x01\x12\x17\n\ton_demand\x18\x07 \x01(\x08\x42\x04\xe8\x84\x1c\r\x12\x1b\n\rforge_decides\x18\x08 \x01(\x08\x42\x04\xe8\x84\x1c\r\x12\x13\n\x05\x65vict\x18\t \x01(\x08\x42\x04\xe8\x84\x1c\x0e\"\x8b\x02\n\x0cMirrorStatus\x12\x30\n\x0csuccess_time\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nerror_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\nlast_error\x18\x03 \x01(\t\x12\x12\n\nis_failing\x18\x04 \x01(\x08\x12)\n\nleft_alone\x18\x05 \x03(\x0b\x32\x15.quorepo.v1.MirrorRef\x12\x18\n\x10left_alone_count\x18\x06 \x01(\r\x12\r\n\x05waits\x18\x07 \x01(\t\x12\x0c\n\x04node\x18\x08 \x01(\t\x12\x0f\n\x07warning\x18\t \x01(\t\")\n\tMirrorRef\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\"a\n\x10\x41\x64\x64MirrorRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\"\n\x06mirror\x18\x02 \x01(\x0b\x32\x12.quorepo.v1.Mirror\x12\x15\n\rauthorization\x18\x03 \x01(\t\"D\n\x13RemoveMirrorRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0b\n\x03url\x18\x03 \x01(\t\"\xb4\x01\n\x13ResumeMirrorRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0b\n\x03url\x18\x03 \x01(\t\x12\x1a\n\rauthorization\x18\x04 \x01(\tH\x00\x88\x01\x01\x12\x16\n\toverwrite\x18\x05 \x01(\x08H\x01\x88\x01\x01\x12\x1a\n\x12\x61\x63\x63\x65pt_missing_lfs\x18\x06 \x01(\x08\x42\x10\n\x0e_authorizationB\x0c\n\n_overwrite\"C\n\x12SyncMirrorsRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0b\n\x03url\x18\x03 \x01(\t\":\n\x13SyncMirrorsResponse\x12#\n\x07mirrors\x18\x01 \x03(\x0b\x32\x12.quorepo.v1.Mirror\"I\n\x12ListMirrorsRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\"S\n\x13ListMirrorsResponse\x12#\n\x07mirrors\x18\x01 \x03(\x0b\x32\x12.quorepo.v1.Mirror\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t2\xd0\x03\n\rMirrorService\x12R\n\tAddMirror\x12\x1c.quorepo.v1.AddMirrorRequest\x1a\x18.quorepo.v1.AccessChange\"\r\x90\x02\x02\xe2\x84\x1c\x06\x08\x03\x10\x00\x18x\x12V\n\x0cRemoveMirror\x12\x1f.quorepo.v1.RemoveMirrorRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12V\n\x0cResumeMirror\x12\x1f.quorepo.v1.ResumeMirrorRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12^\n\x0bSyncMirrors\x12\x1e.quorepo.v1.SyncMirrorsRequest\x1a\x1f.quorepo.v1.SyncMirrorsResponse\"\x0e\x90\x02\x02\xe2\x84\x1c\x07\x08\x03\x10\x00\x18\x90\x1c\x12[\n\x0bListMirrors\x12\x1e.quorepo.v1.ListMirrorsRequest\x1a\x1f.quorepo.v1.ListMirrorsResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,6 +39,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_MIRRORFOLDER'].fields_by_name['on_demand']._serialized_options = b'\350\204\034\r'
   _globals['_MIRRORFOLDER'].fields_by_name['forge_decides']._loaded_options = None
   _globals['_MIRRORFOLDER'].fields_by_name['forge_decides']._serialized_options = b'\350\204\034\r'
+  _globals['_MIRRORFOLDER'].fields_by_name['evict']._loaded_options = None
+  _globals['_MIRRORFOLDER'].fields_by_name['evict']._serialized_options = b'\350\204\034\016'
   _globals['_MIRRORSERVICE'].methods_by_name['AddMirror']._loaded_options = None
   _globals['_MIRRORSERVICE'].methods_by_name['AddMirror']._serialized_options = b'\220\002\002\342\204\034\006\010\003\020\000\030x'
   _globals['_MIRRORSERVICE'].methods_by_name['RemoveMirror']._loaded_options = None
@@ -54,25 +56,25 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_MIRROR_DIRECTION']._serialized_start=362
   _globals['_MIRROR_DIRECTION']._serialized_end=440
   _globals['_MIRRORFOLDER']._serialized_start=443
-  _globals['_MIRRORFOLDER']._serialized_end=622
-  _globals['_MIRRORSTATUS']._serialized_start=625
-  _globals['_MIRRORSTATUS']._serialized_end=892
-  _globals['_MIRRORREF']._serialized_start=894
-  _globals['_MIRRORREF']._serialized_end=935
-  _globals['_ADDMIRRORREQUEST']._serialized_start=937
-  _globals['_ADDMIRRORREQUEST']._serialized_end=1034
-  _globals['_REMOVEMIRRORREQUEST']._serialized_start=1036
-  _globals['_REMOVEMIRRORREQUEST']._serialized_end=1104
-  _globals['_RESUMEMIRRORREQUEST']._serialized_start=1107
-  _globals['_RESUMEMIRRORREQUEST']._serialized_end=1287
-  _globals['_SYNCMIRRORSREQUEST']._serialized_start=1289
-  _globals['_SYNCMIRRORSREQUEST']._serialized_end=1356
-  _globals['_SYNCMIRRORSRESPONSE']._serialized_start=1358
-  _globals['_SYNCMIRRORSRESPONSE']._serialized_end=1416
-  _globals['_LISTMIRRORSREQUEST']._serialized_start=1418
-  _globals['_LISTMIRRORSREQUEST']._serialized_end=1491
-  _globals['_LISTMIRRORSRESPONSE']._serialized_start=1493
-  _globals['_LISTMIRRORSRESPONSE']._serialized_end=1576
-  _globals['_MIRRORSERVICE']._serialized_start=1579
-  _globals['_MIRRORSERVICE']._serialized_end=2043
+  _globals['_MIRRORFOLDER']._serialized_end=643
+  _globals['_MIRRORSTATUS']._serialized_start=646
+  _globals['_MIRRORSTATUS']._serialized_end=913
+  _globals['_MIRRORREF']._serialized_start=915
+  _globals['_MIRRORREF']._serialized_end=956
+  _globals['_ADDMIRRORREQUEST']._serialized_start=958
+  _globals['_ADDMIRRORREQUEST']._serialized_end=1055
+  _globals['_REMOVEMIRRORREQUEST']._serialized_start=1057
+  _globals['_REMOVEMIRRORREQUEST']._serialized_end=1125
+  _globals['_RESUMEMIRRORREQUEST']._serialized_start=1128
+  _globals['_RESUMEMIRRORREQUEST']._serialized_end=1308
+  _globals['_SYNCMIRRORSREQUEST']._serialized_start=1310
+  _globals['_SYNCMIRRORSREQUEST']._serialized_end=1377
+  _globals['_SYNCMIRRORSRESPONSE']._serialized_start=1379
+  _globals['_SYNCMIRRORSRESPONSE']._serialized_end=1437
+  _globals['_LISTMIRRORSREQUEST']._serialized_start=1439
+  _globals['_LISTMIRRORSREQUEST']._serialized_end=1512
+  _globals['_LISTMIRRORSRESPONSE']._serialized_start=1514
+  _globals['_LISTMIRRORSRESPONSE']._serialized_end=1597
+  _globals['_MIRRORSERVICE']._serialized_start=1600
+  _globals['_MIRRORSERVICE']._serialized_end=2064
 # @@protoc_insertion_point(module_scope)

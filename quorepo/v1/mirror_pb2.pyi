@@ -105,6 +105,7 @@ class MirrorFolder(_message.Message):
     EXPIRE_S_FIELD_NUMBER: _builtins.int
     ON_DEMAND_FIELD_NUMBER: _builtins.int
     FORGE_DECIDES_FIELD_NUMBER: _builtins.int
+    EVICT_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     """in answers"""
     max_age_s: _builtins.float
@@ -123,6 +124,8 @@ class MirrorFolder(_message.Message):
     """A client reads with its own credential for the source, and grants give no right. Needs `repositories` and an
     admin of `/`, implies `on_demand` and `refuse_stale`, and excludes a stored credential and `expire_s`.
     """
+    evict: _builtins.bool
+    """Of a cache: at its quota, it deletes the least recently read repositories. They cannot be undeleted."""
     @_builtins.property
     def repositories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """patterns for paths below the folder, where `*` also matches `/`; none: all"""
@@ -138,10 +141,11 @@ class MirrorFolder(_message.Message):
         expire_s: _builtins.float = ...,
         on_demand: _builtins.bool = ...,
         forge_decides: _builtins.bool = ...,
+        evict: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_s", b"expire_s", "forge_decides", b"forge_decides", "max_age_s", b"max_age_s", "on_demand", b"on_demand", "path", b"path", "refuse_stale", b"refuse_stale", "repositories", b"repositories", "wait_s", b"wait_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evict", b"evict", "expire_s", b"expire_s", "forge_decides", b"forge_decides", "max_age_s", b"max_age_s", "on_demand", b"on_demand", "path", b"path", "refuse_stale", b"refuse_stale", "repositories", b"repositories", "wait_s", b"wait_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _COLUMNS = ("path", "direction", "url", "state", "success_time", "error_time")
 _FOLDER_OPTIONS = (
     *("repositories", "max_age_s", "wait_s", "refuse_stale", "expire_s"),
-    *("on_demand", "forge_decides"),
+    *("on_demand", "forge_decides", "evict"),
 )
 _authorization_option = click.option(
     "--authorization-file",
@@ -71,6 +71,11 @@ def command() -> None:
     "--forge-decides",
     is_flag=True,
     help="Folder: a cache whose clients present their own credential for the source. Needs --only.",
+)
+@click.option(
+    "--evict",
+    is_flag=True,
+    help="Cache: at its quota, delete the least recently read repositories.",
 )
 @click.option(
     "--only",

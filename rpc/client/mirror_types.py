@@ -50,6 +50,7 @@ class MirrorFolder:
     path: str = ""
     on_demand: bool = added(False)
     forge_decides: bool = added(False)
+    evict: bool = added(False)
 
 
 @with_added_fields

@@ -36,6 +36,7 @@ class FolderOptions(msgspec.Struct, frozen=True):
     expire_s: float
     on_demand: bool = False
     forge_decides: bool = False
+    evict: bool = False
 
 
 class MirrorRecord(msgspec.Struct, frozen=True):

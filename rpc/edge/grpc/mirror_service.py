@@ -344,9 +344,12 @@ def _folder_options(resource: Resource, given: pb.MirrorFolder) -> FolderOptions
         raise InvalidArgument(
             "--expire needs a stored credential, to ask the forge before a copy is deleted"
         )
+    if given.evict and not (given.on_demand or decides):
+        raise InvalidArgument("--evict is only for a cache: --on-demand or --forge-decides")
     return FolderOptions(
         resource.path, tuple(given.repositories), given.max_age_s, given.wait_s or _WAIT_S,
         given.refuse_stale or decides, given.expire_s, given.on_demand or decides, decides,
+        given.evict,
     )  # fmt: skip
 
 
