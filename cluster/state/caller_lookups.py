@@ -1,4 +1,4 @@
-"""Reads that narrow the state to one caller: where its grants reach, and which requests it made."""
+"""Reads that narrow the state to one caller: which grants it had, and which requests it made."""
 
 from __future__ import annotations
 
@@ -10,17 +10,7 @@ from typing import NamedTuple
 from quorepo.cluster.state.access_lookups import GrantRow
 from quorepo.cluster.state.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.formats import ACCESS_FORMAT, has_format
-from quorepo.cluster.state.rows import PathRow
 from quorepo.internal.v1 import log_pb2
-
-
-class Selection(NamedTuple):
-    """A set of repositories: all that match any of its path prefixes, paths, ids or grantees."""
-
-    starts: list[str]  # of paths
-    paths: list[str]
-    repository_ids: list[str]
-    subjects: tuple[str, ...]  # the single repositories on which these have a grant
 
 
 class StoredResult(NamedTuple):
@@ -34,49 +24,6 @@ class StoredResult(NamedTuple):
     def repository_id(self) -> str:
         """The repository that the command changed or renamed."""
         return self.scope or self.result.path.repository_id
-
-
-def granted_folders(connection: Connection, subjects: tuple[str, ...]) -> list[str]:
-    """The scopes with a slash at their end in which these subjects may at least read."""
-    rows = connection.execute(
-        "SELECT DISTINCT scope FROM json_each(?) CROSS JOIN grants ON subject = value"
-        " WHERE role != 'none' AND scope LIKE '%/'",
-        (json.dumps(subjects),),
-    )
-    return [scope for (scope,) in rows]
-
-
-def selected_paths(
-    connection: Connection,
-    selection: Selection,
-    prefix: str,
-    after: str,
-    limit: int,
-    containing: str = "",
-) -> list[PathRow]:
-    """The first paths of a selection that begin with `prefix`, follow `after`, and hold
-    `containing` in any case of its ASCII letters."""
-    found = []
-    if any(selection[1:]):  # else the tables of access need not exist
-        found = connection.execute(
-            "SELECT * FROM paths WHERE path IN ("
-            " SELECT value FROM json_each(?) UNION SELECT path FROM paths WHERE repository_id IN ("
-            "  SELECT value FROM json_each(?) UNION"
-            "  SELECT scope FROM json_each(?) CROSS JOIN grants ON subject = value))"
-            " AND +path > ? AND instr(path, ?) = 1 AND instr(lower(path), lower(?))"
-            " ORDER BY path LIMIT ?",
-            (*map(json.dumps, selection[1:]), after, prefix, containing, limit),
-        ).fetchall()
-    below: list[tuple[str, str, int, int]] = []
-    for start in sorted(selection.starts):
-        last = below[-1][0] if below else after
-        # 0xff sorts behind every character of UTF-8.
-        below += connection.execute(
-            "SELECT * FROM paths WHERE path >= ? AND path != ? AND path < CAST(? AS TEXT)"
-            " AND instr(lower(path), lower(?)) ORDER BY path LIMIT ?",
-            (max(start, last), last, start.encode() + b"\xff", containing, limit - len(below)),
-        )
-    return [PathRow._make(row) for row in sorted({*found, *below})[:limit]]
 
 
 def ended_grants(

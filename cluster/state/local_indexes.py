@@ -9,10 +9,17 @@ import sqlite3
 
 from quorepo.cluster.state import formats
 
+_RETAINED = "WHERE purge_ms IS NOT NULL"
 # By name: the format that added the table, and the definition. A changed index needs a new name.
 _INDEXES = {
     "forks": (0, "repositories (forked_from) WHERE forked_from IS NOT NULL"),
     "deleted_paths": (0, "repositories (deleted_path) WHERE deleted_path IS NOT NULL"),
+    "retained_paths": (0, f"repositories (deleted_path, purge_ms) {_RETAINED}"),
+    "retained_ids": (0, f"repositories (repository_id, deleted_path, purge_ms) {_RETAINED}"),
+    "folder_grants": (
+        formats.ACCESS_FORMAT,
+        "grants (subject, role) WHERE substr(scope, -1) = '/'",
+    ),
     "removed_digests": (0, "removed_packs (digest)"),
 }
 

@@ -204,17 +204,6 @@ class StateReader:
             ).fetchone()
         return "" if row is None else str(row[0])
 
-    def undeletable(self, after: str, limit: int) -> list[RepositoryRow]:
-        """Returns a page of the deleted repositories that can still be undeleted, by id."""
-        with self._reading() as (_, connection):
-            rows = connection.execute(
-                f"SELECT {REPOSITORY_COLUMNS} FROM repositories WHERE deleted_ms IS NOT NULL"  # noqa: S608
-                " AND purge_ms > (SELECT log_time_ms FROM position) AND repository_id > ?"
-                " ORDER BY repository_id LIMIT ?",
-                (after, limit),
-            ).fetchall()
-        return [repository_row(row) for row in rows]
-
     # ---- the directory
 
     def path(self, path: str) -> PathRow | None:

@@ -797,9 +797,12 @@ class ListDeletedRepositoriesRequest(_message.Message):
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    BELOW_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
     """default 100, at most 1000"""
     page_token: _builtins.str
+    below: _builtins.str
+    """only those deleted at or below this path; nodes before 0.9.0 ignore it"""
     @_builtins.property
     def consistency(self) -> _common_pb2.Consistency:
         """at_least is refused: it names one repository's revision"""
@@ -810,10 +813,11 @@ class ListDeletedRepositoriesRequest(_message.Message):
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
         consistency: _common_pb2.Consistency | None = ...,
+        below: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["below", b"below", "consistency", b"consistency", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -863,7 +867,9 @@ class ListDeletedRepositoriesResponse(_message.Message):
     next_page_token: _builtins.str
     """empty at the end"""
     @_builtins.property
-    def repositories(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeletedRepository]: ...
+    def repositories(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeletedRepository]:
+        """maybe few or none before the end"""
+
     def __init__(
         self,
         *,

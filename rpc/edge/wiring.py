@@ -671,7 +671,7 @@ class Edge(ReadPath):
         return application
 
     def _site(self, config: NodeConfig) -> Site:
-        listing = RepositoryList(self.directory, self.guard, self.states, self.visible_repositories)
+        listing = RepositoryList(self.directory, self.guard, self.visible_repositories)
         demo_link = DemoLink(self.users_file, config)
         sign_in = SignIn(self.cookies, demo_link, self.logins, self.refused_logins)
         return Site(

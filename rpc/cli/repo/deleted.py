@@ -30,16 +30,18 @@ _REPOSITORY_ID = re.compile(r"[0-9a-f]{32}")
 
 
 @click.command("deleted")
+@click.option("--below", metavar="PATH", default="", help="Only those at or below this path.")
 @common_options
-def deleted(settings: Settings) -> None:
+def deleted(below: str, settings: Settings) -> None:
     """Lists deleted repositories that can still be restored.
 
     \b
-    Example:
+    Examples:
       quorepo repo deleted
+      quorepo repo deleted --below team/
     """
     with api_client(settings) as client:
-        documents = [_document(repository) for repository in client.repositories.list_deleted()]
+        documents = [_document(one) for one in client.repositories.list_deleted(below)]
     keys = ("path", "repository_id", "delete_time", "purge_time")
     emit(
         documents,
@@ -101,9 +103,7 @@ def undelete(
 
 
 def _id_of(client: Client, path: str) -> str:
-    found = [
-        repository for repository in client.repositories.list_deleted() if repository.path == path
-    ]
+    found = [one for one in client.repositories.list_deleted(path) if one.path == path]
     if not found:
         raise Failure(
             f"no deleted repository of the path {path!r} is kept",
@@ -214,7 +214,7 @@ def purge(path: str, repository_id: str, dry_run: bool, yes: bool, settings: Set
         raise click.UsageError("give either PATH or --id")
     with api_client(settings) as client:
         if _REPOSITORY_ID.fullmatch(path) and not any(
-            one.path == path for one in client.repositories.list_deleted()
+            one.path == path for one in client.repositories.list_deleted(path)
         ):
             repository_id, path = path, ""
         plan = client.repositories.purge(repository_id, path=path, dry_run=True)

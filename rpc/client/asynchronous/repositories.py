@@ -422,16 +422,22 @@ class Repositories:
         )
 
     def list_deleted(
-        self, *, page_size: int = 1000, consistency: Consistency | None = None
+        self, below: str = "", *, page_size: int = 1000, consistency: Consistency | None = None
     ) -> Listing[DeletedRepository]:
-        """Deleted repositories that can still be restored, in order of their ids."""
+        """Deleted repositories that can still be restored, in order of their ids.
+
+        Args:
+            below: only those that were deleted at or below this path.
+        """
         call = PagedCall(
             self._calls,
             pb.ListDeletedRepositoriesResponse,
-            lambda: pb.ListDeletedRepositoriesRequest(
-                page_size=page_size,
+            lambda: pb.ListDeletedRepositoriesRequest(page_size=page_size, below=below),
+            lambda answer: (
+                taken(DeletedRepository, row)
+                for row in answer.repositories  # a node before 0.9.0 sends all
+                if f"{row.path}/".startswith(f"{below.strip('/')}/".lstrip("/"))
             ),
-            lambda answer: (taken(DeletedRepository, row) for row in answer.repositories),
             consistency,
         )
         return Listing(call)
@@ -443,12 +449,8 @@ class Repositories:
 
         A path's repositories are in the order of their deletion, so the first is the original.
         """
-        prefix, since = f"{path.strip('/')}/".lstrip("/"), since.replace(tzinfo=since.tzinfo or UTC)
-        found = [
-            deleted
-            async for deleted in self.list_deleted()
-            if f"{deleted.path}/".startswith(prefix) and deleted.delete_time >= since
-        ]
+        since = since.replace(tzinfo=since.tzinfo or UTC)
+        found = [one async for one in self.list_deleted(path) if one.delete_time >= since]
         found.sort(key=lambda deleted: (deleted.path, deleted.delete_time))
         by_path = itertools.groupby(found, lambda deleted: deleted.path)
         return {name: tuple(deleted) for name, deleted in by_path}

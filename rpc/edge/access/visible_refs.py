@@ -12,6 +12,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 
+from quorepo.cluster.state.key_ranges import at_or_below
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.reads.repository_view import DerivedView, RepositoryView
@@ -108,15 +109,10 @@ class _Refs(Mapping[bytes, bytes]):
         return (name for name in self._whole if not is_hidden(name, self._hidden))
 
     def __len__(self) -> int:
-        """Counts the visible refs by bisection, because a listing does so for every repository."""
+        """Counts the visible refs by bisection."""
         whole = self._whole
         position = (
             whole.position if isinstance(whole, RefMap) else partial(bisect_left, list(whole))
         )
-        ranges = [(name, name + b"\0") for name in self._hidden]
-        ranges += [(name + b"/", name + b"0") for name in self._hidden]  # a zero follows a slash
-        count, end = len(whole), 0
-        for first, behind in sorted(ranges):
-            start, end = max(end, position(first)), max(end, position(behind))
-            count -= end - start
-        return count
+        ranges = at_or_below(*self._hidden)
+        return len(whole) - sum(position(end) - position(start) for start, end in ranges)

@@ -5,23 +5,30 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Callable
 from functools import partial
-from sqlite3 import Connection
 
-from quorepo.cluster.state import access_lookups, caller_lookups
-from quorepo.cluster.state.caller_lookups import Selection
+from quorepo.cluster.state import access_lookups, listing_lookups
+from quorepo.cluster.state.key_ranges import Range, at_or_below, intersection, starting_with
+from quorepo.cluster.state.listing_lookups import Selection
 from quorepo.cluster.state.rows import PathRow, RepositoryRow
 from quorepo.rpc.edge.access.grants import former_role_on, subjects_of
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.mirror_records import is_sealed
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
-from quorepo.rpc.edge.request.rights import ALLOWED, ANONYMOUS, ANYONE, Identity, Resource, Role
+from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
+from quorepo.rpc.edge.request.rights import (
+    ALLOWED,
+    ANONYMOUS,
+    ANYONE,
+    Action,
+    Identity,
+    Resource,
+    Role,
+)
 
-_JUDGED_AT_ONCE = 200  # paths: a few milliseconds of the event loop
+_BATCHES_MAX = 20  # for one page
 
 
 class VisibleRepositories:
@@ -58,67 +65,87 @@ class VisibleRepositories:
         """Returns a user's role on a deleted repository, with the grants that ended with it."""
         return former_role_on(self._directory, account, deleted_at(row))
 
-    async def readable_views(
-        self, identity: Identity, after: str, limit: int, prefix: str
-    ) -> tuple[list[RepositoryView], str]:
-        """Returns a page of the repositories that the caller may read, and the next page's `after`,
-        which is a readable path too."""
-        if identity.reads_all:
-            return await self._reads.views(after, limit, prefix)
-        found: list[RepositoryView] = []
-        async for rows in self.readable_paths(identity, after, prefix):
-            found += await self._reads.views_of(rows, limit - len(found))
-            if len(found) == limit:
-                return found, found[-1].path
+    async def readable_page(
+        self,
+        identity: Identity,
+        after: str,
+        limit: int,
+        prefix: str,
+        containing: str = "",
+        is_chosen: Callable[[str, RepositoryRow], bool] = lambda path, row: True,
+    ) -> tuple[list[tuple[PathRow, RepositoryRow]], str]:
+        """Returns a page of the repositories that the caller may read, and the next page's `after`.
+
+        That is a readable path too, or empty at the end. A page with a filter may end early.
+        """
+        found, batches = [], 0
+        async for paths, last in self.readable_paths(identity, after, prefix, containing):
+            lookup = partial(listing_lookups.living, paths=paths)
+            for path, row in await self._reads.states.in_group(GROUP_STORAGE, lookup):
+                if is_chosen(path.path, row):
+                    found.append((path, row))
+                if len(found) == limit:
+                    return found, path.path
+            batches += 1
+            if last and batches >= _BATCHES_MAX:
+                return found, last
         return found, ""
 
     async def readable_paths(
         self, identity: Identity, after: str, prefix: str, containing: str = ""
-    ) -> AsyncIterator[list[PathRow]]:
-        """The paths that the caller may read, in order and in portions. A path may be only
-        reserved, or its repository deleted."""
-        read: Callable[[Callable[[Connection], list[PathRow]]], Awaitable[list[PathRow]]]
-        if identity.reads_all:
-            selection = Selection([prefix], [], [], ())
-            read = partial(self._reads.states.in_group, GROUP_DIRECTORY)
-        else:
-            selection, read = await self._within_reach(identity, prefix), self._directory.many_rows
-        lookup = partial(
-            caller_lookups.selected_paths,
-            selection=selection,
-            prefix=prefix,
-            limit=_JUDGED_AT_ONCE,
-            containing=containing,
-        )
-        may = partial(self._guard.may, identity, "read")
-        while rows := await read(partial(lookup, after=after)):
-            yield [row for row in rows if may(Resource(row.path, row.repository_id))]
-            after = rows[-1].path
+    ) -> AsyncIterator[tuple[list[PathRow], str]]:
+        """Yields batches of readable paths in order, each with a readable path to continue after,
+        if it has one. A path may be only reserved, or its repository deleted."""
+        selection = await self._within_reach(identity, "read", [starting_with(prefix)])
+        lookup = partial(listing_lookups.selected_paths, selection=selection, containing=containing)
+        read, may = self._reads.states.in_group, partial(self._guard.may, identity, "read")
+        while rows := await read(GROUP_DIRECTORY, partial(lookup, after=after)):
+            after = rows[-1][0].path
+            rows = [(row, fits) for row, fits in rows if may(Resource(row.path, row.repository_id))]
+            yield [row for row, fits in rows if fits], rows[-1][0].path if rows else ""
 
-    async def _within_reach(self, identity: Identity, prefix: str) -> Selection:
-        """Returns a selection of all repositories that the caller may read, and of few others."""
-        directory, starts = self._directory, [prefix]
-        subjects: tuple[str, ...] = (ANYONE,)
+    async def undeletable_page(
+        self, identity: Identity, after: str, limit: int, below: str
+    ) -> tuple[list[RepositoryRow], str]:
+        """Returns a page of the repositories that the caller may undelete, and the next page's
+        `after`, which is empty at the end."""
+        wanted = at_or_below(below.encode()) if below else [starting_with("")]
+        selection = await self._within_reach(identity, "delete", wanted)
+        found: list[RepositoryRow] = []
+        for _ in range(_BATCHES_MAX):
+            lookup = partial(listing_lookups.undeletable, selection=selection, after=after)
+            rows, after = await self._reads.states.in_group(GROUP_STORAGE, lookup)
+            for row in filter(partial(self.may_undelete, identity), rows):
+                if len(found) == limit:
+                    return found, found[-1].repository_id
+                found.append(row)
+            if not after:
+                break
+        return found, after
+
+    async def _within_reach(
+        self, identity: Identity, action: Action, wanted: list[Range]
+    ) -> Selection:
+        """Selects all wanted repositories where the caller has a right, and few others."""
+        if identity.reads_all:
+            return Selection(wanted, wanted)
+        roles = [role for role, actions in ALLOWED.items() if action in actions]
+        granted = partial(self._directory.many_rows, listing_lookups.granted_ranges)
+        subjects: tuple[str, ...] = (ANYONE,) if self._directory.is_in_use else ()
+        ranges, named = wanted, []
         for limit in identity.limits:
-            starts = _narrowed(starts, (path for path in limit.paths if path.endswith("/")))
-        if starts and "read" not in ALLOWED[identity.role]:
-            subjects = subjects_of(self._directory, identity.account)
-            folders = await directory.many_rows(caller_lookups.granted_folders, subjects)
-            starts = _narrowed(starts, folders)
+            folders = {path for path in limit.paths if path.endswith("/")}
+            ranges = intersection((starting_with(one.removeprefix("/")) for one in folders), ranges)
+            named += [at_or_below(path.encode())[0] for path in limit.paths - folders]
+        if ranges and identity.role not in roles:
+            subjects = subjects and subjects_of(self._directory, identity.account)
+            ranges = intersection(await granted(subjects, roles), ranges)
         if identity.limits:
-            public = await directory.many_rows(caller_lookups.granted_folders, (ANYONE,))
-            starts += _narrowed([prefix], public)
-        paths = [path for limit in identity.limits for path in limit.paths]
+            named += await granted((ANYONE,), roles)
         ids = [each for limit in identity.limits for each in limit.repository_ids]
-        return Selection(starts, paths, ids, subjects)
+        return Selection(wanted, intersection([*ranges, *named], wanted), ids, subjects)
 
 
 def deleted_at(row: RepositoryRow) -> Resource:
     """The resource whose grants count for a deleted repository."""
     return Resource(row.deleted_path or "/", row.repository_id)
-
-
-def _narrowed(starts: list[str], folders: Iterable[str]) -> list[str]:
-    """Narrows the path prefixes `starts` to the paths that lie in one of `folders`."""
-    pairs = (sorted((start, folder.removeprefix("/"))) for folder in folders for start in starts)
-    return list({longer for shorter, longer in pairs if longer.startswith(shorter)})

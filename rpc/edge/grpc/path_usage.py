@@ -49,7 +49,7 @@ class PathUsage:
         else:
             resource = Resource(resource.path.removesuffix("/") + "/")
             prefix = resource.path.removeprefix("/")
-            async for rows in self.visible_repositories.readable_paths(identity, "", prefix):
+            async for rows, _ in self.visible_repositories.readable_paths(identity, "", prefix):
                 keys = [row.repository_id for row in rows]
                 await self.states.in_group(GROUP_STORAGE, partial(count, keys))
         # A refusal would name the limits to whoever may create there.

@@ -12,11 +12,14 @@ from collections.abc import AsyncIterator, Awaitable, Sequence
 from functools import partial
 from typing import Any
 
+from quorepo.cluster.state.key_ranges import at_or_below
 from quorepo.cluster.state.lfs_lookups import lfs_totals
+from quorepo.cluster.state.listing_lookups import with_counts
 from quorepo.cluster.state.path_schema import is_temporary
 from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.guard import Guard
@@ -186,7 +189,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         """One repository by path."""
         await self._guard.authorize("read", request.path)
         view = await self._views.open(context, request.path, request.consistency)
-        [found] = await self._described([view])
+        [found] = await self._described([repository_message(view)])
         return repository_pb2.GetRepositoryResponse(
             repository=found, revision=revision_message(view)
         )
@@ -200,14 +203,22 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         token = key.key(request.page_token)
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
         after = await self._views.confirm_page(context, request.consistency, token)
-        views, following = await self._visible_repositories.readable_views(
-            caller(), after, size, request.path_prefix
+        is_chosen = partial(self._is_chosen, request.filter)
+        rows, following = await self._visible_repositories.readable_page(
+            caller(), after, size, request.path_prefix, request.filter.path_contains, is_chosen
         )
-        found = await self._described([self._visible_refs.shown_to(caller(), v) for v in views])
-        if (count := fitting(found)) < len(found):
-            found, following = found[:count], views[count - 1].path
+        paths, hidden = [path for path, _ in rows], self._visible_refs.hidden_from(caller())
+        counted, last = await self._reads.states.in_group(
+            GROUP_STORAGE, lambda state: with_counts(state, paths, at_or_below(*hidden))
+        )
+        # The rows were read again with their counts, and may have changed.
+        found = await self._described(
+            [_message(*one, hidden) for one in counted if is_chosen(*one[:2])]
+        )
+        count = fitting(found)
+        following = found[count - 1].path if count < len(found) else last or following
         return repository_pb2.ListRepositoriesResponse(
-            repositories=[one for one in found if _is_chosen(one, request.filter)],
+            repositories=found[:count],
             next_page_token=following and key.token(await self._views.spanning_key(following)),
         )
 
@@ -419,11 +430,13 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         """Returns a page of deleted repositories, sorted by id."""
         if caller().reads_all:
             await self._guard.authorize("delete")
-        key = PageKey("deleted")
+        key = PageKey("deleted")  # without `below`, so that an older node accepts the token
         token = key.key(request.page_token)
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
         after = await self._views.confirm_page(context, request.consistency, token)
-        rows = await self._undeletable(after, size + 1)
+        rows, following = await self._visible_repositories.undeletable_page(
+            caller(), after, size, request.below.strip("/")
+        )
         found = [
             repository_pb2.DeletedRepository(
                 repository_id=row.repository_id,
@@ -432,10 +445,10 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                 purge_time=timestamp(row.purge_ms or 0),
                 revision=common_pb2.Revision(incarnation=row.incarnation, counter=row.counter),
             )
-            for row in rows[:size]
+            for row in rows
         ]
         count = fitting(found)
-        following = rows[count - 1].repository_id if len(rows) > count else ""
+        following = rows[count - 1].repository_id if len(rows) > count else following
         return repository_pb2.ListDeletedRepositoriesResponse(
             repositories=found[:count],
             next_page_token=following and key.token(await self._views.spanning_key(following)),
@@ -667,20 +680,35 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             trailer=repository_pb2.CreateBundleResponse.Trailer(sha256=digest.digest(), size=size)
         )
 
-    async def _described(self, views: Sequence[RepositoryView]) -> list[repository_pb2.Repository]:
-        """Converts views to messages. A fork names its source only if the caller may read that."""
-        messages = [repository_message(view) for view in views]
-        ends_ms = await self._expiries.times_ms([view.repository_id for view in views])
+    def _is_chosen(
+        self, chosen: repository_pb2.RepositoryFilter, path: str, row: RepositoryRow
+    ) -> bool:
+        """Returns whether a repository matches every field that the filter sets."""
+        source = self._shown_source(row.forked_from)
+        return (
+            chosen.path_contains in path
+            and chosen.object_format in (0, object_format_message(row.object_format))
+            and (not chosen.HasField("read_only") or chosen.read_only == bool(row.read_only))
+            and (not chosen.HasField("is_fork") or chosen.is_fork == bool(source))
+            and chosen.forked_from_id in ("", source)
+        )
+
+    def _shown_source(self, source: str | None) -> str:
+        """Returns the id of a fork's source if the caller may read that, or else an empty one."""
+        return source if source and self._visible_repositories.may_read(caller(), source) else ""
+
+    async def _described(
+        self, messages: list[repository_pb2.Repository]
+    ) -> list[repository_pb2.Repository]:
+        """Completes messages with their expiry and with what depends on rights."""
+        ends_ms = await self._expiries.times_ms([one.repository_id for one in messages])
         for message in messages:
             message.past_open = self._guard.is_past_open(
                 Resource(message.path, message.repository_id)
             )
             if end_ms := ends_ms.get(message.repository_id):
                 message.expire_time.FromMilliseconds(end_ms)
-            if message.forked_from_id and not self._visible_repositories.may_read(
-                caller(), message.forked_from_id
-            ):
-                message.forked_from_id = ""
+            message.forked_from_id = self._shown_source(message.forked_from_id)
         return messages
 
     def _expiry_of(
@@ -747,19 +775,6 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             revision=common_pb2.Revision(incarnation=row.incarnation, counter=row.counter),
         )
 
-    async def _undeletable(self, after: str, count: int) -> list[RepositoryRow]:
-        """Returns up to `count` deleted repositories after `after` that the caller may undelete."""
-        found: list[RepositoryRow] = []
-        step = max(count, _PAGE_SIZE)
-        while True:
-            rows = await self._reads.states.in_thread(
-                partial(self._storage.undeletable, after, step)
-            )
-            found += [row for row in rows if self._visible_repositories.may_undelete(caller(), row)]
-            if len(found) >= count or len(rows) < step:
-                return found[:count]
-            after = rows[-1].repository_id
-
     async def _minting(
         self,
         request: repository_pb2.CreateRepositoryRequest | repository_pb2.ForkRepositoryRequest,
@@ -815,33 +830,28 @@ def _pack_change(outcome: Outcome) -> repository_pb2.PackChange:
 
 def repository_message(view: RepositoryView) -> repository_pb2.Repository:
     """Converts a repository's view to its API message."""
+    message = _message(view.path, view.row, len(view.refs), len(view.pack_digests))
+    message.head = view.head
+    return message
+
+
+def _message(
+    path: str, row: RepositoryRow, refs: int, packs: int, hidden: tuple[bytes, ...] = ()
+) -> repository_pb2.Repository:
     return repository_pb2.Repository(
-        path=view.path,
-        repository_id=view.repository_id,
-        revision=revision_message(view),
-        object_format=object_format_message(view.object_format),
-        head=view.head or b"",
-        create_time=timestamp(view.row.created_ms),
-        ref_count=len(view.refs),
-        pack_count=len(view.pack_digests),
-        checksum=view.row.checksum.hex(),
-        description=view.row.description,
-        read_only=bool(view.row.read_only),
-        detached_head_oid=(view.row.detached_head or b"").hex(),
-        forked_from_id=view.row.forked_from or "",
-    )
-
-
-def _is_chosen(
-    repository: repository_pb2.Repository, chosen: repository_pb2.RepositoryFilter
-) -> bool:
-    """Returns whether a repository matches every field that the filter sets."""
-    return (
-        chosen.path_contains in repository.path
-        and chosen.object_format in (0, repository.object_format)
-        and (not chosen.HasField("read_only") or chosen.read_only == repository.read_only)
-        and (not chosen.HasField("is_fork") or chosen.is_fork == bool(repository.forked_from_id))
-        and chosen.forked_from_id in ("", repository.forked_from_id)
+        path=path,
+        repository_id=row.repository_id,
+        revision=common_pb2.Revision(incarnation=row.incarnation, counter=row.counter),
+        object_format=object_format_message(row.object_format),
+        head=b"" if row.detached_head or is_hidden(row.head, hidden) else row.head,
+        create_time=timestamp(row.created_ms),
+        ref_count=refs,
+        pack_count=packs,
+        checksum=row.checksum.hex(),
+        description=row.description,
+        read_only=bool(row.read_only),
+        detached_head_oid=(row.detached_head or b"").hex(),
+        forked_from_id=row.forked_from or "",
     )
 
 

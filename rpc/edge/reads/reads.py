@@ -9,8 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import itertools
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from typing import Literal
 
 from quorepo.cluster.state.path_lookups import counter_at_rename
@@ -390,22 +389,6 @@ class Reads:
 
         return await self.states.in_thread(look)
 
-    async def views(
-        self, after: str, limit: int, prefix: str = ""
-    ) -> tuple[list[RepositoryView], str]:
-        """Existing repositories in order of their paths, from this node's state.
-
-        Returns:
-            At most `limit` of them with a path after `after`, and the `after` that continues the
-            listing; "" at the end.
-        """
-        return await self.states.in_thread(lambda: self._list(after, limit, prefix))
-
-    async def views_of(self, rows: Sequence[PathRow], limit: int) -> list[RepositoryView]:
-        """The first `limit` repositories that exist at these paths."""
-        views = (view for row in rows if (view := self._view(row)) is not None)
-        return await self.states.in_thread(lambda: list(itertools.islice(views, limit)))
-
     @property
     def _directory(self) -> StateReader:
         return self._readers[GROUP_DIRECTORY]
@@ -413,16 +396,6 @@ class Reads:
     def _find(self, path: str) -> RepositoryView | None:
         row = self._directory.path(path)
         return None if row is None else self._view(row)
-
-    def _list(self, after: str, limit: int, prefix: str) -> tuple[list[RepositoryView], str]:
-        found: list[RepositoryView] = []
-        while len(found) < limit:
-            rows = self._directory.paths(after, limit - len(found), prefix)
-            if not rows:
-                return found, ""
-            found.extend(view for row in rows if (view := self._view(row)) is not None)
-            after = rows[-1].path
-        return found, after
 
     def _view(self, path_row: PathRow) -> RepositoryView | None:
         reader = self._readers.get(path_row.group)

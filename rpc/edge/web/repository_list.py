@@ -4,18 +4,14 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from quorepo.cluster.state.rows import PathRow, RepositoryRow
 from quorepo.rpc.edge.access.grants import is_public
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.web.page import Page
 
 _PAGE_ROWS = 50
-
-_Found = list[tuple[Resource, RepositoryRow]]
 
 
 class RepositoryList:
@@ -25,31 +21,32 @@ class RepositoryList:
     """
 
     def __init__(
-        self,
-        directory: Directory,
-        guard: Guard,
-        states: States,
-        visible_repositories: VisibleRepositories,
+        self, directory: Directory, guard: Guard, visible_repositories: VisibleRepositories
     ) -> None:
         self._directory = directory
         self._guard = guard
-        self._states = states
         self._visible_repositories = visible_repositories
 
     async def page(self, page: Page, folder: str) -> web.Response:
         """Serves the list of repositories below `folder`, which is empty or ends with a slash."""
         await self._directory.confirm()
         words, after = page.param("q").strip(), page.param("after")
-        found = await self._found(page.identity, folder, words, after, _PAGE_ROWS + 1)
-        rows = [(at.path, row, is_public(self._directory, at)) for at, row in found[:_PAGE_ROWS]]
-        has_more = len(found) > _PAGE_ROWS
+        found, following = await self._visible_repositories.readable_page(
+            page.identity, after, _PAGE_ROWS + 1, folder, words
+        )
+        rows = [
+            (at.path, row, is_public(self._directory, Resource(at.path, at.repository_id)))
+            for at, row in found[:_PAGE_ROWS]
+        ]
+        if len(found) > _PAGE_ROWS:
+            following = rows[-1][0]
         return await page.render(
             "repositories.html",
             folder=folder,
             words=words,
             rows=rows,
             first_url=after and page.urls.folder(folder, q=words),
-            next_url=page.urls.folder(folder, q=words, after=rows[-1][0]) if has_more else "",
+            next_url=following and page.urls.folder(folder, q=words, after=following),
             is_cut_off=self._directory.is_cut_off,
         )
 
@@ -63,27 +60,4 @@ class RepositoryList:
 
     async def has_any(self, identity: Identity, folder: str) -> bool:
         """Whether the visitor may read a repository below the folder."""
-        return bool(await self._found(identity, folder, "", "", 1))
-
-    async def _found(
-        self, identity: Identity, folder: str, words: str, after: str, limit: int
-    ) -> _Found:
-        found: _Found = []
-        async for rows in self._visible_repositories.readable_paths(identity, after, folder, words):
-            found += await self._existing(rows, limit - len(found))
-            if len(found) == limit:
-                break
-        return found
-
-    async def _existing(self, paths: list[PathRow], limit: int) -> _Found:
-        def read() -> _Found:
-            found: _Found = []
-            for path in paths:
-                row = self._states.reader(path.group).repository(path.repository_id)
-                if row is not None and not row.deleted:
-                    found.append((Resource(path.path, path.repository_id), row))
-                if len(found) == limit:
-                    break
-            return found
-
-        return await self._states.in_thread(read)
+        return any(await self._visible_repositories.readable_page(identity, "", 1, folder))

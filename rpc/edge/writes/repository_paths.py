@@ -128,19 +128,6 @@ class Repositories:
         row = await self._reads.path_row(path)
         return row and Reservation(path, row.repository_id, row.group)
 
-    async def list(
-        self,
-        *,
-        after: str = "",
-        limit: int = 100,
-        prefix: str = "",
-        consistency: Consistency = "linearizable",
-    ) -> tuple[list[RepositoryView], str]:
-        """Repositories in order of their paths, and `after` of the next page ("" at the end)."""
-        if consistency == "linearizable":
-            await self._reads.states.confirm()
-        return await self._reads.views(after, limit, prefix)
-
     async def _after_write(self, path: str, repository_id: str) -> RepositoryView:
         """The state after a write of this node. Apply may reach this node's disk a moment later."""
         try:

@@ -21,6 +21,8 @@ from support.git import refs_of
 from support.grpc_api import serving_api
 from support.waiting import PATIENCE_S
 
+from quorepo.cluster.state import listing_lookups
+from quorepo.rpc.edge.access import visible_repositories
 from quorepo.v1 import access_pb2, cluster_pb2, event_pb2, ref_pb2, repository_pb2
 
 PB, EVENT = repository_pb2, event_pb2.Event
@@ -183,3 +185,44 @@ def test_a_reader_of_all_folders_does_not_see_the_exception(api, team, monkeypat
     asked = [access_pb2.CheckAccessRequest(user=user.user, path=path) for path in (team, "absent")]
     hidden, absent = (api.call(api.access.CheckAccess, each, user.token) for each in asked)
     assert hidden == absent
+
+
+def test_a_search_ends_pages_early_at_readable_paths_and_builds_no_view(api, team, monkeypatch):
+    user = add_user(api, "read", f"{team}/")
+    for name in ("a", "b-secret", "c-secret", "d-secret", "e", "f", "g-WANTED", "h-wanted"):
+        create(api, f"{team}/{name}")
+        if "secret" in name:
+            grant(api, user.user, "none", f"{team}/{name}")
+    monkeypatch.setattr(listing_lookups, "_SCANNED_MAX", 2)
+    monkeypatch.setattr(visible_repositories, "_BATCHES_MAX", 1)
+    monkeypatch.setattr(api.under_test.edge.reads, "_view", None)
+    request, pages = PB.ListRepositoriesRequest(filter={"path_contains": "wanted"}), []
+    while request.page_token or not pages:
+        page = api.call(api.repositories.ListRepositories, request, user.token)
+        pages.append([one.path for one in page.repositories])
+        request.page_token = page.next_page_token
+        assert b"secret" not in base64.urlsafe_b64decode(request.page_token)
+    assert pages == [[], [f"{team}/h-wanted"], []]
+
+
+def test_a_path_narrows_the_deleted_even_if_the_node_ignores_it(api, client, team, monkeypatch):
+    paths = [f"{team}/{name}" for name in ("a", "a/b", "a-", "a0")]
+    for path in paths:
+        create(api, path)
+        delete(api, path)
+    request = PB.ListDeletedRepositoriesRequest(below=f"{team}/a/")
+    page = api.call(api.repositories.ListDeletedRepositories, request)
+    assert sorted(one.path for one in page.repositories) == paths[:2]
+    monkeypatch.setattr(visible_repositories, "at_or_below", lambda _: [(b"", b"\xff")])
+    monkeypatch.setattr(listing_lookups, "_FOUND_MAX", 1)
+    monkeypatch.setattr(visible_repositories, "_BATCHES_MAX", 1)
+    assert sorted(one.path for one in client.repositories.list_deleted(paths[0])) == paths[:2]
+
+
+def test_a_page_ends_after_counting_many_refs(api, client, team, work, monkeypatch):
+    work.commit("first")
+    work.git("push", api.under_test.url(f"{team}/a"), "main", "main:other")
+    create(api, f"{team}/b")
+    monkeypatch.setattr(listing_lookups, "_COUNTED_MAX", 1)
+    pages = [page.items for page in client.repositories.list(f"{team}/").pages()]
+    assert pages == [(client.repositories.get(f"{team}/{name}"),) for name in "ab"]

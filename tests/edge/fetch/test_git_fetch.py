@@ -13,6 +13,7 @@ from support.git import WorkTree, clone, git, refs_of
 from support.raw_http import AUTHORIZATION, FETCH_TYPE, packet, request
 from support.waiting import PATIENCE_S, eventually
 
+from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.errors import NotFound, Unavailable
 from quorepo.storage.git.advertise import RefsView, advertise_upload_pack_v0
 from quorepo.storage.objectformat import ObjectFormat
@@ -206,9 +207,10 @@ def test_repositories_are_created_listed_and_deleted(server: EdgeUnderTest, path
         view = server.do(repositories.create(f"/{name}.git", origin=edge.origins.new("admin")))
         assert view.path == name
         assert view.refs == {}
-    first, after = server.do(repositories.list(limit=3, prefix=path + "/"))
-    rest, end = server.do(repositories.list(limit=3, prefix=path + "/", after=after))
-    assert [view.path for view in first + rest] == names
+    page = edge.visible_repositories.readable_page
+    first, after = server.do(page(Identity("admin"), "", 3, path + "/"))
+    rest, end = server.do(page(Identity("admin"), after, 3, path + "/"))
+    assert [at.path for at, _ in first + rest] == names
     assert end == ""
     server.do(repositories.delete(names[0], origin=edge.origins.new("admin")))
     with pytest.raises(NotFound):
@@ -235,7 +237,7 @@ def test_a_reservation_alone_is_no_repository(
     reserved = server.do(edge.repositories.reservations.reserve(path, edge.origins.new("admin")))
     with pytest.raises(NotFound):
         server.do(edge.repositories.get(path))
-    assert server.do(edge.repositories.list(prefix=path))[0] == []
+    assert server.do(edge.visible_repositories.readable_page(Identity("a"), "", 1, path))[0] == []
     work.commit("first")
     work.git("push", server.url(path), "main")
     assert server.do(edge.repositories.get(path)).repository_id == reserved.repository_id

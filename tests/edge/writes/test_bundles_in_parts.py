@@ -17,6 +17,7 @@ from support.raw_http import blob_entry, blob_id, pack
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.reads.stored_results import STAGING_PREFIX
+from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import OutcomeUnknown, Unavailable
 from quorepo.v1 import import_pb2, repository_pb2
@@ -94,8 +95,9 @@ def test_nobody_sees_a_part_of_it_at_its_path(api: Api, path: str, before: Befor
     seen: list[set[str]] = []
 
     async def look() -> None:
-        views, _ = await api.under_test.edge.reads.views("", 1000)
-        seen.append({view.path for view in views})
+        visible = api.under_test.edge.visible_repositories
+        rows, _ = await visible.readable_page(Identity("admin"), "", 1000, "")
+        seen.append({at.path for at, _ in rows})
 
     before("transaction", 3, look)
     before("rename_path", 1, look)
