@@ -6,7 +6,7 @@ A *file* is a pack or an LFS file, named by its SHA-256.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from sqlite3 import Connection
 
 from quorepo.cluster.state.commands import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
@@ -15,6 +15,7 @@ from quorepo.cluster.state.machine import Position
 from quorepo.cluster.state.rewind_records import last_rewind
 
 _AMONG = "repository_id IN (SELECT value FROM json_each(?))"
+_ByOrigin = tuple[dict[bytes, int], dict[bytes, int]]  # inherited from a fork's source, and own
 
 # ruff: noqa: S608 - only constants are put into the queries
 
@@ -46,21 +47,33 @@ def files_of(storage: Connection, repository_ids: Collection[str]) -> dict[bytes
     return packs_of(storage, repository_ids) | lfs_files_of(storage, repository_ids)
 
 
-def holders_of(storage: Connection, digest: bytes) -> Iterator[str]:
-    """The repositories that have a file, deleted ones too. Reads only as far as it is asked."""
-    query = "SELECT repository_id FROM packs WHERE digest = ?1"
-    if has_format(storage, LFS_FORMAT):
-        query += " UNION ALL SELECT repository_id FROM lfs_files WHERE oid = ?1"
-    return (row[0] for row in storage.execute(query, (digest,)))
+def packs_by_origin(storage: Connection, repository_ids: Collection[str]) -> dict[str, _ByOrigin]:
+    """Returns the sizes of each repository's packs."""
+    found: dict[str, _ByOrigin] = {key: ({}, {}) for key in repository_ids}
+    query = f"SELECT repository_id, added_counter > 0, digest, pack_bytes FROM packs WHERE {_AMONG}"
+    for key, is_own, digest, size in storage.execute(query, (json.dumps([*found]),)):
+        found[key][is_own][digest] = size
+    return found
 
 
-def removed_since(storage: Connection, then: Position) -> list[tuple[str, bytes]]:
-    """Returns (repository id, digest) of the files consolidated or pruned away since `then`."""
-    recent = "removed_ms >= ?1 AND removed_index > ?2"
-    query = f"SELECT repository_id, digest FROM removed_packs WHERE {recent}"
-    if has_format(storage, LFS_FORMAT):
-        query += f" UNION ALL SELECT repository_id, oid FROM removed_lfs_files WHERE {recent}"
-    return storage.execute(query, (then.log_time_ms, then.applied_index)).fetchall()
+def lfs_by_origin(storage: Connection, repository_id: str) -> _ByOrigin:
+    """Returns the sizes of a repository's LFS files. The state must have that table."""
+    found: _ByOrigin = {}, {}
+    query = (
+        "SELECT arrived_ms > created_ms, oid, size FROM repositories"
+        " JOIN lfs_files USING (repository_id) WHERE repository_id = ?"
+    )
+    for is_own, oid, size in storage.execute(query, (repository_id,)):
+        found[is_own][oid] = size
+    return found
+
+
+def lfs_totals_of(storage: Connection, keys: Collection[str]) -> dict[str, tuple[int, int]]:
+    """Returns the change counter and the number of LFS files, for the repositories with any."""
+    if not has_format(storage, LFS_FORMAT):
+        return {}
+    query = f"SELECT repository_id, counter, files FROM lfs_totals WHERE {_AMONG} AND files"
+    return {row[0]: row[1:] for row in storage.execute(query, (json.dumps([*keys]),))}
 
 
 def changed_since(storage: Connection, then: Position, now: Position) -> set[str] | None:
@@ -91,13 +104,21 @@ def moved_since(directory: Connection, log_index: int) -> set[str] | None:
     return {row[0] for row in directory.execute(query, (log_index,))}
 
 
-def paths_below(directory: Connection, folder: str) -> Iterator[dict[str, str]]:
-    """The paths in `team/` or `/` by repository id, in portions. Some may be only reserved."""
-    query, start = "SELECT repository_id, path FROM paths", folder.removeprefix("/")
-    rows = (
-        directory.execute(f"{query} WHERE path > ? AND path < ?", (start, f"{start[:-1]}0"))
-        if start  # "0" follows "/"
-        else directory.execute(query)
+def rules_changed_since(directory: Connection, log_index: int) -> bool:
+    """Returns whether the history shows a change of a folder's rules after `log_index`."""
+    query = (
+        "SELECT 1 FROM access_history WHERE log_index > ?"
+        " AND action IN ('rule set', 'rule remove') AND scope LIKE '%/'"
     )
-    while portion := rows.fetchmany(1000):
-        yield dict(portion)
+    return directory.execute(query, (log_index,)).fetchone() is not None
+
+
+def paths_below(directory: Connection, folder: str, after: str, limit: int) -> dict[str, str]:
+    """Returns a page of the paths in `team/` or `/` by repository id. Some may be only reserved."""
+    start = folder.removeprefix("/")
+    rows = directory.execute(
+        "SELECT repository_id, path FROM paths WHERE path > ? AND path < CAST(? AS TEXT)"
+        " ORDER BY path LIMIT ?",
+        (after or start, start.encode() + b"\xff", limit),
+    )
+    return dict(rows)

@@ -1,25 +1,26 @@
 """Keeps count of the repositories and files in some folders, as this node's states change.
 
-A folder is read once. From then on only the repositories that changed are read. The counts are not
+A folder is read once, in pages. From then on only the repositories that changed are read: each file
+has a reference count, so a deletion never searches for its other holders. The counts are not
 replicated, because paths and files lie in different groups. Must not know quotas.
 """
 
 from __future__ import annotations
 
-import collections
 import dataclasses
-from collections.abc import Collection, Mapping
+import weakref
+from collections.abc import Collection, Iterable, Mapping
 from sqlite3 import Connection
+
+import msgspec
 
 from quorepo.cluster.state import usage_lookups as lookups
 from quorepo.cluster.state.access_lookups import paths_of
-from quorepo.cluster.state.lfs_lookups import lfs_totals
 from quorepo.cluster.state.machine import Position, load_position
-from quorepo.cluster.state.purge_lookups import last_purge_index, retention_ended_at
-from quorepo.cluster.state.recovery_schema import purged_repositories
 from quorepo.rpc.edge.request.rights import Resource
 
 _LAG_MS = 10_000  # of one group behind the other
+_PAGE = 1000  # repositories
 
 
 @dataclasses.dataclass(eq=False, slots=True)
@@ -30,11 +31,45 @@ class Tally:
     repositories: int = 0
     total_bytes: int = 0
     sizes: dict[bytes, int] = dataclasses.field(default_factory=dict)  # by SHA-256
+    more_holders: dict[bytes, int] = dataclasses.field(default_factory=dict)  # beyond the first
+    last_path: str = ""  # that the first count has read
+    is_complete: bool = False
 
     def add(self, sizes: Mapping[bytes, int]) -> None:
-        """Counts those of the files that are new."""
-        self.total_bytes += sum(size for key, size in sizes.items() if key not in self.sizes)
-        self.sizes.update(sizes)
+        """Adds a reference to each file."""
+        for digest, size in sizes.items():
+            if digest in self.sizes:
+                self.more_holders[digest] = self.more_holders.get(digest, 0) + 1
+            else:
+                self.sizes[digest] = size
+                self.total_bytes += size
+
+    def remove(self, digests: Iterable[bytes]) -> None:
+        """Removes a reference from each file."""
+        for digest in digests:
+            if not (more := self.more_holders.pop(digest, 0)):
+                self.total_bytes -= self.sizes.pop(digest, 0)
+            elif more > 1:
+                self.more_holders[digest] = more - 1
+
+
+class _Files(msgspec.Struct, frozen=True, gc=False):
+    """A repository's packs or LFS files, and the tallies that count them.
+
+    There may be a million, so the garbage collector must not visit them.
+    """
+
+    tallies: tuple[Tally, ...] = ()
+    inherited: frozenset[bytes] = frozenset()  # sibling forks share this object
+    own: tuple[bytes, ...] = ()
+    lfs_counter: int = 0
+
+    def release(self) -> None:
+        for tally in self.tallies:
+            tally.remove((*self.inherited, *self.own))
+
+
+_NO_FILES = _Files()
 
 
 class FolderTallies:
@@ -45,41 +80,42 @@ class FolderTallies:
 
     def __init__(self) -> None:
         self.by_folder: dict[str, Tally] = {}
-        self._paths: dict[str, str] = {}  # of the counted repositories, by id
-        self._lfs_counters: dict[str, int] = {}  # at which a repository's LFS files were read
+        self._packs: dict[str, _Files] = {}  # of all counted repositories, by id
+        self._lfs_files: dict[str, _Files] = {}
+        self._inherited = weakref.WeakValueDictionary[tuple[bytes, ...], frozenset[bytes]]()
         self._unplaced: set[str] = set()  # they live, and this node lacks their path so far
         self._seen: tuple[int, Position] | None = None  # of the directory and the storage group
 
     def has(self, folder: str, repository_id: str) -> bool:
         """Whether the repository is counted in the folder."""
-        path = self._paths.get(repository_id)
-        return path is not None and path.startswith(folder.removeprefix("/"))
+        return self.by_folder[folder] in self._packs.get(repository_id, _NO_FILES).tallies
+
+    def incomplete(self, folders: Iterable[str]) -> list[str]:
+        """Returns the folders whose first count has not ended."""
+        return [f for f in folders if f not in self.by_folder or not self.by_folder[f].is_complete]
+
+    def track(self, folders: Iterable[str]) -> None:
+        """Sets the folders to count. Nested ones then share the reads of their first count."""
+        self.by_folder = {f: self.by_folder.get(f) or Tally(f) for f in folders}
 
     def update(self, directory: Connection, storage: Connection, folders: Collection[str]) -> None:
-        """Brings all tallies up to these states, and makes those of `folders` that are missing."""
-        seen, self._seen = self._seen, None  # after an error, everything is counted anew
+        """Brings all tallies up to these states, and counts one page of each incomplete folder."""
+        seen, self._seen = self._seen, None  # after an error, everything is counted again
         index, now = load_position(directory).applied_index, load_position(storage)
         if not (seen and self.by_folder and self._follow(directory, storage, *seen, now)):
-            self.by_folder, self._paths, self._lfs_counters = {}, {}, {}
+            self.by_folder, self._packs, self._lfs_files = {}, {}, {}
             # This node may not have applied the paths of the newest repositories yet.
             lately = dataclasses.replace(
                 now, applied_index=0, log_time_ms=now.log_time_ms - _LAG_MS
             )
-            if folders:
-                self._unplaced = lookups.changed_since(storage, lately, now) or set()
-        for folder in folders:
-            if folder not in self.by_folder:
-                self.by_folder[folder] = self._count(directory, storage, folder)
+            self._unplaced = lookups.changed_since(storage, lately, now) or set()
+        for folder in self.incomplete(folders):
+            tally = self.by_folder.setdefault(folder, Tally(folder))
+            paths = lookups.paths_below(directory, folder, tally.last_path, _PAGE)
+            living = lookups.living_among(storage, [k for k in paths if not self.has(folder, k)])
+            self._count(storage, {key: paths[key] for key in living}, 0)
+            tally.last_path, tally.is_complete = max(paths.values(), default=""), len(paths) < _PAGE
         self._seen = index, now
-
-    def _count(self, directory: Connection, storage: Connection, folder: str) -> Tally:
-        tally = Tally(folder)
-        for paths in lookups.paths_below(directory, folder):
-            living = lookups.living_among(storage, paths)
-            self._paths.update((key, paths[key]) for key in living)
-            tally.repositories += len(living)
-            tally.add(lookups.files_of(storage, living))
-        return tally
 
     def _follow(
         self, directory: Connection, storage: Connection, index: int, then: Position, now: Position
@@ -87,49 +123,66 @@ class FolderTallies:
         """Applies the changes since `then` to the tallies; returns False if they are unknown."""
         moved = lookups.moved_since(directory, index)
         changed = lookups.changed_since(storage, then, now)
-        if moved is None or changed is None or retention_ended_at(storage, then.applied_index):
+        if moved is None or changed is None:
             return False
-        changed |= moved | self._unplaced
-        living, self._unplaced = lookups.living_among(storage, changed), set()
-        has_purged = last_purge_index(storage) > then.applied_index
-        purged = set(purged_repositories(storage) if has_purged else ())
-        doubtful: dict[Tally, set[bytes]] = collections.defaultdict(set)
-        for key, digest in lookups.removed_since(storage, then):
-            for tally in self._tallies_of(self._paths.get(key)):
-                doubtful[tally].add(digest)
-        for key in changed:
-            before = self._tallies_of(self._paths.pop(key, None))
-            path = next(iter(paths_of(directory, key)), None) if key in living else None
-            if key in living and path is None:
-                self._unplaced.add(key)
-            after = self._tallies_of(path)
-            if path and after:
-                self._paths[key] = path
-                self._add(storage, key, after - before, after & before, then.log_time_ms)
-            else:
-                self._lfs_counters.pop(key, None)
-            for tally in before - after:
-                tally.repositories -= 1
-                doubtful[tally].update(lookups.files_of(storage, [key]))
-                if key in purged:  # its rows are gone, so its files are not known
-                    del self.by_folder[tally.folder]
-        for tally, digests in doubtful.items():
-            for digest in digests:
-                if not any(self.has(tally.folder, h) for h in lookups.holders_of(storage, digest)):
-                    tally.total_bytes -= tally.sizes.pop(digest, 0)
+        if changed := changed | moved | self._unplaced:
+            living = lookups.living_among(storage, changed)
+            paths = {key: path for key in living for path in paths_of(directory, key)}
+            self._unplaced = living - paths.keys()
+            self._count(storage, dict.fromkeys(changed, "") | paths, then.log_time_ms)
         return True
 
-    def _add(
-        self, storage: Connection, key: str, entered: set[Tally], kept: set[Tally], since_ms: int
-    ) -> None:
-        sizes, counter = lookups.packs_of(storage, [key]), lfs_totals(storage, key).counter
-        if counter and (entered or counter != self._lfs_counters.get(key)):
-            self._lfs_counters[key] = counter
-            sizes |= lookups.lfs_files_of(storage, [key], 0 if entered else since_ms)
-        for tally in entered | kept:
-            tally.repositories += tally in entered
-            tally.add(sizes)
+    def _count(self, storage: Connection, paths: Mapping[str, str], since_ms: int) -> None:
+        """Replaces the counts of some repositories. The path of a deleted one is empty."""
+        parents = {key: path.rpartition("/")[0] for key, path in paths.items() if path}
+        above = {parent: self._tallies_above(parent) for parent in set(parents.values())}
+        placed = {key: above[parent] for key, parent in parents.items() if above[parent]}
+        packs = lookups.packs_by_origin(storage, placed)
+        lfs_totals = lookups.lfs_totals_of(storage, placed)
+        for key in paths:
+            old, tallies = self._packs.pop(key, _NO_FILES), placed.get(key, ())
+            old.release()
+            for tally in old.tallies:
+                tally.repositories -= 1
+            for tally in tallies:
+                tally.repositories += 1
+            if tallies:
+                self._packs[key] = self._hold(tallies, *packs[key])
+            if key in lfs_totals:
+                self._count_lfs(storage, key, *lfs_totals[key], since_ms)
+            elif key in self._lfs_files:
+                self._lfs_files.pop(key).release()
 
-    def _tallies_of(self, path: str | None) -> set[Tally]:
-        folders = Resource(path).scopes if path else ()
-        return {self.by_folder[folder] for folder in folders if folder in self.by_folder}
+    def _count_lfs(
+        self, storage: Connection, key: str, counter: int, files: int, since_ms: int
+    ) -> None:
+        """Counts a repository's new LFS files, or all of them if it has moved or lost one."""
+        old, tallies = self._lfs_files.get(key, _NO_FILES), self._packs[key].tallies
+        if old.tallies == tallies:
+            if old.lfs_counter == counter:
+                return
+            recent = lookups.lfs_files_of(storage, [key], since_ms)
+            new = {oid: recent[oid] for oid in set(recent).difference(old.inherited, old.own)}
+            if len(old.inherited) + len(old.own) + len(new) == files:
+                for tally in tallies:
+                    tally.add(new)
+                self._lfs_files[key] = _Files(tallies, old.inherited, (*old.own, *new), counter)
+                return
+        old.release()
+        self._lfs_files[key] = self._hold(tallies, *lookups.lfs_by_origin(storage, key), counter)
+
+    def _hold(
+        self,
+        tallies: tuple[Tally, ...],
+        inherited: dict[bytes, int],
+        own: dict[bytes, int],
+        lfs_counter: int = 0,
+    ) -> _Files:
+        for tally in tallies:
+            tally.add(inherited | own)
+        shared = self._inherited.setdefault(tuple(inherited), frozenset(inherited))
+        return _Files(tallies, shared, tuple(own), lfs_counter)
+
+    def _tallies_above(self, parent: str) -> tuple[Tally, ...]:
+        folders = dict.fromkeys(Resource(f"{parent}/").scopes)
+        return tuple(self.by_folder[folder] for folder in folders if folder in self.by_folder)

@@ -11,11 +11,14 @@ import collections
 import dataclasses
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
+from sqlite3 import Connection
 from typing import Any, NamedTuple, TypeVar
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_lookups import PolicyRow
-from quorepo.cluster.state.usage_lookups import files_of
+from quorepo.cluster.state.lookups import applied_index_in
+from quorepo.cluster.state.recovery_schema import uses_access
+from quorepo.cluster.state.usage_lookups import files_of, rules_changed_since
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.ref_rules import RULE
 from quorepo.rpc.edge.background import BackgroundJob
@@ -95,6 +98,8 @@ class Quotas:
         self._tallies = FolderTallies()
         self._held: dict[str, _Held] = collections.defaultdict(_Held)
         self._lock = asyncio.Lock()
+        self._folders: set[str] = set()  # that had quotas at the log index `_rules_index`
+        self._rules_index: int | None = None
 
     def on(self, path: str) -> list[Quota]:
         """The quotas on and above a path."""
@@ -156,17 +161,24 @@ class Quotas:
         )
 
     async def _follow_once(self) -> None:
-        quotas = _quotas(await self._directory.many_rows(access_lookups.policies_on_folders, RULE))
-        folders = {quota.folder for quota in quotas}
+        def read_rules(directory: Connection) -> None:
+            if self._rules_index is None or rules_changed_since(directory, self._rules_index):
+                rows = access_lookups.policies_on_folders(directory, RULE)
+                self._folders = {quota.folder for quota in _quotas(rows)}
+            self._rules_index = applied_index_in(directory)
 
-        def forget() -> None:
-            for folder in self._tallies.by_folder.keys() - folders:
-                del self._tallies.by_folder[folder]
+        def track() -> list[str]:
+            for folder in self._tallies.by_folder.keys() - self._folders:
                 self._held.pop(folder, None)
+            self._tallies.track(self._folders)
+            return self._tallies.incomplete(self._folders)
 
-        await self._with_tallies((), forget)
-        for folder in folders:  # one by one, so that writes are judged in between
-            await self._with_tallies([folder], lambda: None)
+        await self._reads.states.in_group(
+            GROUP_DIRECTORY, lambda state: read_rules(state) if uses_access(state) else None
+        )
+        if self._folders or self._tallies.by_folder:
+            for folder in await self._with_tallies((), track):
+                await self._with_tallies([folder], lambda: None)
 
     async def _with_tallies(self, folders: Collection[str], then: Callable[[], _T]) -> _T:
         """Calls `then` while the tallies are up to date, and no thread changes them."""
@@ -175,13 +187,15 @@ class Quotas:
         def update() -> None:
             directory.read(lambda d: storage.read(lambda s: self._tallies.update(d, s, folders)))
 
-        async def locked() -> _T:
+        async def locked() -> list[_T]:
             async with self._lock:
                 await self._reads.states.in_thread(update)
-                return then()
+                return [] if self._tallies.incomplete(folders) else [then()]
 
-        # A cancelled caller must not free the lock while the thread runs.
-        return await asyncio.shield(self._tasks.spawn(locked(), "count for quotas"))
+        while True:  # writes to other folders get the lock between two pages of a first count
+            # A cancelled caller must not free the lock while the thread runs.
+            if done := await asyncio.shield(self._tasks.spawn(locked(), "count for quotas")):
+                return done[0]
 
     def _stored(self, path: str) -> list[Quota]:
         return _quotas(

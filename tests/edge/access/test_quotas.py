@@ -19,6 +19,7 @@ import quorepo
 from quorepo import errors
 from quorepo.cluster.state import usage_lookups
 from quorepo.cluster.state.levels import level_of
+from quorepo.rpc.edge.reads import folder_tallies
 from quorepo.types import FileAction, Signature
 from quorepo.v1 import rule_pb2
 
@@ -188,11 +189,32 @@ def test_the_running_count_follows_every_change_and_reads_the_folder_once(
         lambda: repositories.prune(f"{team}/deep/app", grace_s=0, unnamed_lfs_files=True),
         lambda: repositories.purge(repositories.delete(f"{team}/back").repository_id),
     ):
-        assert not scans
         step()
         usage = client.rules.usage(team)
         assert counted(api, f"{team}/") == (usage.repositories, usage.total_bytes)
+        assert not scans
     assert (usage.repositories, usage.lfs_bytes) == (2, 0)
+
+
+def test_changes_between_the_pages_of_a_first_count_are_counted(api, client, team, monkeypatch):
+    monkeypatch.setattr(folder_tallies, "_PAGE", 1)
+    repositories, tallies = client.repositories, folder_tallies.FolderTallies()
+    directory, storage = map(api.under_test.edge.states.reader, (0, 1))
+    for name in ("c", "in/d", "x", "y"):
+        filled(client, f"{team}/{name}")
+    folders = [f"{team}/", f"{team}/in/"]
+    changes = [
+        lambda: repositories.rename(f"{team}/y", f"{team}/a"),
+        lambda: repositories.fork(f"{team}/c", f"{team}/in/z"),
+        lambda: repositories.delete(f"{team}/c"),
+    ]
+    while tallies.incomplete(folders):
+        directory.read(lambda d: storage.read(lambda s: tallies.update(d, s, folders)))
+        if changes:
+            changes.pop(0)()
+    for folder in folders:
+        usage, tally = client.rules.usage(folder), tallies.by_folder[folder]
+        assert (tally.repositories, tally.total_bytes) == (usage.repositories, usage.total_bytes)
 
 
 def test_an_erasure_frees_quota(api, client, team):
