@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import re
+from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 import msgspec
@@ -122,12 +123,15 @@ class LfsTransfers:
             if view is not None and True in verdicts and not identity.by_forge:
                 resource = Resource(path, view.repository_id)
                 ticket = await self._ticket(request, identity, resource, operation)
+            header = (ticket.header if ticket else request.headers).get("Authorization", "")
+            by_file = dict(zip(files, verdicts, strict=True))
+            offered = [file.oid for file in files if by_file[file] is True and not is_upload]
+            confirmations = await self.tokens.confirmations(header, path, offered)
         url = f"{lfs_url(base_url(request, self.advertise.public_url), path)}/objects"
-        by_file = dict(zip(files, verdicts, strict=True))
         return [
-            _batch_entry(
-                asked, by_file[file] if isinstance(file, LfsFile) else file, operation, url, ticket
-            )
+            _batch_entry(asked, by_file[file], operation, url, ticket, confirmations.get(file.oid))
+            if isinstance(file, LfsFile)
+            else _batch_entry(asked, file, operation, url, ticket)
             for asked, file in zip(batch.objects, checked, strict=True)
         ]
 
@@ -165,7 +169,7 @@ class LfsTransfers:
         """Serves GET objects/OID: an LFS file, whole or one range."""
         async with (
             self.door.admitted(request, "download", "lfs_download") as (path, _identity),
-            self.files.open(path, checked_oid(request.match_info["oid"])) as file,
+            self._open(request, path) as file,
         ):
             part = asked_range(request, file.size)
             if part is None:
@@ -176,6 +180,12 @@ class LfsTransfers:
                 return refusal
             range_header = content_range(part, file.size)
             return await self._send(request, file, part, 206, _FILE_HEADERS | range_header)
+
+    def _open(self, request: web.Request, path: str) -> AbstractAsyncContextManager[OpenFile]:
+        oid, given = checked_oid(request.match_info["oid"]), request.query.get("confirmed", "")
+        header = request.headers.get("Authorization", "")
+        is_confirmed = self.tokens.is_confirmed(header, path, oid, given)
+        return self.files.open(path, oid, is_confirmed=is_confirmed)
 
     async def _send(
         self,
@@ -225,14 +235,20 @@ def _checked(batch: _Batch) -> list[LfsFile | QuorepoError]:
 
 
 def _batch_entry(
-    asked: _Object, verdict: Verdict, operation: Operation, url: str, ticket: Ticket | None
+    asked: _Object,
+    verdict: Verdict,
+    operation: Operation,
+    url: str,
+    ticket: Ticket | None,
+    confirmation: str | None = None,
 ) -> dict[str, Any]:
     entry: dict[str, Any] = {"oid": asked.oid, "size": asked.size}
     if isinstance(verdict, QuorepoError):
         entry["error"] = {"code": verdict.http_status, "message": str(verdict)}
     elif verdict:
         size = f"/{asked.size}" if operation == "upload" else ""
-        action: dict[str, Any] = {"href": f"{url}/{asked.oid}{size}"}
+        query = f"?confirmed={confirmation}" if confirmation else ""
+        action: dict[str, Any] = {"href": f"{url}/{asked.oid}{size}{query}"}
         if ticket is not None:
             action |= {"header": ticket.header, "expires_in": ticket.expires_in_s}
         entry |= {"authenticated": ticket is not None, "actions": {operation: action}}

@@ -174,6 +174,8 @@ class LfsImport:
             elif not verdict:  # the repository has it
                 del self._missing[file]
         wanted = [file for file, verdict in zip(wanted, verdicts, strict=True) if verdict is True]
+        if not wanted:
+            return
         await parts.disk.await_room(sum(file.size for file in wanted))
         layout = parts.states.layout(view.group)
         # After a failure, files are removed only when the process is gone and can make none.

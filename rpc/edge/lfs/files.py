@@ -211,8 +211,13 @@ class LfsFiles:
         _visit().require_reads()
 
     @contextlib.asynccontextmanager
-    async def open(self, path: str, oid: bytes) -> AsyncIterator[OpenFile]:
-        """A file for one download. Raises as `readable` and `open_in`."""
+    async def open(
+        self, path: str, oid: bytes, *, is_confirmed: bool = False
+    ) -> AsyncIterator[OpenFile]:
+        """Opens a file for one download. Raises as `readable` and `open_in`.
+
+        With `is_confirmed`, a cache asks its forge only about the credential, not about the file.
+        """
         await self.guard.authorize("read", path)
         async with self.transfer_slots.take("download"):
             # A file never changes, so only a file that this node lacks is worth the read index.
@@ -223,7 +228,7 @@ class LfsFiles:
                 raise _no_such_file(path, oid)
             with contextlib.closing(file):
                 cache = await self.reads.sources.cache(path)
-                if cache and await cache.lfs_files([(oid, file.size)]):
+                if cache and await cache.lfs_files([] if is_confirmed else [(oid, file.size)]):
                     raise _no_such_file(path, oid)
                 with Phase("send"):
                     yield file

@@ -11,6 +11,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import hmac
+from collections.abc import Collection
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -21,7 +23,8 @@ from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.grants import is_public
 from quorepo.rpc.edge.access.guests import Credential, credential_of
 from quorepo.rpc.edge.access.logins import Logins
-from quorepo.rpc.edge.access.signed_tokens import cipher
+from quorepo.rpc.edge.access.mirror_records import folder_of
+from quorepo.rpc.edge.access.signed_tokens import cipher, derived_key
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Identity, Proof, Resource
 from quorepo.storage.errors import PermissionDenied, Unauthenticated, Unavailable
@@ -32,6 +35,7 @@ Operation = Literal["download", "upload"]
 SCHEME = "Transfer "
 # git-lfs gets the links of 100 files at once, and asks again for a link only eight times.
 _LIFE_S = 24 * 3600
+_CONFIRMATION_MS = 600_000  # a confirmation holds in its period of this length, and in the next
 _NEW_KEY_S = 3.0  # how long a caller waits for the cluster's first key
 _PURPOSE = b"LFS transfers"
 _NEXT_STEP = "run the command again"
@@ -81,15 +85,49 @@ class TransferTokens:
             return Ticket({}, _LIFE_S)
         if proof is None and guest is None:
             raise PermissionDenied(f"{identity.user!r} cannot transfer LFS files")
-        try:
-            async with asyncio.timeout(_NEW_KEY_S):
-                secret = self._directory.session_key(await self._access_changes.signing_key())
-        except TimeoutError as error:
-            raise Unavailable("could not make a signing key", next_step="try again") from error
+        secret = self._directory.session_key(await self._signing_key())
         ends_s = self._directory.now_ms() // 1000 + _LIFE_S
         claims = _Claims(resource.path, resource.repository_id, operation, ends_s, proof, guest)
         token = cipher(secret, _PURPOSE).encrypt(msgspec.msgpack.encode(claims)).decode()
         return Ticket({"Authorization": SCHEME + token}, _LIFE_S)
+
+    async def _signing_key(self) -> bytes:
+        try:
+            async with asyncio.timeout(_NEW_KEY_S):
+                return await self._access_changes.signing_key()
+        except TimeoutError as error:
+            raise Unavailable("could not make a signing key", next_step="try again") from error
+
+    async def confirmations(
+        self, header: str, path: str, oids: Collection[bytes]
+    ) -> dict[bytes, str]:
+        """Signs that a cache has offered files to an `Authorization` header; empty for no cache.
+
+        A confirmation is no credential. It only saves other nodes from asking about each file.
+        """
+        record = folder_of(self._directory, path)
+        if oids and record and record.folder and record.folder.on_demand:
+            with contextlib.suppress(Unavailable):  # the links work without it
+                key = self._confirmation_key(await self._signing_key(), header, path, 0)
+                return {oid: hmac.digest(key, oid, "sha256").hex() for oid in oids}
+        return {}
+
+    def is_confirmed(self, header: str, path: str, oid: bytes, confirmation: str) -> bool:
+        """Returns whether `confirmations` has recently returned this one, on any node."""
+        if not (confirmation and confirmation.isascii()):
+            return False
+        for secret in self._directory.rows(access_lookups.signing_key):
+            for age in 0, 1, -1:  # the other node's clock may be ahead
+                key = self._confirmation_key(secret, header, path, age)
+                if hmac.compare_digest(confirmation, hmac.digest(key, oid, "sha256").hex()):
+                    return True
+        return False
+
+    def _confirmation_key(self, secret: bytes, header: str, path: str, age: int) -> bytes:
+        directory = self._directory
+        period = directory.now_ms() // _CONFIRMATION_MS - age
+        terms = period, directory.resource(path).repository_id, header
+        return derived_key(directory.session_key(secret), b"LFS confirmations %a" % (terms,))
 
     async def holder(self, header: str, path: str, operation: Operation) -> Identity:
         """Verifies the transfer token in an `Authorization` header, and returns its caller.

@@ -50,6 +50,7 @@ _MINUTE_MS, _DAY_MS, _BY_ID_DAYS, _BY_ID_MAX, _BY_ID_HAVES = 60_000, 86_400_000,
 _NUMBERED = re.compile(rb"refs/(?!heads/|tags/|quorepo-cache/)[^/]+/(\d{1,20})")
 _NUMBERED_MAX = 10_000
 _LEASE_MS, _POLL_S = 15_000, 0.05
+_LEASED_FILES_MAX, _LFS_LEASES_LEVEL = 100, 14
 _RETRY_S, _LASTING_S = 60.0, 86400.0
 _TASKS_MAX, _LFS_PROCESSES_MAX, _ATTEMPTS_MAX = 1000, 4, 3
 _WITHOUT = "tell an admin of this folder, or fetch without the cache"
@@ -234,12 +235,6 @@ class Fill:
                 return state
             return replace(used(state, now_ms), leased_ms=now_ms, kept=())
 
-        async def renew() -> None:
-            while True:
-                await asyncio.sleep(_LEASE_MS / 3000)
-                with contextlib.suppress(QuorepoError):  # at worst, another node downloads too
-                    await self.note(lambda state: replace(state, leased_ms=self._now_ms()))
-
         while is_empty := not (await self._view()).refs:
             if await self.note(leased):
                 break
@@ -248,7 +243,7 @@ class Fill:
             await self.note(lambda state: replace(state, is_partial=True))
             yield
             return
-        renewal = asyncio.create_task(renew())
+        renewal = asyncio.create_task(self._renew(lambda s: replace(s, leased_ms=self._now_ms())))
         try:
             yield
         except QuorepoError:
@@ -256,6 +251,45 @@ class Fill:
             raise
         finally:
             renewal.cancel()
+
+    async def _renew(self, renewed: Callable[[State], State]) -> None:
+        while True:
+            await asyncio.sleep(_LEASE_MS / 3000)
+            with contextlib.suppress(QuorepoError):  # at worst, another node downloads too
+                await self.note(renewed)
+
+    @contextlib.asynccontextmanager
+    async def _files_in_turn(self, files: Collection[LfsFile]) -> AsyncIterator[None]:
+        """Holds the leases on the largest LFS files, so that only one node downloads each."""
+        largest = sorted(files, key=lambda file: (-file.size, file.oid))[:_LEASED_FILES_MAX]
+        keys = {file.oid[:4].hex() for file in largest}
+
+        def live(state: State) -> dict[str, int]:
+            now_ms = self._now_ms()
+            return {k: ms for k, ms in state.lfs_leased_ms.items() if abs(now_ms - ms) < _LEASE_MS}
+
+        def leased(state: State) -> State:
+            return replace(state, lfs_leased_ms=live(state) | dict.fromkeys(keys, self._now_ms()))
+
+        def released(state: State) -> State:
+            return replace(
+                state, lfs_leased_ms={k: v for k, v in live(state).items() if k not in keys}
+            )
+
+        if self._pulls.permits.directory.level < _LFS_LEASES_LEVEL:
+            yield
+            return
+        while not await self.note(lambda s: leased(s) if keys.isdisjoint(live(s)) else s):  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
+        renewal = asyncio.create_task(self._renew(leased))
+        try:
+            yield
+        finally:
+            renewal.cancel()
+            task = asyncio.current_task()
+            if task and not task.cancelling():  # a node that stops lets its leases expire
+                with contextlib.suppress(QuorepoError):
+                    await self.note(released)
 
     async def _bisect(self, wants: Wants) -> None:
         """Stores the wants. If their pack is refused, it finds one want that is the cause."""
@@ -387,7 +421,7 @@ class Fill:
             pulls.lfs_imports, mirror.path, self._writer.identity.user, mirror.source, False,
             LfsOutcome(), lambda _size: pulls.disk.check_new(), may_be_lost=True,
         )  # fmt: skip
-        async with self._fills.lfs_slots.slot(user_served()):
+        async with self._fills.lfs_slots.slot(user_served()), self._files_in_turn(files):
             with pulls.permits.pauses.obeying(mirror):
                 reasons |= await download.bring(await self._view(), files, pulls.spares)
 

@@ -65,6 +65,7 @@ class State(msgspec.Struct, frozen=True):
     is_partial: bool = False  # a cache has stored only what its readers asked for
     head: bytes = b""  # of a cache that serves in outages: the forge's default branch
     leased_ms: int = 0  # of a cache: when a node last said that it makes the first download
+    lfs_leased_ms: dict[str, int] = {}  # likewise for LFS files, by the start of their ids
 
     @property
     def is_troubled(self) -> bool:
