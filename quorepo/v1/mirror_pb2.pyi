@@ -292,6 +292,7 @@ class ResumeMirrorRequest(_message.Message):
     AUTHORIZATION_FIELD_NUMBER: _builtins.int
     OVERWRITE_FIELD_NUMBER: _builtins.int
     ACCEPT_MISSING_LFS_FIELD_NUMBER: _builtins.int
+    FOLDER_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     path: _builtins.str
     url: _builtins.str
@@ -301,6 +302,10 @@ class ResumeMirrorRequest(_message.Message):
     """not set: stays as it is"""
     accept_missing_lfs: _builtins.bool
     """the LFS files that are missing now cause no warning any more"""
+    @_builtins.property
+    def folder(self) -> Global___MirrorFolderChange:
+        """only for a folder; also applies to the repositories that it has"""
+
     def __init__(
         self,
         *,
@@ -310,10 +315,11 @@ class ResumeMirrorRequest(_message.Message):
         authorization: _builtins.str | None = ...,
         overwrite: _builtins.bool | None = ...,
         accept_missing_lfs: _builtins.bool = ...,
+        folder: Global___MirrorFolderChange | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_authorization", b"_authorization", "_overwrite", b"_overwrite", "authorization", b"authorization", "overwrite", b"overwrite"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_authorization", b"_authorization", "_overwrite", b"_overwrite", "authorization", b"authorization", "folder", b"folder", "overwrite", b"overwrite"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_authorization", b"_authorization", "_overwrite", b"_overwrite", "accept_missing_lfs", b"accept_missing_lfs", "authorization", b"authorization", "overwrite", b"overwrite", "path", b"path", "request_id", b"request_id", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_authorization", b"_authorization", "_overwrite", b"_overwrite", "accept_missing_lfs", b"accept_missing_lfs", "authorization", b"authorization", "folder", b"folder", "overwrite", b"overwrite", "path", b"path", "request_id", b"request_id", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__authorization: _TypeAlias = _typing.Literal["authorization"]  # noqa: Y015
     _WhichOneofArgType__authorization: _TypeAlias = _typing.Literal["_authorization", b"_authorization"]  # noqa: Y015
@@ -325,6 +331,88 @@ class ResumeMirrorRequest(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__overwrite) -> _WhichOneofReturnType__overwrite | None: ...
 
 Global___ResumeMirrorRequest: _TypeAlias = ResumeMirrorRequest  # noqa: Y015
+
+@_typing.final
+class MirrorFolderChange(_message.Message):
+    """New values for a folder's options; see `Mirror` and `MirrorFolder`. What is not set, or is an empty list, stays."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORIES_FIELD_NUMBER: _builtins.int
+    REFS_FIELD_NUMBER: _builtins.int
+    DEFAULT_REFS_FIELD_NUMBER: _builtins.int
+    INTERVAL_S_FIELD_NUMBER: _builtins.int
+    MAX_AGE_S_FIELD_NUMBER: _builtins.int
+    WAIT_S_FIELD_NUMBER: _builtins.int
+    REFUSE_STALE_FIELD_NUMBER: _builtins.int
+    EXPIRE_S_FIELD_NUMBER: _builtins.int
+    ON_DEMAND_FIELD_NUMBER: _builtins.int
+    EVICT_FIELD_NUMBER: _builtins.int
+    default_refs: _builtins.bool
+    """removes the patterns of refs"""
+    interval_s: _builtins.float
+    max_age_s: _builtins.float
+    wait_s: _builtins.float
+    refuse_stale: _builtins.bool
+    expire_s: _builtins.float
+    on_demand: _builtins.bool
+    evict: _builtins.bool
+    @_builtins.property
+    def repositories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """replaces all patterns; `*` chooses every repository"""
+
+    @_builtins.property
+    def refs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """replaces all patterns"""
+
+    def __init__(
+        self,
+        *,
+        repositories: _abc.Iterable[_builtins.str] | None = ...,
+        refs: _abc.Iterable[_builtins.str] | None = ...,
+        default_refs: _builtins.bool = ...,
+        interval_s: _builtins.float | None = ...,
+        max_age_s: _builtins.float | None = ...,
+        wait_s: _builtins.float | None = ...,
+        refuse_stale: _builtins.bool | None = ...,
+        expire_s: _builtins.float | None = ...,
+        on_demand: _builtins.bool | None = ...,
+        evict: _builtins.bool | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_evict", b"_evict", "_expire_s", b"_expire_s", "_interval_s", b"_interval_s", "_max_age_s", b"_max_age_s", "_on_demand", b"_on_demand", "_refuse_stale", b"_refuse_stale", "_wait_s", b"_wait_s", "evict", b"evict", "expire_s", b"expire_s", "interval_s", b"interval_s", "max_age_s", b"max_age_s", "on_demand", b"on_demand", "refuse_stale", b"refuse_stale", "wait_s", b"wait_s"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_evict", b"_evict", "_expire_s", b"_expire_s", "_interval_s", b"_interval_s", "_max_age_s", b"_max_age_s", "_on_demand", b"_on_demand", "_refuse_stale", b"_refuse_stale", "_wait_s", b"_wait_s", "default_refs", b"default_refs", "evict", b"evict", "expire_s", b"expire_s", "interval_s", b"interval_s", "max_age_s", b"max_age_s", "on_demand", b"on_demand", "refs", b"refs", "refuse_stale", b"refuse_stale", "repositories", b"repositories", "wait_s", b"wait_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__evict: _TypeAlias = _typing.Literal["evict"]  # noqa: Y015
+    _WhichOneofArgType__evict: _TypeAlias = _typing.Literal["_evict", b"_evict"]  # noqa: Y015
+    _WhichOneofReturnType__expire_s: _TypeAlias = _typing.Literal["expire_s"]  # noqa: Y015
+    _WhichOneofArgType__expire_s: _TypeAlias = _typing.Literal["_expire_s", b"_expire_s"]  # noqa: Y015
+    _WhichOneofReturnType__interval_s: _TypeAlias = _typing.Literal["interval_s"]  # noqa: Y015
+    _WhichOneofArgType__interval_s: _TypeAlias = _typing.Literal["_interval_s", b"_interval_s"]  # noqa: Y015
+    _WhichOneofReturnType__max_age_s: _TypeAlias = _typing.Literal["max_age_s"]  # noqa: Y015
+    _WhichOneofArgType__max_age_s: _TypeAlias = _typing.Literal["_max_age_s", b"_max_age_s"]  # noqa: Y015
+    _WhichOneofReturnType__on_demand: _TypeAlias = _typing.Literal["on_demand"]  # noqa: Y015
+    _WhichOneofArgType__on_demand: _TypeAlias = _typing.Literal["_on_demand", b"_on_demand"]  # noqa: Y015
+    _WhichOneofReturnType__refuse_stale: _TypeAlias = _typing.Literal["refuse_stale"]  # noqa: Y015
+    _WhichOneofArgType__refuse_stale: _TypeAlias = _typing.Literal["_refuse_stale", b"_refuse_stale"]  # noqa: Y015
+    _WhichOneofReturnType__wait_s: _TypeAlias = _typing.Literal["wait_s"]  # noqa: Y015
+    _WhichOneofArgType__wait_s: _TypeAlias = _typing.Literal["_wait_s", b"_wait_s"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__evict) -> _WhichOneofReturnType__evict | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expire_s) -> _WhichOneofReturnType__expire_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__interval_s) -> _WhichOneofReturnType__interval_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_age_s) -> _WhichOneofReturnType__max_age_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__on_demand) -> _WhichOneofReturnType__on_demand | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__refuse_stale) -> _WhichOneofReturnType__refuse_stale | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__wait_s) -> _WhichOneofReturnType__wait_s | None: ...
+
+Global___MirrorFolderChange: _TypeAlias = MirrorFolderChange  # noqa: Y015
 
 @_typing.final
 class SyncMirrorsRequest(_message.Message):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import os
 import shlex
 from collections.abc import Sequence
@@ -204,6 +205,21 @@ def sync(path: str, url: str, request_id: str | None, settings: Settings) -> Non
     is_flag=True,
     help="Continue without the LFS files that are missing now.",
 )
+@click.option("--only", metavar="PATTERN", multiple=True, help="Folder: replaces all its --only.")
+@click.option("--ref", metavar="PATTERN", multiple=True, help="Folder: replaces all its --ref.")
+@click.option("--default-refs", is_flag=True, help="Folder: removes all its --ref.")
+@click.option("--every", "interval_s", type=Duration(), help="Folder: time between runs.")
+@click.option("--max-age", "max_age_s", type=Duration(min_s=0), help="Folder: as in `mirror add`.")
+@click.option("--wait", "wait_s", type=Duration(), help="Folder: how long a listing waits.")
+@click.option("--refuse-stale/--no-refuse-stale", default=None, help="Folder: as in `mirror add`.")
+@click.option("--on-demand/--no-on-demand", default=None, help="Folder: whether it is a cache.")
+@click.option("--evict/--no-evict", default=None, help="Cache: whether it deletes at its quota.")
+@click.option(
+    "--expire",
+    "expire_s",
+    type=Retention(needs_unit=True, or_never=True),
+    help="Folder: delete repositories that nobody has fetched for so long, or 'never'.",
+)
 @request_id_option
 @common_options
 def resume(
@@ -217,6 +233,7 @@ def resume(
     """Resumes a mirror with you as its owner, or changes its credential or options.
 
     A mirror waits after a restore or a recovery, and when its admin has lost the right.
+    Options that you leave out stay as they are. A folder's options apply to all its repositories.
 
     \b
     Example:
@@ -224,6 +241,12 @@ def resume(
     """
     if no_authorization and authorization_file is not None:
         raise click.UsageError("give either --authorization-file or --no-authorization")
+    refs, default_refs = rest.pop("ref"), rest.pop("default_refs")
+    if refs and default_refs:
+        raise click.UsageError("give either --ref or --default-refs")
+    rest["refs"] = refs if refs or default_refs else None
+    rest["repositories"] = rest.pop("only") or None
+    rest["expire_s"] = 0 if rest["expire_s"] == math.inf else rest["expire_s"]
     value = "" if no_authorization else _authorization(authorization_file)
     with api_client(settings) as client:
         change = client.mirrors.resume(path, url, authorization=value, **rest)

@@ -48,9 +48,9 @@ class Duration(click.ParamType):  # type: ignore[type-arg] # not generic in olde
 class Retention(Duration):
     """An option for how long data is kept before deletion. Its unit must be unambiguous."""
 
-    def __init__(self, *, needs_unit: bool, min_s: float = 0.001) -> None:
+    def __init__(self, *, needs_unit: bool, min_s: float = 0.001, or_never: bool = False) -> None:
         """With `needs_unit` a bare number below a day is refused, otherwise it gets a warning."""
-        super().__init__(min_s=min_s)
+        super().__init__(min_s=min_s, or_never=or_never)
         self._needs_unit = needs_unit
 
     def _seconds(self, text: str) -> float:

@@ -81,15 +81,36 @@ class Mirrors:
         authorization: str | None = None,
         overwrite: bool | None = None,
         accept_missing_lfs: bool = False,
+        repositories: Sequence[str] | None = None,
+        refs: Sequence[str] | None = None,
+        interval_s: float | None = None,
+        max_age_s: float | None = None,
+        wait_s: float | None = None,
+        refuse_stale: bool | None = None,
+        expire_s: float | None = None,
+        on_demand: bool | None = None,
+        evict: bool | None = None,
         request_id: str | None = None,
     ) -> AccessChange:
         """Resumes a mirror, which then acts as the caller.
+
+        The arguments from `repositories` to `evict` replace a folder's options (level 14); see
+        `add` and `MirrorFolder`. None keeps an option, and `refs=()` restores the default.
 
         Args:
             authorization: replaces its credential.
             overwrite: replaces that option.
             accept_missing_lfs: the LFS files that are missing now cause no warning any more.
         """
+        if repositories is not None and not repositories:
+            raise ValueError("repositories is empty; pass '*' for all, or None to keep them")
+        folder = pb.MirrorFolderChange(
+            repositories=[repositories] if isinstance(repositories, str) else repositories,
+            refs=[refs] if isinstance(refs, str) else refs,
+            default_refs=refs is not None and not refs,
+            interval_s=interval_s, max_age_s=max_age_s, wait_s=wait_s, refuse_stale=refuse_stale,
+            expire_s=expire_s, on_demand=on_demand, evict=evict,
+        )  # fmt: skip
         request = pb.ResumeMirrorRequest(
             request_id=codecs.request_uuid(request_id),
             path=path,
@@ -97,6 +118,7 @@ class Mirrors:
             authorization=authorization,
             overwrite=overwrite,
             accept_missing_lfs=accept_missing_lfs,
+            folder=folder if folder.ListFields() else None,
         )
         return taken(AccessChange, self._calls.unary(request))
 

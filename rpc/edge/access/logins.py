@@ -12,7 +12,8 @@ import contextlib
 import dataclasses
 import functools
 import hashlib
-from collections.abc import Awaitable, Callable
+import re
+from collections.abc import Awaitable, Callable, Iterator
 from typing import NamedTuple
 
 from quorepo.cluster.state import access_lookups
@@ -51,6 +52,13 @@ _GRACE_MS = 60_000  # for the clock of an issuer
 _DAY_MS = 86_400_000
 _USUAL_LIFE_S = 3600  # assumed for a minted token that does not say when it was issued
 _NAME_CHARACTERS_MAX = 19  # a longer login name may be a token
+_ODD_REST = re.compile(r"[^\w./~+-].*", re.DOTALL)
+
+
+class _NotForwarded(Unauthenticated):
+    """Raised for what may be a forge's token, if the forge is not asked. git keeps it after 403."""
+
+    http_status = 403
 
 
 class _Judged(NamedTuple):
@@ -154,7 +162,40 @@ class Logins:
             is_foreign = not (authorization and self._is_ours(*_tokens(authorization)))
             if is_foreign and (identity := await self.ask_forge(authorization, path, client)):
                 return identity
-        return await self.for_fetch(authorization, repository)
+        with self._keeping_forge_tokens(authorization, repository, is_push=False):
+            return await self.for_fetch(authorization, repository)
+
+    async def for_push(self, authorization: str, repository: str) -> Identity:
+        """Authenticates a write by git or git-lfs. Raises as `by_header`."""
+        with self._keeping_forge_tokens(authorization, repository, is_push=True):
+            return await self.by_header(authorization, repository)
+
+    @contextlib.contextmanager
+    def _keeping_forge_tokens(self, header: str, asked: str, *, is_push: bool) -> Iterator[None]:
+        """Replaces the block's 401 for a foreign token below a cache with the real cause."""
+        try:
+            yield
+        except Unauthenticated:
+            directory = self._directory
+            if not (header and has_seals(directory)) or self._is_ours(*_tokens(header)):
+                raise
+            try:
+                path, cause = path_of(asked), ""
+            except InvalidArgument as error:
+                path, cause = _ODD_REST.sub("", asked[:255]), error.message
+            if not is_below_seal(directory, path):
+                raise
+            folder = folder_of(directory, path)
+            if is_push:
+                cause = "a cache takes no pushes, uploads or locks with a forge's token"
+            elif folder and not cause:
+                cause = f"the forge does not decide who reads {asked!r}, and the token is unknown"
+            elif not is_below_seal(directory, path.rpartition("/")[0] + "/"):
+                cause = cause or f"no cache follows {path!r} any more"
+            raise _NotForwarded(
+                cause or f"the cache does not follow {path!r}: it is outside the folder's --only",
+                next_step="use the forge's own URL, or ask an admin of the cache",
+            ) from None
 
     def _is_ours(self, password: str, name: str = "") -> bool:
         """Whether a credential has a token of this cluster, even one that is not valid now."""

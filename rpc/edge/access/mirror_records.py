@@ -53,7 +53,7 @@ class MirrorRecord(msgspec.Struct, frozen=True):
     accepted_loss: bytes = b""  # the `loss` of its state when an admin accepted that
     folder: FolderOptions | None = None
     inherits: bool = False  # a folder created it, and has its owner, credential and options
-    continues: str = ""  # the `lineage` of the record before, if only the credential is new
+    continues: str = ""  # the `lineage` of the record before, if running work may continue
     is_sealed: bool = False  # it holds what a forge showed only to some; see `is_sealed` below
 
     def __repr__(self) -> str:

@@ -93,10 +93,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
             url, options = given.url.rstrip("/") + "/", _folder_options(resource, given.folder)
             record = msgspec.structs.replace(record, url=url, overwrite=True, folder=options)
             record = msgspec.structs.replace(record, is_sealed=options.forge_decides)
-            if options.on_demand and given.interval_s:
-                raise InvalidArgument(
-                    "a folder on demand asks only for readers, and has no --every"
-                )
+            _interval_s(given.interval_s, is_cache=options.on_demand)
             self._check_seal(record)
         elif given.HasField("folder"):
             raise InvalidArgument(
@@ -120,9 +117,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
     def _checked(self, request: pb.AddMirrorRequest, resource: Resource) -> MirrorRecord:
         given = request.mirror
         Source(given.url, request.authorization).check(self.config)
-        interval_s = given.interval_s or _INTERVAL_S
-        if not _INTERVAL_S_MIN <= interval_s <= _INTERVAL_S_MAX:
-            raise InvalidArgument("a mirror's interval must be between 1 s and 30 days")
+        interval_s = _interval_s(given.interval_s)
         if self.directory.level < OUTSIDE_LEVEL:
             raise MembersTooOld(
                 "mirrors cannot be added while a member runs a quorepo before 0.6.0",
@@ -186,6 +181,8 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
             timeline=self.owners.timeline(),
             request_id=request.request_id,
         )
+        if request.HasField("folder"):
+            record = _with_options(resource, record, request.folder)
         if record.inherits:
             if not request.accept_missing_lfs or request.HasField("authorization"):
                 raise InvalidArgument(
@@ -206,15 +203,23 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
         if request.accept_missing_lfs and mirror.state.loss:
             record = msgspec.structs.replace(record, accepted_loss=mirror.state.loss)
         self._check_seal(record)
+        is_same_owner = owner_name(record.owner) == owner_name(mirror.record.owner)
         goes_on = (
-            request.HasField("authorization")
+            (request.HasField("authorization") or request.HasField("folder"))
             and not (request.accept_missing_lfs or self.permits.waits(mirror))
-            and record.overwrite == mirror.record.overwrite
-            and owner_name(record.owner) == owner_name(mirror.record.owner)
+            and _terms_of_runs(record) == _terms_of_runs(mirror.record)
+            and (is_same_owner or record.forge_decides)
         )
         record = msgspec.structs.replace(record, continues=mirror.lineage if goes_on else "")
         change = _change(resource, mirror.name, record, mirror.digest)
-        return (await self.access_calls.commit(request, context, change))[0]
+        answer = (await self.access_calls.commit(request, context, change))[0]
+        old, new = mirror.record.folder, set(request.folder.repositories or "*")
+        if old and "*" not in new and (dropped := set(old.repositories or "*") - new):
+            answer.warnings.append(
+                f"--only no longer has {shlex.join(sorted(dropped))}; repositories that it does "
+                "not match stay, but are no longer updated, expired or evicted"
+            )
+        return answer
 
     async def SyncMirrors(
         self, request: pb.SyncMirrorsRequest, context: Context
@@ -316,6 +321,42 @@ def _change(resource: Resource, name: str, record: MirrorRecord, replaced: bytes
     policy = SetPolicy(kind=MIRROR, scope=resource.scopes[0], name=name, summary=record.url)
     policy.record, policy.mirror_digest = msgspec.json.encode(record), replaced
     return ChangeAccess(set_policy=policy)
+
+
+def _terms_of_runs(record: MirrorRecord) -> object:
+    """Returns the settings whose change restarts a mirror's runs, and ends a cache's fetches."""
+    is_cache = record.folder and record.folder.on_demand
+    return record.overwrite, record.refs, record.interval_s, is_cache
+
+
+def _interval_s(given_s: float, *, is_cache: bool = False) -> float:
+    if given_s and is_cache:
+        raise InvalidArgument("a folder on demand asks only for readers, and has no --every")
+    if given_s and not _INTERVAL_S_MIN <= given_s <= _INTERVAL_S_MAX:
+        raise InvalidArgument("a mirror's interval must be between 1 s and 30 days")
+    return given_s or _INTERVAL_S
+
+
+def _with_options(
+    resource: Resource, record: MirrorRecord, change: pb.MirrorFolderChange
+) -> MirrorRecord:
+    """Returns a folder's record with changed options, checked as those of a new folder are."""
+    if record.folder is None or record.inherits:
+        advice = f"write {record.folder.path}" if record.folder else ""
+        raise InvalidArgument("these options are only for a folder", next_step=advice)
+    given = {field.name: value for field, value in change.ListFields()}
+    old = msgspec.structs.asdict(record.folder)
+    merged = pb.MirrorFolder(**{name: given.get(name, value) for name, value in old.items()})
+    if merged.forge_decides and not (merged.on_demand and merged.refuse_stale):
+        raise InvalidArgument("--forge-decides implies --on-demand and --refuse-stale")
+    if change.refs and change.default_refs:
+        raise InvalidArgument("give either --ref or --default-refs")
+    if change.refs or change.default_refs:
+        record = msgspec.structs.replace(record, refs=checked_patterns(change.refs))
+    if change.HasField("interval_s"):
+        interval_s = _interval_s(change.interval_s, is_cache=merged.on_demand)
+        record = msgspec.structs.replace(record, interval_s=interval_s)
+    return msgspec.structs.replace(record, folder=_folder_options(resource, merged))
 
 
 def _folder_options(resource: Resource, given: pb.MirrorFolder) -> FolderOptions:

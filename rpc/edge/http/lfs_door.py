@@ -119,7 +119,7 @@ class LfsDoor:
         if header.startswith(SCHEME):
             return await self.tokens.holder(header, path_of(asked), operation)
         if operation == "upload":
-            return await self.logins.by_header(header, asked)
+            return await self.logins.for_push(header, asked)
         return await self.logins.for_git(header, asked, client)
 
     def incoming(self, request: web.Request, on_bytes: Callable[[int], None]) -> Incoming:
@@ -187,6 +187,6 @@ def _error_answer(error: QuorepoError) -> web.Response:
     response = answer({"message": message}, 429 if may_pass else error.http_status)
     if may_pass:
         response.headers["Retry-After"] = str(RETRY_AFTER_S)
-    if isinstance(error, Unauthenticated):
+    if response.status == 401:
         response.headers["WWW-Authenticate"] = response.headers["LFS-Authenticate"] = REALM
     return response

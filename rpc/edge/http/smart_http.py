@@ -337,7 +337,7 @@ class SmartHttp:
             if service == UPLOAD_PACK:
                 identity = await self._logins.for_git(header or "", asked, client)
             else:
-                identity = await self._logins.by_header(header, asked)
+                identity = await self._logins.for_push(header or "", asked)
             if change is not None:
                 change.identity, change.path = identity, asked
             with self._auditor.visit(identity, service, "http", client, change) as visit:

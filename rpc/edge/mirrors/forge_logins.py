@@ -42,10 +42,11 @@ class ForgeLogins:
         record = msgspec.structs.replace(planned.record, authorization=authorization)
         session = self.sessions.of(dataclasses.replace(planned, record=record))
         network = network_of(client)
-        with counted_as(named(options.path, network)):
+        # git always begins without a credential, so those requests have their own budget.
+        asker = network if authorization else f"{network} anonymous"
+        with counted_as(named(options.path, asker)):
             try:
-                # git always begins without a credential, so those refusals have their own budget.
-                remote = await session.check(f"{network} {bool(authorization)}")
+                remote = await session.check(asker)
             except SourceFailed as error:
                 if authorization:
                     raise error_for_reader(session.mirror, error) from None
@@ -94,6 +95,8 @@ def error_for_reader(mirror: Mirror, error: SourceFailed) -> QuorepoError:
     """Converts the forge's answer. Only a client's own credential leads to a 401 here."""
     is_own = mirror.record.folder is not None and mirror.record.folder.forge_decides
     message = f"{mirror.url}: {error.message}"
+    if is_own and not mirror.record.authorization and (error.wait_s or error.status == 429):
+        return _credential_wanted(mirror, error)  # a token has its own rate limit
     if not error.is_refusal:
         return Unavailable(message, next_step="try again later")
     if is_own and (error.status == 401 or not mirror.record.authorization):

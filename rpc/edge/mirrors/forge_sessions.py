@@ -25,11 +25,13 @@ from quorepo.rpc.edge.lfs.content import LfsFile
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.records import HEAD, Mirror
+from quorepo.rpc.edge.mirrors.refusal_budget import RefusalBudget
 from quorepo.rpc.edge.request.slots import FairThreads
 from quorepo.rpc.edge.shared_calls import SharedCalls
 from quorepo.storage.errors import NotFound, Unavailable
 from quorepo.storage.git.advertise import RefsView
 from quorepo.storage.logs import fields
+from quorepo.storage.workers.shares import named
 
 if TYPE_CHECKING:
     import urllib3
@@ -44,7 +46,7 @@ Lane = Literal["question", "download", "first download"]
 
 VERDICT_S = 60.0
 _REFUSAL_S, _SESSION_S, _LOG_S = 10.0, 600.0, 10.0
-_REFUSALS_MAX, _REFUSALS_S = 60, 60.0  # of one asker in one folder
+_ANONYMOUS_WAIT_S = 1.5  # for the budget of refusals; most such clients have a token to try next
 _BURST, _PAUSE_S = 4, 1.0  # a few listings start at once, and then one in each pause
 _PREFIXES_MAX, _PREFIX_BYTES_MAX, _LISTINGS_MAX = 5000, 1000, 64
 _COST_MAX, _SESSION_COST = 500_000, 20  # in refs, of about 500 bytes each
@@ -95,7 +97,7 @@ class ForgeSessions:
     def __post_init__(self) -> None:
         self._sessions: TTLCache[tuple[str, ...], Session]
         self._sessions = TTLCache(_COST_MAX, _SESSION_S, getsizeof=lambda each: each.cost)
-        self.refused: TTLCache[tuple[str, str], list[str]] = TTLCache(10_000, _REFUSALS_S)
+        self._budgets: TTLCache[tuple[str, str], RefusalBudget] = TTLCache(10_000, _SESSION_S)
         self._threads = {lane: FairThreads(n, "forge", daemon=True) for lane, n in _THREADS.items()}
         self._logged: TTLCache[str, bool] = TTLCache(1000, _LOG_S)  # by host
         self._connections: urllib3.PoolManager | None = None
@@ -108,6 +110,12 @@ class ForgeSessions:
         """Remembers a session anew, with its present size."""
         self._sessions[_key(session.mirror)] = session
         return session
+
+    def budget(self, folder: str, asker: str) -> RefusalBudget:
+        """Returns the budget of an address or user in a folder."""
+        key = folder, asker
+        budget = self._budgets[key] = self._budgets.get(key) or RefusalBudget()
+        return budget
 
     def log_failure(self, mirror: Mirror, cause: str) -> None:
         """Logs a forge's failure, but not for each of its readers."""
@@ -152,6 +160,9 @@ class Session:
     def __init__(self, sessions: ForgeSessions, mirror: Mirror) -> None:
         assert mirror.record.folder is not None
         self._sessions, self.mirror, self.options = sessions, mirror, mirror.record.folder
+        self._is_anonymous = self.options.forge_decides and not mirror.record.authorization
+        # An anonymous client is asked for its token instead of waiting for `Retry-After`.
+        self._pause_s_max = 0 if self._is_anonymous else self.options.wait_s
         self._life_s = max(VERDICT_S, self.options.max_age_s)
         self._remote: Remote | None = None
         self._allowed_at = self._refused_at = self._paid_until = -math.inf
@@ -197,22 +208,27 @@ class Session:
         return self._remote
 
     async def _check(self, asker: str) -> None:
-        refused = self._sessions.refused.setdefault((self.options.path, asker), [])
-        is_known, began = self._remote is not None and not self.refusal, monotonic()
+        permits, path, options = self._sessions.permits, self.mirror.path, self.options
+        is_cached = bool(permits.directory.resource(path).repository_id)
+        # git begins each job without a credential. `_REFUSAL_S` bounds that for each repository.
+        if (self._remote and not self.refusal) or (self._is_anonymous and is_cached):
+            return await self._discover(lambda: None)
+        if permits.pauses.left_s(self.mirror) > self._pause_s_max:
+            return await self._discover(lambda: None)  # it fails without a request
+        is_own = options.forge_decides and not self._is_anonymous
+        credential = hash((self.mirror.record.authorization, is_cached)) if is_own else 0
+        budget = self._sessions.budget(options.path, asker)
+        share = path if is_cached else named(options.path, path)  # invented paths get one share
+        wait_s = _ANONYMOUS_WAIT_S if self._is_anonymous else options.wait_s
+        async with budget.login(share, credential, wait_s):
+            return await self._discover(lambda: budget.check(credential))
 
+    async def _discover(self, check_budget: Callable[[], None]) -> None:
         def discover(client: SourceClient) -> Remote:
-            if len(refused) >= _REFUSALS_MAX and not is_known:  # here, after a flood's queue
-                raise Unavailable(
-                    f"the forge has refused {_REFUSALS_MAX} of your requests within a minute",
-                    next_step="try again in a minute",
-                )
-            try:
-                return client.discover()
-            except SourceFailed as error:
-                if not error.is_outage:
-                    refused.append(self.mirror.path)
-                raise
+            check_budget()  # again, after a flood's queue for the threads
+            return client.discover()
 
+        began = monotonic()
         self._remote = await self._ask(discover)
         if began > self._refused_at:
             self._allowed_at, self.refusal = began, None
@@ -312,7 +328,7 @@ class Session:
         sessions, mirror, wait_s = self._sessions, self.mirror, self.options.wait_s
 
         async def attempt() -> _T:
-            if (left_s := sessions.permits.pauses.left_s(mirror)) < wait_s:
+            if (left_s := sessions.permits.pauses.left_s(mirror)) < self._pause_s_max:
                 await asyncio.sleep(left_s and left_s + 0.01)
             limit_s = wait_s if lane == "question" else sessions.config.timeout_s
             async with asyncio.timeout(limit_s):
@@ -323,7 +339,7 @@ class Session:
             try:
                 return await attempt()
             except SourceFailed as error:
-                if not (error.is_outage or 0 < error.wait_s < wait_s):
+                if not (error.is_outage or 0 < error.wait_s < self._pause_s_max):
                     raise
                 return await attempt()
         except TimeoutError:
@@ -341,4 +357,4 @@ class Session:
 
 
 def _key(mirror: Mirror) -> tuple[str, ...]:
-    return mirror.record.lineage, mirror.path, mirror.record.authorization
+    return mirror.record.request_id, mirror.path, mirror.record.authorization

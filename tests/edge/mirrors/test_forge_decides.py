@@ -31,7 +31,7 @@ import quorepo
 from quorepo import errors
 from quorepo.cluster.state.mirror_lookups import resting
 from quorepo.rpc.edge.access.users_file import FileUsers, TokenDigest
-from quorepo.rpc.edge.mirrors import forge_sessions
+from quorepo.rpc.edge.mirrors import forge_sessions, refusal_budget
 from quorepo.rpc.edge.mirrors.cache_filling import CacheFills
 from quorepo.storage.errors import Unavailable
 from quorepo.types import MirrorFolder
@@ -150,14 +150,14 @@ def test_git_lfs_has_the_credential_in_the_url_or_in_a_header(forge, old, tmp_pa
 def test_the_forges_token_gets_no_other_right(api, forge, old, team):
     forge.valid.add(f"Bearer {JOB}")
     forge.fill()
-    for target in REFS.replace("upload", "receive"), f"at/1.1/{REFS}", "raw/main/a":
-        assert forge.ask(JOB, target).status == 401, target
+    targets = REFS.replace("upload", "receive"), f"at/1.1/{REFS}", "raw/main/a"
+    assert [forge.ask(JOB, target).status for target in targets] == [403, 403, 401]
     assert reading(api, forge.path, JOB) == "UNAUTHENTICATED"
-    assert forge.lfs().batch("upload", b"new").status == forge.lfs().lock("a").status == 401
+    assert forge.lfs().batch("upload", b"new").status == forge.lfs().lock("a").status == 403
     assert not forge.lfs().link("download", LARGE).get("header")
     bare_clone(old.bare, old.served.root / "second.git")
     old.client.repositories.create(ordinary := f"{team}/second")
-    assert forge.ask(path=ordinary).status == 401
+    assert forge.ask(path=ordinary).status == 403
     assert reading(api, ordinary, IN_FILE["read"]) == "OK"
 
 
@@ -246,7 +246,7 @@ def test_the_removal_of_a_mirror_says_that_it_opens_the_repository(api, forge, e
         "only an admin of '/'" in run("mirror", "remove", forge.path, QUOREPO_TOKEN=tenant).stderr
     )
     assert "grants and roles now open" in run("mirror", "remove", forge.path).stderr
-    assert [forge.ask(token).status for token in ("", JOB)] == [200, 401]
+    assert [forge.ask(token).status for token in ("", JOB)] == [200, 403]
 
 
 @pytest.mark.parametrize(("status", "told"), [(401, {401}), (404, {404}), (502, {503, 429})])
@@ -324,8 +324,8 @@ def test_the_credential_goes_only_to_the_forge(forge, old, client, team, caplog)
             REFS in h.path and (answer(h, 302, b"", Location=elsewhere.url(h.path[1:])) or True)
         )
         forge.fill()
-        assert forge.ask(JOB, REFS.replace("upload", "receive")).status == 401
-        assert forge.ask(path=f"{team}/not-followed").status == 401
+        assert forge.ask(JOB, REFS.replace("upload", "receive")).status == 403
+        assert forge.ask(path=f"{team}/not-followed").status == 403
         client.callbacks.remove(f"{team}/")
     assert {given for _, given in elsewhere.seen} == {""}
     echo = f"no entry for {JOB} or {basic(JOB)}".encode()
@@ -357,17 +357,125 @@ def test_our_tokens_never_go_to_the_forge(api, forge, team):
     assert forge.ask(header=header).status == 200
 
 
-def test_strangers_cannot_flood_the_forge(api, forge, team, monkeypatch):
-    monkeypatch.setattr(forge_sessions, "_REFUSALS_MAX", 2)
+def test_strangers_cannot_flood_the_forge(api, forge, client, old, team, monkeypatch):
+    monkeypatch.setattr(refusal_budget, "_BURST", 2)
+    monkeypatch.setattr(refusal_budget, "_INTERVAL_S", 3600)
     monkeypatch.setattr(forge_sessions, "_REFUSAL_S", PATIENCE_S)
     assert forge.ask().status == 200
     forge.seen.clear()
-    assert forge.ask(path=f"{team}/not-followed").status == 401
-    statuses = [forge.ask(token, path=f"{team}/second").status for token in "aabc"]
-    assert (statuses, len(forge.seen)) == ([401, 401, 401, 503], 2)
-    assert listed(api, TOKEN, path_prefix=team) == [forge.path]
+    assert [forge.ask(token, path=f"{team}/second").status for token in "aa"] == [401, 401]
+    assert forge.ask("b", path=f"{team}/sixth").status == 401
+    client.mirrors.resume(f"{team}/", wait_s=0.01)
+    assert b"too many logins" in forge.ask("c", path=f"{team}/seventh").body
+    assert (len(forge.seen), listed(api, TOKEN, path_prefix=team)) == (2, [forge.path])
+    client.mirrors.resume(f"{team}/", wait_s=PATIENCE_S)
+    assert forge.ask(OTHER).status == 200  # a new token, for a repository without refusals
+
+
+def test_bad_tokens_for_the_same_repository_only_delay_a_job(forge, monkeypatch):
+    monkeypatch.setattr(refusal_budget, "_BURST", 1)
+    monkeypatch.setattr(refusal_budget, "_INTERVAL_S", 0.1)
+    assert forge.ask().status == 200
+    began = time.monotonic()
+    assert [forge.ask(token).status for token in (*"abc", OTHER)] == [401, 401, 401, 200]
+    assert time.monotonic() - began >= 0.3
+
+
+def test_one_token_gets_only_a_part_of_the_budget(forge, team, monkeypatch):
+    monkeypatch.setattr(refusal_budget, "_OF_ONE_CREDENTIAL_MAX", 2)
+    assert [forge.ask(path=f"{team}/s{n}").status for n in range(3)] == [404, 404, 503]
+    assert forge.ask(OTHER).status == forge.ask(JOB).status == 200
+
+
+@pytest.mark.parametrize("is_public", [False, True])
+def test_a_limit_on_anonymous_requests_delays_no_token(forge, old, client, team, is_public):
+    client.mirrors.resume(f"{team}/", wait_s=3600)
+    if is_public:
+        forge.valid.add("")
+        assert forge.ask("").status == 200
+    forge.hook = lambda h: (
+        "Authorization" not in h.headers and (answer(h, 429, b"", Retry_After="600") or True)
+    )
+    assert refs_of(forge.url()) == refs_of(str(old.bare))
+    forge.node.edge.permits.pauses._ends.clear()
+
+
+def test_only_a_rejected_token_gets_a_401(api, forge, client, team):
+    def refusal(name, token=JOB):
+        forge.path = f"{team}/{name}"
+        of_git, of_lfs = forge.ask(token), forge.lfs(token).batch("download", LARGE)
+        assert (of_git.status, of_lfs.status, forge.ask("").status in (400, 401)) == (
+            403,
+            403,
+            True,
+        )
+        assert json.loads(of_lfs.body)["message"] == of_git.body.decode().strip()
+        return of_git.body.decode()
+
+    assert forge.ask().status == 200
+    claims = base64.urlsafe_b64encode(b'{"iss":"gitlab.example"}').decode()
+    for token in JOB, f"eyJhbGciOiJSUzI1NiJ9.{claims}.c2ln":
+        assert "--only" in refusal("other", token)
+    revoke_token(api, revoked := add_user(api))
+    assert forge.ask(revoked.token).status == forge.ask(path="elsewhere").status == 401
+    assert "--only" not in refusal("s%00")
+    client.mirrors.remove(f"{team}/")
+    assert "no cache follows" in refusal("sha1")
+
+
+def test_options_change_in_place(forge, client, team, endpoint, tmp_path):
+    run, folder = cli_runner(tmp_path, endpoint), f"{team}/"
+    assert "refs/tags/v1" in refs_of(forge.url())
+    done = run("mirror", "resume", folder, "--only", "a*", "--ref", "main", "--evict")
+    assert ("no longer has '[sS]*'" in done.stderr, forge.ask().status) == (True, 403)
+    client.mirrors.resume(folder, repositories="s*")
+    assert "refs/tags/v1" not in refs_of(forge.url())
+    [options] = {mirror.folder for mirror in client.mirrors.list(folder)}
+    assert (options.evict, options.wait_s, options.forge_decides) == (True, PATIENCE_S, True)
+    client.mirrors.resume(folder, refs=(), evict=False)
+    assert "refs/tags/v1" in refs_of(forge.url())
+    assert not next(iter(client.mirrors.list(forge.path))).folder.evict
+    for wrong in {"max_age_s": 61}, {"on_demand": False}, {"interval_s": 9}, {"repositories": "/"}:
+        with pytest.raises(errors.InvalidArgument):
+            client.mirrors.resume(folder, **wrong)
+    with pytest.raises(errors.InvalidArgument, match="only for a folder"):
+        client.mirrors.resume(forge.path, wait_s=1)
+    # A fetch that is under way survives the change.
+    forge.hook = lambda h: b"want " in h.body and not client.mirrors.resume(folder, max_age_s=1)
+    assert b"PACK" in forge.fetch().body
+
+
+def test_a_link_confirms_its_file_to_other_nodes_but_is_no_credential(forge, monkeypatch):
+    link = forge.lfs().link("download", LARGE)["href"].partition(".git/")[2]
+    forge.node.edge.caches.sessions._sessions.clear()  # as at another node
+    forge.has_file = False
+    assert forge.ask(JOB, link).body == LARGE
+    assert [forge.ask(token, link).status for token in (OTHER, "")] == [404, 401]
+    assert forge.ask(JOB, link[:-1]).status == 404
+    with monkeypatch.context() as patch:
+        directory = forge.node.edge.directory
+        patch.setattr(
+            directory, "now_ms", itertools.repeat(directory.now_ms() + 1_200_000).__next__
+        )
+        assert forge.ask(JOB, link).status == 404
+    forge.valid.clear()
     later(monkeypatch, 60)
-    assert forge.ask().status == 200  # a job that the forge knows goes on
+    assert forge.ask(JOB, link).status == 401
+
+
+def test_only_one_node_downloads_an_lfs_file(forge, monkeypatch):
+    assert forge.ask().status == 200
+    share, sharers = CacheFills.share, []
+
+    def as_on_two_nodes(fills, mirror, session, _keys, work):
+        sharers.append(session)
+        return share(fills, mirror, session, (), work)
+
+    monkeypatch.setattr(CacheFills, "share", as_on_two_nodes)
+    forge.hook = lambda h: h.path == "/file" and eventually(lambda: len(sharers) == 2) and False
+    with ThreadPoolExecutor() as pool:
+        codes = list(pool.map(lambda job: forge.lfs(job).codes("download", LARGE), (JOB, OTHER)))
+    assert (codes, [path for path, _ in forge.seen].count("/file")) == ([["link"]] * 2, 1)
 
 
 def test_strangers_cannot_fill_the_disks(forge, old, client, team):
