@@ -15,7 +15,12 @@ from quorepo.cluster.state import access_lookups
 from quorepo.internal.v1.access_pb2 import ChangeAccess
 from quorepo.rpc.edge.access.grants import administers, granted_role, is_public, may
 from quorepo.rpc.edge.access.logins import Logins, no_credential
-from quorepo.rpc.edge.access.mirror_records import folder_of, is_sealed
+from quorepo.rpc.edge.access.mirror_records import (
+    NOT_FOLLOWED,
+    folder_of,
+    is_sealed,
+    nearest_folder,
+)
 from quorepo.rpc.edge.access.open_past import is_past_open, past_change, readable_since_ms
 from quorepo.rpc.edge.access.path_limits import bans_on
 from quorepo.rpc.edge.background import BackgroundJob
@@ -265,7 +270,7 @@ class Guard:
 
     def tell_new_path(self, identity: Identity, error: object) -> None:
         """Adds to the error for a renamed repository's old path where the repository is now, if
-        the caller may read it there."""
+        the caller may read it there. Also names other reasons why a path has no repository."""
         if isinstance(error, RepositoryNotFound) and (new := self._new_path(identity, error.path)):
             error.metadata["renamed_to"] = new
             error.next_step = (
@@ -274,6 +279,12 @@ class Guard:
             )
         elif isinstance(error, RepositoryNotFound) and _LIKE_A_MOMENT.search(error.path):
             error.next_step = f"for a past moment, write PATH{AT}MOMENT"
+        elif isinstance(error, RepositoryNotFound) and self._directory.is_in_use:
+            with contextlib.suppress(Unavailable):  # the error is right without the advice
+                folder = nearest_folder(self._directory, error.path)
+                is_missed = folder and not folder.url_for(error.path)
+                if is_missed and self.may(identity, "read", Resource(error.path)):
+                    error.next_step = f"ask an admin of the mirrored folder: {NOT_FOLLOWED}"
 
     def again(self, identity: Identity, overtime_ms: int) -> Identity:
         """Revalidates the caller's credential against this node's state. Raises as `Logins`."""

@@ -23,7 +23,13 @@ from quorepo.rpc.edge.access.bindings import bound_limit
 from quorepo.rpc.edge.access.grants import is_public
 from quorepo.rpc.edge.access.guests import Credential, NobodyToAsk
 from quorepo.rpc.edge.access.issuer_keys import issuers_by_url
-from quorepo.rpc.edge.access.mirror_records import folder_of, has_seals, is_below_seal
+from quorepo.rpc.edge.access.mirror_records import (
+    NOT_FOLLOWED,
+    folder_of,
+    has_seals,
+    is_below_seal,
+    nearest_folder,
+)
 from quorepo.rpc.edge.access.signed_tokens import (
     OWN_ISSUER,
     Issued,
@@ -190,10 +196,10 @@ class Logins:
                 cause = "a cache takes no pushes, uploads or locks with a forge's token"
             elif folder and not cause:
                 cause = f"the forge does not decide who reads {asked!r}, and the token is unknown"
-            elif not is_below_seal(directory, path.rpartition("/")[0] + "/"):
+            elif not nearest_folder(directory, path):
                 cause = cause or f"no cache follows {path!r} any more"
             raise _NotForwarded(
-                cause or f"the cache does not follow {path!r}: it is outside the folder's --only",
+                cause or f"the cache does not follow {path!r}: {NOT_FOLLOWED}",
                 next_step="use the forge's own URL, or ask an admin of the cache",
             ) from None
 

@@ -16,6 +16,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Resource
 
 PULL = "pull"  # the name of a repository's only pull mirror
+NOT_FOLLOWED = "it is outside the folder's --only, or has characters that cannot be mirrored"
 _ALL = ("refs/heads/*", "refs/tags/*")
 # Servers read `%2e`, `..;` and the like in their own ways, so only plain names go into a URL.
 _PLAIN_NAME = re.compile(r"\.*[\w~+-][\w.~+-]*", re.ASCII)
@@ -102,10 +103,14 @@ def folder_of(directory: Directory, path: str) -> MirrorRecord | None:
 
 
 def _folder_of(directory: Directory, path: str) -> MirrorRecord | None:
-    if rows := directory.rows(policies_on, MIRROR, Resource(path).scopes):
-        nearest = decoded(max(rows, key=lambda row: len(row.scope)).record)
-        return nearest if nearest.url_for(path) else None
-    return None
+    nearest = nearest_folder(directory, path)
+    return nearest if nearest and nearest.url_for(path) else None
+
+
+def nearest_folder(directory: Directory, path: str) -> MirrorRecord | None:
+    """Returns the nearest mirrored folder above a path, even if it does not follow that path."""
+    rows = directory.rows(policies_on, MIRROR, Resource(path).scopes)
+    return decoded(max(rows, key=lambda row: len(row.scope)).record) if rows else None
 
 
 def has_seals(directory: Directory) -> bool:

@@ -464,3 +464,15 @@ def test_an_expiry_asks_the_forge_first(old, cache, work, team, monkeypatch):
     assert old.client.repositories.exists(old.path)
     old.hook = lambda handler: False
     eventually(lambda: not old.client.repositories.exists(old.path))
+
+
+def test_a_folder_is_widened_and_becomes_a_full_mirror_in_place(api, cache, old, team, work):
+    cache(repositories=("other",))
+    assert "--only" in refusal(work, old.here)
+    old.client.mirrors.resume(f"{team}/", repositories="*")
+    side = advance(old, "refs/heads/side")
+    work.git("fetch", old.here, "main")
+    assert "refs/heads/side" not in stored(api, old)
+    old.client.mirrors.resume(f"{team}/", on_demand=False, interval_s=1)
+    eventually(lambda: stored(api, old).get("refs/heads/side") == side)
+    old.client.mirrors.remove(f"{team}/")
