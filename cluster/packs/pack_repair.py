@@ -17,7 +17,6 @@ import functools
 import itertools
 import logging
 import sqlite3
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -49,7 +48,7 @@ log = logging.getLogger(__name__)
 _NAMED_MAX = 1000  # digests in a status
 # Where nothing is missing: a look at the files of 100,000 packs takes seconds that commits miss.
 _LOOK_INTERVAL_S = 3600.0
-_COUNT_SHARE_MAX = 0.002  # of the time; a count reads the whole pack table
+_COUNTED_MAX = 20_000  # a count reads the whole pack table, so only `look` counts more packs
 
 
 @dataclasses.dataclass(slots=True)
@@ -96,7 +95,6 @@ class PackRepair:
         self._metrics = metrics
         self._known: dict[int, _Known] = {}
         self._counted: dict[int, tuple[int, int]] = {}  # the state that each total is of
-        self._count_at_s: dict[int, float] = {}  # no count before this monotonic time
         self._asked = asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
         held.on_lost = self._look_soon
@@ -143,16 +141,15 @@ class PackRepair:
 
     async def _count(self, group: int) -> None:
         """Counts the packs for the status, if the state has changed."""
-        if time.monotonic() < self._count_at_s.get(group, 0.0):
+        if self._known.get(group, _Known()).total > _COUNTED_MAX:
             return
         reader = self._readers[group]
         with contextlib.suppress(QuorepoError):  # no state just now: the last count stands
             applied = await self._in_thread(reader.applied)
             if applied != self._counted.get(group):
-                total, cpu_s = await self._in_thread(reader.read, _timed_count)
+                total, _ = await self._in_thread(reader.read, stored_totals)
                 self._known.setdefault(group, _Known()).total = total
                 self._counted[group] = applied
-                self._count_at_s[group] = time.monotonic() + cpu_s / _COUNT_SHARE_MAX
 
     async def look(self, group: int) -> None:
         """Finds what is missing in a group, page by page, and fetches it."""
@@ -272,12 +269,6 @@ class PackRepair:
 
     async def _in_thread(self, function: Callable[..., Any], *arguments: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(None, function, *arguments)
-
-
-def _timed_count(connection: sqlite3.Connection) -> tuple[int, float]:
-    """The number of live packs, and the CPU seconds that the count took."""
-    began_s = time.thread_time()
-    return stored_totals(connection)[0], time.thread_time() - began_s
 
 
 def _is_deleted(connection: sqlite3.Connection, location: PackLocation) -> bool:

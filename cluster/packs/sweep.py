@@ -15,6 +15,7 @@ comes between. A file that is staged again meanwhile is another file, and stays.
 
 The search starts from the files that may go, and asks the state about each. So it reads neither the
 rows nor the folders of the other repositories, and a file that a listing misses merely stays.
+It lists many deleted repositories only once a day (`TombstoneWatch`).
 Any LFS file may go, so the sweep asks about all of them, one folder at a time.
 
 The log of a quiet cluster would name its packs for months. So when files wait, the sweep drops
@@ -48,6 +49,7 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.journal import LogEntry
 from quorepo.cluster.state.commands import decode_command
 from quorepo.cluster.state.lfs_lookups import disposable_lfs_files
+from quorepo.cluster.state.machine_tombstones import deleted_before
 from quorepo.cluster.state.pack_table import (
     disposable_repositories,
     is_needed,
@@ -56,10 +58,11 @@ from quorepo.cluster.state.pack_table import (
     merged_packs,
     pack_holders,
 )
-from quorepo.cluster.state.purge_lookups import is_erased, last_erasure_index, purged_up_to
+from quorepo.cluster.state.purge_lookups import is_erased, last_erasure_index, purged_among
 from quorepo.cluster.state.recovery_schema import retention_horizon_ms
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.tier_lookups import stored_among
+from quorepo.cluster.state.tombstone_watch import TombstoneWatch
 from quorepo.storage.disk.inventory import names_in, retired_packs
 from quorepo.storage.disk.layout import DERIVED_KINDS, FORMER_KINDS, GroupLayout, fsync_dir
 from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in
@@ -137,6 +140,7 @@ class Sweeper:
         self._retention = retention
         self._metrics = metrics
         self._clock = clock
+        self._tombstones = {group: TombstoneWatch() for group in layouts}
         self.pause: DeletionPause | None = None
 
     async def run(self, schedule: Schedule) -> None:
@@ -313,10 +317,8 @@ class Sweeper:
     ) -> list[_Found]:
         layout, store = self._layouts[group], self._stores[group]
         self._sweep_uploads(layout, group, now_s)
-        for folder in (layout.retired, layout.retired_pack_folder, *lfs_folders(layout)):
-            for name in list(names_in(folder, _SWEPT)):  # of a sweep that did not end
-                half = folder / (name + _SWEPT)
-                shutil.rmtree(half) if half.is_dir() else half.unlink()
+        for folder in (layout.retired_pack_folder, *lfs_folders(layout)):
+            _finish_removals(folder)
         staged_s = now_s - self._retention.quarantine_s
         staged = _staged(layout.quarantine, staged_s)
         retired = retired_packs(layout)  # before the state is read, which then knows why
@@ -338,9 +340,42 @@ class Sweeper:
                     files = with_inodes(index, pack)
                     found.append(_Found("retired pack", frozenset({digest}), files))
             found += _of_lfs(connection, layout, horizon_ms, first_index, staged_s)
-            return [*found, *_of_deleted(connection, layout, horizon_ms, first_index)]
+            found += _of_damaged(connection, layout, first_index)
+            return [*found, *self._of_deleted(connection, group, horizon_ms, first_index)]
 
         return store.read("looking for what may be swept in", look)
+
+    def _of_deleted(
+        self, connection: sqlite3.Connection, group: int, horizon_ms: int, first_index: int
+    ) -> Iterator[_Found]:
+        """Yields the folders of the repositories that were permanently deleted, or purged."""
+        layout, watch = self._layouts[group], self._tombstones[group]
+        candidates = watch.begin(connection, horizon_ms, self._stores[group].generation)
+        waiting, checked = set[str](), 0
+        if candidates is None:
+            _finish_removals(layout.retired)
+            retired = names_in(layout.retired, ".git")
+        else:
+            # Apply moves a folder only after its commit.
+            waiting.update(key for key in candidates if layout.repository(key).exists())
+            retired = (key for key in candidates if (layout.retired / f"{key}.git").exists())
+        while page := list(itertools.islice(retired, _PAGE_ITEMS)):
+            purges, old = (
+                purged_among(connection, page),
+                deleted_before(connection, page, horizon_ms),
+            )
+            purged = {key for key, index in purges.items() if index <= first_index}
+            waiting.update(purges, old)
+            checked += len(page)
+            for key in (
+                disposable_repositories(connection, [*old], horizon_ms, first_index) | purged
+            ):
+                folder = layout.retired / f"{key}.git"
+                digests = _digests_in(folder / "objects" / "pack")
+                if key in purged:  # an entry that names such a pack finds the other link
+                    digests = {one for one in digests if not _is_in_force(connection, layout, one)}
+                yield _Found("retired repository", frozenset(digests), folder=folder)
+        watch.end(waiting, checked)
 
     # ---- what the journal names; on the Raft thread, in pieces
 
@@ -388,25 +423,24 @@ class Sweeper:
         return removed
 
 
-def _of_deleted(
-    connection: sqlite3.Connection, layout: GroupLayout, horizon_ms: int, first_index: int
+def _finish_removals(folder: Path) -> None:
+    """Removes what an interrupted sweep has left in a folder."""
+    for name in list(names_in(folder, _SWEPT)):
+        half = folder / (name + _SWEPT)
+        shutil.rmtree(half) if half.is_dir() else half.unlink()
+
+
+def _of_damaged(
+    connection: sqlite3.Connection, layout: GroupLayout, first_index: int
 ) -> Iterator[_Found]:
-    """The files of the repositories that were deleted for good, or purged, and the damaged copies
-    of erased packs."""
-    purged = purged_up_to(connection, first_index)
-    retired = names_in(layout.retired, ".git")
-    while page := list(itertools.islice(retired, _PAGE_ITEMS)):
-        gone = disposable_repositories(connection, page, horizon_ms, first_index)
-        for repository_id in gone | purged.intersection(page):
-            folder = layout.retired / f"{repository_id}.git"
-            digests = _digests_in(folder / "objects" / "pack")
-            if repository_id in purged:  # an entry that names such a pack finds the other link
-                digests = {one for one in digests if not _is_in_force(connection, layout, one)}
-            yield _Found("retired repository", frozenset(digests), folder=folder)
+    """Yields the damaged copies of purged and erased packs."""
     for copy in sorted(layout.damaged.glob("*-pack-*")):
         repository_id, _, rest = copy.name.partition("-pack-")
         digest = _digest_of(rest[:64])
-        if repository_id in purged or (digest and is_erased(connection, repository_id, digest)):
+        is_purged = any(
+            i <= first_index for i in purged_among(connection, [repository_id]).values()
+        )
+        if is_purged or (digest and is_erased(connection, repository_id, digest)):
             yield _Found("retired pack", frozenset(), with_inodes(copy))
 
 

@@ -20,6 +20,7 @@ _INDEXES = {
         formats.ACCESS_FORMAT,
         "grants (subject, role) WHERE substr(scope, -1) = '/'",
     ),
+    "deletions": (0, "repositories (deleted_ms) WHERE deleted_ms IS NOT NULL"),
     "removed_digests": (0, "removed_packs (digest)"),
 }
 

@@ -5,6 +5,7 @@ The tombstone itself, the ref log and the audit stay.
 
 from __future__ import annotations
 
+import json
 from sqlite3 import Connection
 
 from quorepo.cluster.state.effects import Applied, Context
@@ -27,6 +28,7 @@ _TABLES = (  # each with the format that added it, and its key within a reposito
     (WORK_FORMAT, "landing_turns", "branch, node"),
     (WORK_FORMAT, "ends", "repository_id"),
 )
+_AMONG = "FROM json_each(?) CROSS JOIN repositories AS r ON repository_id = value"
 _EXPIRED = "deleted_ms <= ? AND coalesce(purge_ms, 0) <= ?"
 
 
@@ -34,19 +36,34 @@ def _tables(connection: Connection) -> list[tuple[str, str]]:
     return [(table, key) for since, table, key in _TABLES if has_format(connection, since)]
 
 
-def tombstones_after(
-    connection: Connection, after: str, limit: int, now_ms: int, kept_ms: int
+def tombstones_after(connection: Connection, after: str, limit: int) -> list[str]:
+    """Returns the ids of the next tombstones."""
+    rows = connection.execute(
+        "SELECT repository_id FROM repositories INDEXED BY repositories_deleted"
+        " WHERE deleted_ms IS NOT NULL AND repository_id > ? ORDER BY repository_id LIMIT ?",
+        (after, limit),
+    )
+    return [key for (key,) in rows]
+
+
+def deleted_before(connection: Connection, among: list[str], horizon_ms: int) -> set[str]:
+    """Returns which of these repositories were deleted at or before a log time."""
+    query = f"SELECT repository_id {_AMONG} WHERE deleted_ms <= ?"
+    return {key for (key,) in connection.execute(query, (json.dumps(among), horizon_ms))}
+
+
+def unemptied(
+    connection: Connection, among: list[str], now_ms: int, horizon_ms: int
 ) -> list[tuple[str, int]]:
-    """Returns the next tombstones by id, each with whether `empty` would delete rows of it."""
+    """Returns those repositories of `deleted_before` that still have rows, each with whether
+    `empty` would delete them."""
     has_rows = " OR ".join(
         f"EXISTS (SELECT 1 FROM {table} WHERE repository_id = r.repository_id)"
         for table, _ in _tables(connection)
     )
     return connection.execute(
-        f"SELECT repository_id, iif({_EXPIRED} AND ({has_rows}), 1, 0)"
-        " FROM repositories AS r INDEXED BY repositories_deleted"
-        " WHERE deleted_ms IS NOT NULL AND repository_id > ? ORDER BY repository_id LIMIT ?",
-        (retention_horizon_ms(connection, now_ms, kept_ms), now_ms, after, limit),
+        f"SELECT repository_id, {_EXPIRED} {_AMONG} WHERE deleted_ms <= ?1 AND ({has_rows})",
+        (horizon_ms, now_ms, json.dumps(among)),
     ).fetchall()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from sqlite3 import Connection
 
 from quorepo.cluster.state.formats import LFS_FORMAT, RECOVERY_FORMAT, has_format
@@ -76,6 +77,22 @@ def purged_up_to(connection: Connection, log_index: int) -> set[str]:
         return set()
     rows = connection.execute("SELECT repository_id FROM purged WHERE log_index <= ?", (log_index,))
     return {row[0] for row in rows}
+
+
+def purged_after(connection: Connection, log_index: int) -> dict[str, int]:
+    """Returns the log indexes of the purges after `log_index`, by repository id."""
+    if not has_format(connection, RECOVERY_FORMAT):
+        return {}
+    query = "SELECT repository_id, log_index FROM purged WHERE log_index > ?"
+    return dict(connection.execute(query, (log_index,)))
+
+
+def purged_among(connection: Connection, repository_ids: list[str]) -> dict[str, int]:
+    """Returns the log indexes of these repositories' purges, by repository id."""
+    if not has_format(connection, RECOVERY_FORMAT):
+        return {}
+    query = "SELECT value, log_index FROM json_each(?) CROSS JOIN purged ON repository_id = value"
+    return dict(connection.execute(query, (json.dumps(repository_ids),)))
 
 
 def last_erasure_index(connection: Connection) -> int:

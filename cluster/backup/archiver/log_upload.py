@@ -20,7 +20,8 @@ from quorepo.cluster.backup.archive.faults import (
 from quorepo.cluster.backup.archive.rivals import LOOK_INTERVAL_S, OtherHistory
 from quorepo.cluster.backup.archiver.archiver_node import OwnNode
 from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, purged_repositories
+from quorepo.cluster.state.purge_lookups import purged_after
+from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE
 from quorepo.cluster.state.rewind_records import rewinds
 from quorepo.cluster.state.timeline_lookups import timeline_starts
 from quorepo.storage.failpoints import failpoint
@@ -30,6 +31,8 @@ logger = logging.getLogger(__name__)
 
 _BUSY_RECEIPT_S = 60.0
 _IDLE_RECEIPT_S = 3600.0
+_RECHECK_S_PER_PURGE = 0.5  # between two listings of the purge notes
+_FEW_PURGES = 1000  # one request lists them
 
 
 class LogUpload:
@@ -50,7 +53,8 @@ class LogUpload:
         self._node, self._on_progress, self._on_gap = node, on_progress, on_gap
         self._chain: Chain | None = None
         self._lock = threading.RLock()
-        self._purged: set[str] = set()
+        self._purge_index = 0  # of the last purge that was noted
+        self._recheck_at = -math.inf
         self._rewind_index = 0  # of the last rewind that was noted
         self._round_at = self._receipt_at = self._looked_at = -math.inf
         self._receipt_index = 0
@@ -64,7 +68,7 @@ class LogUpload:
         turned_quiet = not is_busy and self._receipt_index < self.index
         pause_s = _BUSY_RECEIPT_S if is_busy else _IDLE_RECEIPT_S
         if turned_quiet or now - self._receipt_at >= pause_s:
-            self.write_receipt()
+            self.write_receipt(recheck=now >= self._recheck_at)
         elif is_busy:
             self.archive_up_to(applied_index)
         elif now - self._looked_at >= LOOK_INTERVAL_S:
@@ -79,8 +83,11 @@ class LogUpload:
                 self._chain = None
                 self.archive_up_to(0)
 
-    def write_receipt(self) -> None:
-        """Archives everything that was acknowledged before this call, and records that."""
+    def write_receipt(self, *, recheck: bool = True) -> None:
+        """Archives everything that was acknowledged before this call, and records that.
+
+        With `recheck` it also replaces the purge notes that the store has lost.
+        """
         archive, group = self.log.archive, self.log.group
         with self._lock:
             made_ms = now_ms()
@@ -88,8 +95,8 @@ class LogUpload:
             position = self._node.read(group, load_position)
             self._rewind_index = 0  # the store may have lost a note
             self.archive_up_to(position.applied_index)
-            if self._purged:  # the store may have lost a note
-                self._purged = archive.purged()
+            if recheck and self._purge_index:
+                self._purge_index = 0
                 self._note_purges()
             failpoint("archive.receipt.before")
             stamp = Stamp(position.applied_index, position.log_time_ms, made_ms)
@@ -200,10 +207,14 @@ class LogUpload:
     def _note_purges(self) -> None:
         """Records new purges in the archive. Every restore obeys these notes, so it first checks
         that no cluster from copies of the disks has continued the archive's log."""
-        purged = self._node.read(self.log.group, purged_repositories)
-        if unnoted := [one for one in purged if one not in self._purged]:
+        purged = self._node.read(self.log.group, lambda s: purged_after(s, self._purge_index))
+        noted: set[str] = set()
+        if purged and not self._purge_index:
+            noted = self.log.archive.purged()
+            self._recheck_at = time.monotonic() + (len(purged) - _FEW_PURGES) * _RECHECK_S_PER_PURGE
+        if unnoted := [one for one in purged if one not in noted]:
             self._chain = None
             self._chain = self._find_end()
         for repository_id in unnoted:
             self.log.archive.note_purge(repository_id)
-            self._purged.add(repository_id)
+        self._purge_index = max(purged.values(), default=self._purge_index)

@@ -54,6 +54,7 @@ class NeededObjects:
         self.log_bytes = 0  # of the segments and packs since
         self.index, self.time_ms, self._next_segment = base.index, base.time_ms, base.segment
         self._seen: set[str] = set()
+        self._seen_list: list[str] = []  # for samples
         self._unseen = {log.base_name(stamp)}
         self._again_at = 0.0
         marks = log.archive.marks()
@@ -81,7 +82,7 @@ class NeededObjects:
         if self.index < index:
             self._follow(index)
         count = len(self._seen) if is_full else min(_SAMPLE, len(self._seen))
-        unlisted, listed = self._unseen.union(random.sample(list(self._seen), count)), 0
+        unlisted, listed = self._unseen.union(random.sample(self._seen_list, count)), 0
         if len(unlisted) > _SINGLE_LOOKS_MAX and is_full:
             for folder in (PACKS, LFS, f"{self._log.folder}/segments"):
                 if any(name.startswith(folder) for name in unlisted):
@@ -97,6 +98,7 @@ class NeededObjects:
                 purged = name
         if purged:
             raise PackPurged(f"{purged} was purged")
+        self._seen_list += self._unseen - self._seen
         self._seen |= self._unseen
         self._unseen = set()
         if is_full:

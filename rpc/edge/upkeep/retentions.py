@@ -14,7 +14,9 @@ import time
 from sqlite3 import Connection
 
 from quorepo.cluster.state.levels import SINCE
-from quorepo.cluster.state.machine_tombstones import last_change_ms, tombstones_after
+from quorepo.cluster.state.machine_tombstones import last_change_ms, tombstones_after, unemptied
+from quorepo.cluster.state.recovery_schema import retention_horizon_ms
+from quorepo.cluster.state.tombstone_watch import TombstoneWatch
 from quorepo.cluster.state.undo_lookups import log_time_ms
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import NodeSection, StorageSection
@@ -53,6 +55,7 @@ class Retentions:
         interval_s = self.settings.sweep_interval_s if self.settings.sweep else 0
         self._schedule = Schedule(self.node.data_dir, "retentions", interval_s)
         self._kept_ms = int(min(self.settings.retired_retention_s * 1000, 2**62))
+        self._watch = TombstoneWatch()
 
     def job(self) -> BackgroundJob:
         """Returns the job, which is never due if the sweep is disabled."""
@@ -69,19 +72,40 @@ class Retentions:
             command.update_repository.repository_id = "0"
             with contextlib.suppress(NotFound, OutcomeUnknown):  # the next run checks log time
                 await self.core.propose(GROUP_STORAGE, command, PROPOSE_TIMEOUT_S)
-        while self.directory.level >= SINCE["empty_tombstones"]:
+        if self.directory.level >= SINCE["empty_tombstones"]:
+            await self._empty_expired()
+
+    async def _empty_expired(self) -> None:
+        candidates = await self.states.in_group(
+            GROUP_STORAGE, lambda state: self._watch.begin(state, self._horizon_ms(state))
+        )
+        # A resumed run has not seen the first tombstones.
+        is_resumed, checked, waiting = bool(self._schedule.record.position), 0, set[str]()
+
+        def next_page(state: Connection) -> tuple[list[str], list[tuple[str, int]]]:
+            if candidates is None:
+                page = tombstones_after(state, self._schedule.record.position, _PAGE)
+            else:
+                page = candidates[checked : checked + _PAGE]
+            return page, unemptied(state, page, log_time_ms(state), self._horizon_ms(state))
+
+        while True:
             began = time.monotonic()
-            page = await self.states.in_group(GROUP_STORAGE, self._next_page)
+            page, found = await self.states.in_group(GROUP_STORAGE, next_page)
             pause_s = _pause_s(began, _SEARCH_PAUSE_FACTOR)
             if await is_deletion_paused(self.core):
                 return
-            expired = [repository_id for repository_id, is_due in page if is_due]
+            checked += len(page)
+            waiting.update(repository_id for repository_id, _ in found)
+            expired = [repository_id for repository_id, is_due in found if is_due]
             for start in range(0, len(expired), _NAMED_MAX):
                 await self._empty(expired[start : start + _NAMED_MAX])
             if len(page) < _PAGE:
-                return
-            await asyncio.to_thread(self._schedule.advance, page[-1][0])
+                break
+            await asyncio.to_thread(self._schedule.advance, page[-1])
             await asyncio.sleep(pause_s)
+        if not is_resumed:
+            self._watch.end(waiting, checked)
 
     def _log_time_lags(self, state: Connection) -> bool:
         """Returns whether a retention may be running while no entry advances log time."""
@@ -90,9 +114,8 @@ class Retentions:
         kept = settings.retired_retention_s, settings.undelete_retention_s, settings.prune_grace_s
         return any(idle_s <= kept_s and lag_s > min(kept_s / 10, _LAG_S_MAX) for kept_s in kept)
 
-    def _next_page(self, state: Connection) -> list[tuple[str, int]]:
-        after = self._schedule.record.position
-        return tombstones_after(state, after, _PAGE, log_time_ms(state), self._kept_ms)
+    def _horizon_ms(self, state: Connection) -> int:
+        return retention_horizon_ms(state, log_time_ms(state), self._kept_ms)
 
     async def _empty(self, repository_ids: list[str]) -> None:
         rows, more = 0, True

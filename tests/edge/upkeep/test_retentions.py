@@ -8,6 +8,7 @@ from support.grpc_api import serving_api
 from support.levels import raise_level
 from support.upkeep import push_many
 
+from quorepo.cluster.state import tombstone_watch
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.upkeep import retentions
@@ -29,6 +30,7 @@ def propose(server, **body):
 
 
 def test_an_idle_cluster_empties_tombstones_and_then_writes_nothing(api, work, monkeypatch):
+    monkeypatch.setattr(tombstone_watch, "_FEW", 0)
     server, core = api.under_test, api.under_test.core
     monkeypatch.setattr(retentions, "_PAGE", 2)
     push_many(api, work, "app", 1)
@@ -57,6 +59,11 @@ def test_an_idle_cluster_empties_tombstones_and_then_writes_nothing(api, work, m
     assert entries_on(15) == []
     core.condition.deletion_pause_s = 0
     assert entries_on(15) == ["empty_tombstones"] * 2
+    propose(server, fork_repository={"repository_id": "d", "source_id": source})
+    propose(server, delete_repository={"repository_id": "d", "retention_ms": 20 * 86_400_000})
+    assert entries_on(30) == ["update_repository"]
+    propose(server, create_repository={"repository_id": "e", "object_format": 1})
+    assert entries_on(50) == ["update_repository", "empty_tombstones"]
     assert entries_on(99) == []
     read = server.edge.states.reader(1).read
     assert read(lambda s: s.execute("SELECT repository_id FROM refs").fetchall()) == [(source,)]

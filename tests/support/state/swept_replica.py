@@ -21,6 +21,7 @@ from quorepo.cluster.raft.group_log import GroupLog
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.raft.votes import VoteFile
+from quorepo.cluster.state.tombstone_watch import TombstoneWatch
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file
 from support.state.state_log import Log
 
@@ -65,6 +66,7 @@ class SweptReplica:
         self.replica_log = GroupLog(self.journal, GROUP, votes)
         self.store = cast(WatchedStore, WatchedStore.open(self.layout))
         self.held = DurablePacks()
+        self.tombstones = TombstoneWatch()
 
     def close(self) -> None:
         self.store.close()
@@ -115,7 +117,7 @@ class SweptReplica:
                 cut_log=self._cut_log,
                 clock=lambda: time.time() + self.later_s,
             )
-            sweeper.pause = self.pause
+            sweeper.pause, sweeper._tombstones = self.pause, {GROUP: self.tombstones}
             if merged:
                 return (await sweeper.sweep_merged(GROUP, *merged))[0]
             return await sweeper.sweep(GROUP)

@@ -7,6 +7,7 @@ from prometheus_client import CollectorRegistry
 from support.state.state_log import Log, RecordingFiles, pack, transaction, update
 
 from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.disk import stored_sizes
 from quorepo.cluster.disk.stored_sizes import StoredSizes
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
@@ -47,3 +48,12 @@ def test_a_deleted_repository_does_not_count_and_its_packs_do_until_they_go(size
     sizes(transaction(update(MAIN, 1), packs=[pack(0)]))
     deletion = log_pb2.DeleteRepository(repository_id="r" * 32)
     assert sizes(deletion) == (0, PACK_BYTES[0])
+
+
+def test_a_large_site_is_measured_over_several_intervals(sizes, monkeypatch):
+    monkeypatch.setattr(stored_sizes, "_PAGE", 1)
+    monkeypatch.setattr(stored_sizes, "_PAGES_MAX", 4)
+    first = sizes(transaction(update(MAIN, 1), packs=[pack(0), pack(1)]))
+    other = transaction(update(MAIN, 1), packs=[pack(0), pack(2)], repository_id="other")
+    assert sizes(other) == first == (1, sum(PACK_BYTES[:2]))
+    assert sizes(log_pb2.SetHead(repository_id="absent")) == (2, sum(PACK_BYTES))

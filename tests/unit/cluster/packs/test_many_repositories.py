@@ -19,7 +19,7 @@ from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs import pack_repair, sweep
 from quorepo.cluster.packs.inline_packs import restore_packs
 from quorepo.cluster.raft.entries import COMMAND, NO_OP
-from quorepo.cluster.state import pack_table
+from quorepo.cluster.state import pack_table, tombstone_watch
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.layout import pack_copies
@@ -208,7 +208,7 @@ async def test_repair_counts_the_packs_only_after_a_change(template, monkeypatch
         counts.append(pack_table.live_totals(connection)[0])
         return counts[-1], 0.0
 
-    monkeypatch.setattr(pack_repair, "_timed_count", count)
+    monkeypatch.setattr(pack_repair, "stored_totals", count)
     repair = replica.repair()
     for change in ((), (), (fork("new"),), ()):
         replica.commit(*change)
@@ -229,6 +229,29 @@ def test_a_sweep_in_pages_takes_all_expired_forks_and_leaves_the_others(template
     assert [folder.stem for folder in replica.layout.retired.glob("*.git")] == [recent]
     assert all(path.exists() for path in replica.layout.pack_paths(living, SHARED.digest))
     assert replica.held.has(GROUP, SHARED.digest)
+
+
+def test_a_sweep_that_lists_no_tombstones_still_removes_each_on_time(template, monkeypatch):
+    monkeypatch.setattr(tombstone_watch, "_FEW", 0)
+    replica = template(4)
+    early, late, purged, kept_longer = replica.forks
+
+    def left_after(seconds, *changes):
+        replica.wait(seconds)
+        replica.commit(*changes, fork(f"at{replica.log.now_ms}"))
+        replica.cut()
+        replica.sweep()
+        return {folder.stem for folder in replica.layout.retired.glob("*.git")}
+
+    longer = log_pb2.DeleteRepository(repository_id=kept_longer, retention_ms=int(3000 * RETIRED_S))
+    assert left_after(0, delete(early), longer) == {early, kept_longer}
+    listed, names_in = [], sweep.names_in
+    monkeypatch.setattr(sweep, "names_in", lambda *a: listed.append(a[0]) or names_in(*a))
+    assert left_after(RETIRED_S + 9, delete(late), delete(purged)) == {late, purged, kept_longer}
+    assert left_after(1, log_pb2.PurgeRepository(repository_id=purged)) == {late, kept_longer}
+    assert left_after(RETIRED_S) == {kept_longer}
+    assert left_after(RETIRED_S) == set()
+    assert replica.layout.retired not in listed
 
 
 def test_an_entry_that_comes_between_two_pages_of_a_sweep_saves_its_pack(template, monkeypatch):

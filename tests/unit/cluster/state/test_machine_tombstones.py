@@ -16,6 +16,7 @@ from support.state.state_log import (
 )
 
 from quorepo.cluster.state import machine_tombstones
+from quorepo.cluster.state.recovery_schema import retention_horizon_ms
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.events.event_history import filled_with
 
@@ -43,12 +44,13 @@ def machine():
 
 def empty(machine, days_later=0, kept_ms=DAY_MS):
     machine.log.now_ms += days_later * DAY_MS
-    found = machine_tombstones.tombstones_after(
-        machine.connection, "", 9, machine.log.now_ms, kept_ms
-    )
+    state, now_ms = machine.connection, machine.log.now_ms
+    assert machine_tombstones.tombstones_after(state, "", 9) == [REPOSITORY]
+    horizon_ms = retention_horizon_ms(state, now_ms, kept_ms)
+    found = machine_tombstones.unemptied(state, [FORK, REPOSITORY], now_ms, horizon_ms)
     body = log_pb2.EmptyTombstones(repository_ids=[FORK, "unknown", REPOSITORY], kept_ms=kept_ms)
     cut = result_of(machine.apply(body)).cut
-    assert found == [(REPOSITORY, cut.rows > 0)]
+    assert [key for key, is_due in found if is_due] == [REPOSITORY] * (cut.rows > 0)
     return cut
 
 
