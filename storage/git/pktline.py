@@ -64,6 +64,11 @@ class PktLineReader:
         """Bytes fed and not taken yet."""
         return len(self._buffer) - self._position
 
+    @property
+    def is_at_pack(self) -> bool:
+        """Whether a pack begins where the next packet would."""
+        return self._buffer.startswith(b"P", self._position)
+
     def feed(self, data: bytes) -> None:
         """Add bytes to the input."""
         if self._position:

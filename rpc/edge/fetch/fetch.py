@@ -181,6 +181,8 @@ class Fetches:
         visit = current_visit()
         if not (visit and visit.conversation and visit.conversation.begin()):
             return None
+        if version == 2:
+            visit.conversation.greeted_at = time.monotonic() - visit.phases.age_s()
         is_fresh = time.monotonic() < self.reads.states.confirmations.fresh_until
         if version != 2 or not is_fresh or path != path_of(path):
             return None

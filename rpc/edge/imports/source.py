@@ -2,7 +2,7 @@
 
     python -m quorepo.rpc.edge.imports.source <process id of the parent> <log level>
 
-Owns what is asked of the server (dulwich speaks git) and every bound of that. A request is
+Owns what is asked of the server and every bound of that. A request is
 one frame (storage/workers/job_frames.py). These frames go out: `{"received": bytes, "objects":
 n}` now and then, `{"refs": …}` before the pack, and last `{"done": …}` or `{"error": …}`. What the
 server sends is not trusted: the memory of this process is bounded, and the pack is verified
@@ -11,28 +11,21 @@ elsewhere, as that of a push. Must not know repositories of ours.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import resource
 import struct
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, cast
 from urllib.parse import urlsplit
 
-from quorepo.rpc.edge.imports.source_common import (
-    AS_GIT,
-    Failed,
-    Tally,
-    connections,
-    failure_of,
-    patient,
-    refusal,
-    report,
-    short,
-)
+from quorepo.rpc.edge.imports.source_client import SourceClient
+from quorepo.rpc.edge.imports.source_common import Failed, Tally, connections, patient, report
 from quorepo.rpc.edge.imports.source_lfs import download_files
 from quorepo.rpc.edge.imports.source_push import serve_push
+from quorepo.storage.errors import NotFound
 from quorepo.storage.logs import LogLevel, configure_logging, fields
 from quorepo.storage.process import die_with_parent
 from quorepo.storage.sampler import offer_samples
@@ -42,7 +35,6 @@ logger = logging.getLogger("quorepo.rpc.edge.imports.source")  # it runs as __ma
 
 _PREFIXES = (b"refs/heads/", b"refs/tags/")
 _PACK_HEADER = struct.Struct(">4sLL")
-_CONTENT_TYPE = "application/x-git-upload-pack-"
 
 
 class _PackFile:
@@ -93,6 +85,8 @@ def _serve(request: dict[str, Any], send: Callable[[dict[str, Any]], None]) -> N
             send({"done": True, "received": _fetch(request, send)})
     except Failed as error:
         send(report(request, error))
+    except NotFound as error:  # a ref has moved since the listing
+        send(report(request, Failed("SourceDown", f"the source says: {error.message}")))
     except MemoryError:
         words = (
             "what the source sends before its pack needs more memory than "
@@ -102,77 +96,40 @@ def _serve(request: dict[str, Any], send: Callable[[dict[str, Any]], None]) -> N
 
 
 def _fetch(request: dict[str, Any], send: Callable[[dict[str, Any]], None]) -> int:
-    from dulwich.errors import GitProtocolError, HangupException
-    from urllib3.exceptions import HTTPError
-
-    tally = Tally(request["bytes_max"], send)
-    host = urlsplit(request["url"]).hostname
-    try:
-        return _fetch_with(request, tally, send)
-    except (GitProtocolError, HTTPError) as error:
-        raise failure_of(error, str(host), request["idle_timeout_s"]) from None
-    except (HangupException, OSError, ValueError, AssertionError, KeyError, IndexError) as error:
-        # dulwich lets these through where a server does not speak as it should.
-        raise Failed("SourceFailed", f"{host}: {short(error)}") from None
-
-
-def _client(request: dict[str, Any], tally: Tally) -> Any:
-    """dulwich's client, which counts what is read and speaks the smart protocol only."""
-    from dulwich.client import Urllib3HttpGitClient
-
-    authorization = request["authorization"]
-
-    class Client(Urllib3HttpGitClient):
-        def _smart_request(self, service: str, url: str, data: Any) -> Any:
-            # In protocol 2 dulwich omits this argument, and the pack would be some percent larger.
-            if isinstance(data, bytes) and data.startswith(b"command=fetch", 4):
-                data = data.replace(b"0001", b"0001000eofs-delta\n", 1)  # after the delimiter
-            return super()._smart_request(service, url, data)
-
-        def _http_request(
-            self,
-            url: str,
-            headers: dict[str, str] | None = None,
-            data: bytes | Iterator[bytes] | None = None,
-            raise_for_status: bool = True,
-        ) -> Any:
-            if authorization and self._origin(url) == self._origin(self._base_url):
-                headers = {**(headers or {}), "Authorization": authorization}
-            answer: Any = super()._http_request(url, headers, data, raise_for_status=False)
-            response, read = answer
-            if response.status != 200:
-                host, verb = _host(url), "refuses the" if authorization else "asks for an"
-                known = {
-                    401: f"{host} {verb} authorization",
-                    404: f"{host} has no git repository there",
-                }
-                raise refusal(request, response, host, known.get(response.status, ""))
-            if not str(response.content_type).startswith(_CONTENT_TYPE):
-                raise Failed("SourceFailed", f"{_host(url)} speaks no smart HTTP there")
-
-            def counted(size: int) -> bytes:
-                piece: bytes = read(size)
-                tally.add(len(piece))
-                return piece
-
-            return response, counted
-
-    manager = connections(request)
-    manager.headers = AS_GIT
+    tally, manager = Tally(request["bytes_max"], send), connections(request)
     if "starts" not in request:  # a mirror waits between its runs, where it holds no slot
         manager.connection_pool_kw["retries"] = patient(request, [429])
-    is_thin = bool(request.get("haves"))
-    return Client(request["url"], pool_manager=manager, thin_packs=is_thin, quiet=True)
+    client = SourceClient(manager, request, tally)
+    remote = client.discover()
+    head, shown = client.listing(remote, _starts(request))
+    refs = _choose(shown, request)
+    names = map(bytes.fromhex, request["names"]) if "names" in request else refs
+    haves = [bytes.fromhex(oid) for oid in request.get("haves", ())]
+    # No `include-tag`: a refused tag would spoil each pack. Progress keeps the connection alive.
+    options = [b"ofs-delta", b"thin-pack"] if haves else [b"ofs-delta"]
+    with client.translated(), contextlib.closing(_PackFile(request["pack"], tally)) as pack:
+        if wants := dict.fromkeys(refs[name] for name in names if name in refs):
+            client.fetch(remote, wants, haves, pack.write, options)
+    send(
+        {
+            "refs": [[name.hex(), oid.hex()] for name, oid in sorted(refs.items())],
+            "head": (head or b"").hex(),
+            "head_id": shown.get(b"HEAD", b"").hex(),
+            "object_format": remote.object_format.value,
+            "objects": tally.objects,
+        }
+    )
+    return tally.received
 
 
 def _starts(request: dict[str, Any]) -> tuple[bytes, ...]:
     return tuple(map(bytes.fromhex, request.get("starts", ()))) or _PREFIXES
 
 
-def _choose(refs: Mapping[Any, Any], request: dict[str, Any]) -> dict[Any, Any]:
+def _choose(refs: Mapping[bytes, bytes], request: dict[str, Any]) -> dict[bytes, bytes]:
     """Branches and tags, or a mirror's refs. Raises Failed: too many, or none for an import."""
     starts, refs_max = _starts(request), request["refs_max"]
-    chosen = {n: o for n, o in refs.items() if o is not None and n.startswith(starts)}
+    chosen = {n: o for n, o in refs.items() if n.startswith(starts) and not n.endswith(b"^{}")}
     if len(chosen) > refs_max:
         raise Failed(
             "LimitExceeded",
@@ -183,51 +140,6 @@ def _choose(refs: Mapping[Any, Any], request: dict[str, Any]) -> dict[Any, Any]:
     if not chosen and refs.get(b"HEAD") and "starts" not in request:
         raise Failed("SourceFailed", "the source has a commit at HEAD, but no branch and no tag")
     return chosen
-
-
-def _fetch_with(
-    request: dict[str, Any], tally: Tally, send: Callable[[dict[str, Any]], None]
-) -> int:
-    import dulwich.client
-    from dulwich.object_store import ObjectStoreGraphWalker
-
-    def wanted(refs: Mapping[Any, Any], depth: int | None = None) -> list[Any]:
-        chosen = _choose(refs, request)
-        names = map(bytes.fromhex, request["names"]) if "names" in request else chosen
-        return list(dict.fromkeys(chosen[name] for name in names if name in chosen))
-
-    haves = [oid.encode("ascii") for oid in request.get("haves", ())]
-    # Over HTTP dulwich would name only 256 of them, chosen by chance, and get old objects again.
-    vars(dulwich.client)["MAX_IN_VAIN"] = sys.maxsize
-    pack = _PackFile(request["pack"], tally)
-    try:
-        result = _client(request, tally).fetch_pack(
-            "",
-            wanted,
-            ObjectStoreGraphWalker(haves, lambda _oid: []),
-            pack.write,
-            progress=lambda _text: None,
-            ref_prefix=(b"HEAD", *_starts(request)),
-        )
-    finally:
-        pack.close()
-    shown: Mapping[Any, Any] = result.refs
-    symrefs: Mapping[Any, Any] = result.symrefs or {}
-    refs = _choose(shown, request)
-    send(
-        {
-            "refs": [[name.hex(), oid.decode("ascii")] for name, oid in sorted(refs.items())],
-            "head": symrefs.get(b"HEAD", b"").hex(),
-            "head_id": (shown.get(b"HEAD") or b"").decode("ascii"),
-            "object_format": result.object_format or "sha1",
-            "objects": tally.objects,
-        }
-    )
-    return tally.received
-
-
-def _host(url: str) -> str:
-    return urlsplit(url).hostname or "the source"
 
 
 def _limit_memory(bytes_max: int) -> None:

@@ -1,5 +1,6 @@
-"""A blocking client of git's smart HTTP, for caches (gitprotocol-http(5), gitprotocol-v2(5)).
+"""A blocking client of git's smart HTTP (gitprotocol-http(5), gitprotocol-v2(5)).
 
+Imports and mirrors run it in their memory-limited process, and caches in threads.
 The server is not trusted: each answer is bounded, and a pack is verified elsewhere.
 """
 
@@ -10,7 +11,8 @@ import dataclasses
 import re
 import threading
 from binascii import hexlify, unhexlify
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator
+from itertools import chain
 from typing import Any
 from urllib.parse import urljoin, urlsplit
 
@@ -19,28 +21,29 @@ import urllib3
 from urllib3.exceptions import HTTPError
 
 from quorepo.rpc.edge.imports import source_lfs
-from quorepo.rpc.edge.imports.fetching import error_of
 from quorepo.rpc.edge.imports.source_common import (
     AS_GIT,
     AS_GIT_LFS,
     Failed,
+    Tally,
     failure_of,
     in_one_line,
     refusal,
-    report,
 )
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.git.advertise import RefsView
 from quorepo.storage.git.pktline import DELIM, FLUSH, Marker, PktLineReader, encode
 from quorepo.storage.objectformat import ObjectFormat
 
-_DISCOVERY = "/info/refs?service=git-upload-pack"
-_TYPE = "application/x-git-upload-pack-"
+_Body = bytes | Iterator[bytes] | None
+
+_UPLOAD_PACK = "git-upload-pack"
 _LISTING_BYTES_MAX = 128 * 1024 * 1024  # 1.5 million refs
 _PIECE_BYTES = 256 * 1024
 _NAME = re.compile(rb"refs/[^\0- ]{1,4096}")
 _PACK_OPTIONS = (b"thin-pack", b"ofs-delta", b"include-tag", b"no-progress")
-_V0_OPTIONS = (b"multi_ack_detailed", b"multi_ack", b"side-band-64k", *_PACK_OPTIONS)
+_V0_OPTIONS = (b"multi_ack_detailed", b"multi_ack", b"side-band-64k")
+_PACK_BAND = b"\1"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -51,6 +54,7 @@ class Remote:
     capabilities: dict[bytes, bytes]
     object_format: ObjectFormat
     is_moved: bool  # a redirect has led here
+    advertised: list[bytes] | None = None  # the lines of refs, which protocol 0 sends unasked
 
     @property
     def is_v2(self) -> bool:
@@ -61,32 +65,68 @@ class Remote:
 class SourceClient:
     """Asks one repository with one credential. `terms` come from `fetching.terms_of`.
 
-    Its methods raise SourceFailed, SourceNotAllowed and LimitExceeded.
+    Its methods raise what `convert` makes of a Failed. A `tally` counts and limits all answers.
     """
 
-    def __init__(self, connections: urllib3.PoolManager, terms: dict[str, Any]) -> None:
-        self._connections, self._terms = connections, terms
+    def __init__(
+        self,
+        connections: urllib3.PoolManager,
+        terms: dict[str, Any],
+        tally: Tally | None = None,
+        service: str = _UPLOAD_PACK,
+        convert: Callable[[Failed], Exception] = lambda failed: failed,
+    ) -> None:
+        self._connections, self._terms, self._tally = connections, terms, tally
         self._host = urlsplit(terms["url"]).hostname or ""
+        self._service, self._type = service, f"application/x-{service}-"
+        self._convert = convert
         self.cancelled = threading.Event()
 
     def discover(self) -> Remote:
-        """Gets the capabilities, which proves that the credential may read the repository."""
-        with self._translated():
-            return self._advertisement()[0]
+        """Gets the capabilities, which proves that the credential may use the repository."""
+        home, query = self._terms["url"].rstrip("/"), f"/info/refs?service={self._service}"
+        with self.translated():
+            url, response = self._open_git(home + query, {}, is_v2=self._service == _UPLOAD_PACK)
+            with response:
+                lines = [line.rstrip(b"\n") for line in self._packets(response, _LISTING_BYTES_MAX)]
+            if not url.endswith(query):
+                raise ValueError("a redirect to no repository")
+            words = lines = [line for line in lines if not line.startswith((b"#", b"version 1"))]
+            if not (is_v2 := lines[:1] == [b"version 2"]) and lines:
+                lines[0], _, joined = lines[0].partition(b"\0")
+                words = joined.replace(b"symref=HEAD:", b"HEAD=").split()
+            offers = {key: value for key, _, value in (word.partition(b"=") for word in words)}
+            object_format = ObjectFormat.from_name(offers.get(b"object-format", b"sha1").decode())
+        url = url.removesuffix(query)
+        return Remote(url, offers, object_format, url != home, None if is_v2 else lines)
 
-    def refs(self, remote: Remote, prefixes: Collection[bytes]) -> RefsView:
-        """Lists at least HEAD and the refs with these prefixes."""
-        with self._translated():
-            if not remote.is_v2:
-                remote, lines = self._advertisement()
-                return _refs_of(lines, remote)
+    def listing(
+        self, remote: Remote, prefixes: Collection[bytes]
+    ) -> tuple[bytes | None, dict[bytes, bytes]]:
+        """Returns HEAD's branch, and the values of at least HEAD and the refs with these prefixes.
+
+        The names are unchecked. `NAME^{}` has the peeled value of a tag. In protocol 0, the values
+        are as old as `remote`.
+        """
+        with self.translated():
+            if remote.advertised is not None:
+                return _parse_refs(remote.advertised, remote)
             arguments = [b"symrefs", b"peel"]
             if b"unborn" in remote.capabilities.get(b"ls-refs", b""):
                 arguments.append(b"unborn")
             if b"" not in prefixes:
                 arguments += [b"ref-prefix " + prefix for prefix in sorted({b"HEAD", *prefixes})]
             with self._post(remote, _command(remote, b"ls-refs", arguments)) as response:
-                return _refs_of(self._packets(response, _LISTING_BYTES_MAX), remote)
+                return _parse_refs(self._packets(response, _LISTING_BYTES_MAX), remote)
+
+    def refs(self, remote: Remote, prefixes: Collection[bytes]) -> RefsView:
+        """Returns a listing that is safe to pass on. HEAD's branch is among its refs."""
+        head, values = self.listing(remote, prefixes)
+        if head and b"HEAD" in values:
+            values.setdefault(head, values.pop(b"HEAD"))
+        names = sorted(n for n in values if _NAME.fullmatch(n) and not n.endswith(b"^{}"))
+        rows = [(name, values[name], values.get(name + b"^{}")) for name in names]
+        return RefsView(head, values.get(b"HEAD"), rows, remote.object_format)
 
     def fetch(
         self,
@@ -94,24 +134,33 @@ class SourceClient:
         wants: Iterable[bytes],
         haves: Iterable[bytes],
         write: Callable[[bytes], object],
+        options: Iterable[bytes] = _PACK_OPTIONS,
     ) -> None:
-        """Passes a thin pack to `write`. Raises NotFound if the server refuses a want."""
-        wanted = [b"want " + hexlify(oid) for oid in wants]
-        rest = [*(b"have " + hexlify(oid) for oid in haves), b"done"]
-        if remote.is_v2:
-            body = _command(remote, b"fetch", [*_PACK_OPTIONS, *wanted, *rest])
-        else:
-            options = [each for each in _V0_OPTIONS if each in remote.capabilities]
-            wanted[0] = b" ".join([wanted[0], *options, *_format_of(remote)])
-            body = _lines(wanted) + FLUSH + _lines(rest)
-        has_pack = False
-        with self._translated(), self._post(remote, body) as response:
-            for packet in self._packets(response, self._terms["bytes_max"], "imports.bytes_max"):
-                if packet.startswith(b"\1"):
+        """Passes a pack to `write`. Raises NotFound if the server refuses a want."""
+        has_pack, rest = False, [*_named(b"have", haves), b"done"]
+        packets = self._fetch(remote, options, _named(b"want", wants), rest)
+        with self.translated(), contextlib.closing(packets):
+            for packet in packets:
+                if packet.startswith(_PACK_BAND):
                     has_pack |= len(packet) > 1
                     write(packet[1:])
             if not has_pack:
                 raise Failed("SourceFailed", f"{self._host} has sent no pack")
+
+    def _fetch(
+        self, remote: Remote, options: Iterable[bytes], wants: list[bytes], haves: list[bytes]
+    ) -> Generator[bytes, None, None]:
+        """Sends the two sections of a fetch in the server's protocol, and yields the answer."""
+        if remote.is_v2:
+            body = _command(remote, b"fetch", [*options, *wants, *haves])
+        else:
+            offered = [each for each in (*_V0_OPTIONS, *options) if each in remote.capabilities]
+            first = b" ".join([wants[0], *offered, *_format_of(remote)])
+            body = _lines([first, *wants[1:]]) + FLUSH + _lines(haves)
+        is_bare = bool(haves) and not (remote.is_v2 or b"side-band-64k" in remote.capabilities)
+        with self.translated(), self._post(remote, body) as response:
+            limit = self._terms["bytes_max"], "imports.bytes_max"
+            yield from self._packets(response, *limit, has_bare_pack=is_bare)
 
     def lfs_files(self, files: Iterable[tuple[bytes, int]]) -> set[bytes]:
         """Returns the ids of those LFS files that the server would send."""
@@ -119,32 +168,33 @@ class SourceClient:
         body = {"operation": "download", "transfers": ["basic"], "objects": objects}
         headers = {**AS_GIT_LFS, "Accept": source_lfs.TYPE, "Content-Type": source_lfs.TYPE}
         url = source_lfs.batch_url(self._terms["url"])
-        with self._translated(), self._open(url, headers, msgspec.json.encode(body))[1] as response:
+        with self.translated(), self._open(url, headers, msgspec.json.encode(body))[1] as response:
             found = source_lfs.objects_of(response).values()
             return {bytes.fromhex(one.oid) for one in found if one.actions and one.actions.download}
 
-    def _advertisement(self) -> tuple[Remote, list[bytes]]:
-        headers = {**AS_GIT, "Git-Protocol": "version=2"}
-        url, response = self._open(self._terms["url"] + _DISCOVERY, headers)
-        with response:
-            lines = [line.rstrip(b"\n") for line in self._packets(response, _LISTING_BYTES_MAX)]
-        words = lines = [line for line in lines if not line.startswith((b"#", b"version 1"))]
-        if lines and lines[0] != b"version 2":
-            lines[0], _, joined = lines[0].partition(b"\0")
-            words = joined.replace(b"symref=HEAD:", b"HEAD=").split()
-        capabilities = {key: value for key, _, value in (word.partition(b"=") for word in words)}
-        object_format = ObjectFormat.from_name(capabilities.get(b"object-format", b"sha1").decode())
-        url = url.removesuffix(_DISCOVERY)
-        return Remote(url, capabilities, object_format, url != self._terms["url"]), lines
-
     def _post(self, remote: Remote, body: bytes) -> urllib3.BaseHTTPResponse:
-        headers = {**AS_GIT, "Content-Type": f"{_TYPE}request", "Accept": f"{_TYPE}result"}
-        if remote.is_v2:
-            headers["Git-Protocol"] = "version=2"
-        return self._open(f"{remote.url}/git-upload-pack", headers, body)[1]
+        return self.post(remote.url, body, len(body), is_v2=remote.is_v2)
+
+    def post(
+        self, url: str, body: bytes | Iterator[bytes], size: int, *, is_v2: bool = False
+    ) -> urllib3.BaseHTTPResponse:
+        """Sends a request to a repository's service. Use the answer within `translated`."""
+        headers = {"Content-Type": f"{self._type}request", "Accept": f"{self._type}result"}
+        headers["Content-Length"] = str(size)
+        return self._open_git(f"{url}/{self._service}", headers, body, is_v2=is_v2)[1]
+
+    def _open_git(
+        self, url: str, headers: dict[str, str], body: _Body = None, *, is_v2: bool
+    ) -> tuple[str, urllib3.BaseHTTPResponse]:
+        version = {"Git-Protocol": "version=2"} if is_v2 else {}
+        url, response = self._open(url, AS_GIT | version | headers, body)
+        if not response.headers.get("Content-Type", "").startswith(self._type):
+            response.close()  # a maintenance page says nothing about the credential
+            raise Failed("SourceFailed", f"{self._host} speaks no smart HTTP there")
+        return url, response
 
     def _open(
-        self, url: str, headers: dict[str, str], body: bytes | None = None
+        self, url: str, headers: dict[str, str], body: _Body = None
     ) -> tuple[str, urllib3.BaseHTTPResponse]:
         """Follows redirects, and returns the last URL with its answer of status 200."""
         terms, credential = self._terms, self._terms["authorization"]
@@ -161,30 +211,58 @@ class SourceClient:
             if response.status == 200:
                 return url, response
             with response:
-                if not (location := response.get_redirect_location()):
-                    raise refusal(terms, response, self._host)
+                location = response.get_redirect_location()
+                if not location or isinstance(body, Iterator):  # a stream cannot be sent again
+                    raise self._refusal(response, urlsplit(url).hostname or "")
             url = urljoin(url, location)
         words = f"{self._host} redirects more often than imports.redirects_max allows"
         raise Failed("LimitExceeded", words, "imports.redirects_max")
+
+    def _refusal(self, response: urllib3.BaseHTTPResponse, host: str) -> Failed:
+        verb = "refuses the" if self._terms["authorization"] else "asks for an"
+        known = {401: f"{verb} authorization", 404: "has no git repository there"}
+        if self._service != _UPLOAD_PACK:
+            known |= {403: "refuses the push", 413: "takes no push of this size"}
+        words = known.get(response.status, "")
+        return refusal(self._terms, response, host, words and f"{host} {words}")
+
+    def _pieces(
+        self, response: urllib3.BaseHTTPResponse, bytes_max: int, limit: str
+    ) -> Iterator[bytes]:
+        size = 0
+        while not self.cancelled.is_set() and (piece := response.read1(_PIECE_BYTES)):
+            if self._tally:
+                self._tally.add(len(piece))
+            elif (size := size + len(piece)) > bytes_max:
+                words = f"{self._host} sent more than {bytes_max} bytes ({limit})"
+                raise Failed("LimitExceeded", words, limit)
+            yield piece
 
     def _packets(
         self,
         response: urllib3.BaseHTTPResponse,
         bytes_max: int,
         limit: str = "the size of a listing",
+        *,
+        has_bare_pack: bool = False,
     ) -> Iterator[bytes]:
-        """Yields the data packets of an answer. Raises if it reports an error, or is cut off."""
-        if not response.headers.get("Content-Type", "").startswith(_TYPE):  # such as a login page
-            raise Failed("SourceFailed", f"{self._host} speaks no smart HTTP there", status=401)
-        reader, is_whole, is_header, size = PktLineReader(), False, False, 0
-        while not self.cancelled.is_set() and (piece := response.read1(_PIECE_BYTES)):
-            if (size := size + len(piece)) > bytes_max:
-                words = f"{self._host} sent more than {bytes_max} bytes ({limit})"
-                raise Failed("LimitExceeded", words, limit)
+        """Yields the data packets of an answer. Raises if it reports an error, or is cut off.
+
+        A pack from a server without side-band is yielded as if it had its band.
+        """
+        reader, is_whole, is_header = PktLineReader(), False, False
+        pieces = self._pieces(response, bytes_max, limit)
+        for piece in pieces:
             reader.feed(piece)
-            while (packet := reader.next_packet()) is not None:
+            while True:
+                if has_bare_pack and reader.is_at_pack:
+                    yield from (_PACK_BAND + each for each in chain([reader.take_rest()], pieces))
+                    return
+                if (packet := reader.next_packet()) is None:
+                    break
                 is_whole = packet is Marker.FLUSH and not is_header
-                is_header = packet == b"# service=git-upload-pack\n"  # it has a flush of its own
+                # The header has a flush of its own.
+                is_header = isinstance(packet, bytes) and packet.startswith(b"# service=")
                 if isinstance(packet, Marker):
                     continue
                 if packet.startswith((b"ERR ", b"\3")):
@@ -194,10 +272,13 @@ class SourceClient:
                     raise Failed("SourceFailed", f"{self._host} says: {said}", status=200)
                 yield packet
         if reader.pending_bytes or not is_whole:
-            raise Failed("SourceDown", f"{self._host} closed the connection within its answer")
+            raise Failed(
+                "SourceDown", f"{self._host} closed the connection before its answer ended"
+            )
 
     @contextlib.contextmanager
-    def _translated(self) -> Iterator[None]:
+    def translated(self) -> Iterator[None]:
+        """Converts the block's network and parsing errors."""
         try:
             yield
         except Failed as error:
@@ -208,7 +289,11 @@ class SourceClient:
             failed = Failed("SourceFailed", f"the answer of {self._host} is malformed")
         else:
             return
-        raise error_of(report(self._terms, failed))
+        raise self._convert(failed)
+
+
+def _named(word: bytes, oids: Iterable[bytes]) -> list[bytes]:
+    return [word + b" " + hexlify(oid) for oid in oids]
 
 
 def _lines(lines: Iterable[bytes]) -> bytes:
@@ -224,12 +309,12 @@ def _command(remote: Remote, name: bytes, arguments: Iterable[bytes]) -> bytes:
     return _lines([b"command=" + name, *_format_of(remote)]) + DELIM + _lines(arguments) + FLUSH
 
 
-def _refs_of(lines: Iterable[bytes], remote: Remote) -> RefsView:
-    """Parses a listing of either protocol. HEAD's branch is among the refs. Raises ValueError."""
+def _parse_refs(lines: Iterable[bytes], remote: Remote) -> tuple[bytes | None, dict[bytes, bytes]]:
+    """Parses a listing of either protocol. Raises ValueError."""
     values: dict[bytes, bytes] = {}
     head = remote.capabilities.get(b"HEAD")
     for line in lines:
-        value, name, *attributes = line.split()
+        value, name, *attributes = line.split(None, -1 if remote.is_v2 else 1)
         if value not in (b"unborn", b"shallow"):
             values[name] = unhexlify(value)
         for key, _, more in (each.partition(b":") for each in attributes):
@@ -240,8 +325,4 @@ def _refs_of(lines: Iterable[bytes], remote: Remote) -> RefsView:
     is_sound = set(map(len, values.values())) <= {remote.object_format.hash_bytes}
     if not is_sound or (head and not _NAME.fullmatch(head)):
         raise ValueError("a bad id or name")
-    if head and b"HEAD" in values:
-        values.setdefault(head, values.pop(b"HEAD"))
-    names = sorted(name for name in values if _NAME.fullmatch(name) and not name.endswith(b"^{}"))
-    rows = [(name, values[name], values.get(name + b"^{}")) for name in names]
-    return RefsView(head, values.get(b"HEAD"), rows, remote.object_format)
+    return head, values

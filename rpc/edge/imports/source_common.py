@@ -126,7 +126,7 @@ def patient(request: dict[str, Any], statuses: Collection[int]) -> urllib3.Retry
 
 
 def failure_of(error: BaseException, host: str, idle_timeout_s: float) -> Failed:
-    """Converts an error of urllib3 or dulwich into a Failed that names its cause."""
+    """Converts an error of urllib3 into a Failed that names its cause."""
     for seen in _wrapped(error):
         if isinstance(seen, AddressRefused):
             return Failed("SourceNotAllowed", f"{seen}, which is not public")

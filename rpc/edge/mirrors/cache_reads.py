@@ -123,9 +123,16 @@ class CacheRead:
         self._listings = session.listings()
         self._confirmed: set[bytes] = set()
         self._conversation = visit.conversation if (visit := current_visit()) else None
+        # A forge of protocol 0 lists its refs when it checks the credential. They are fresh enough
+        # if the client's command had begun by then.
+        self._asked_at = now = time.monotonic()
+        if self._conversation and self._conversation.greeted_at > now - _RECENT_S:
+            self._asked_at = self._conversation.greeted_at
+        elif visit and visit.identity.by_forge:
+            self._asked_at -= visit.phases.age_s()
         # A fetch must know all that its client has listed, and that may have been at another node.
-        self._since = time.monotonic()
-        if self._conversation and self._conversation.listed_at > self._since - _RECENT_S:
+        self._since = self._asked_at
+        if self._conversation and self._conversation.listed_at > now - _RECENT_S:
             self._since = self._conversation.listed_at
         self.warning = ""
 
@@ -190,13 +197,13 @@ class CacheRead:
     async def _check(self) -> None:
         await self._session.check(user_of(user_served()))
 
-    async def _list(self, prefixes: Collection[bytes], since: float = math.inf) -> Listing:
+    async def _list(self, prefixes: Collection[bytes], since: float) -> Listing:
         mirror = self._mirror
         if mirror.record.refs:
             starts = [start for pattern in mirror.record.refs for start in starts_of(pattern)]
             pairs = (sorted((prefix, start)) for prefix in prefixes for start in starts)
             prefixes = {longer for shorter, longer in pairs if longer.startswith(shorter)}
-        since = min(since, time.monotonic()) - self._session.options.max_age_s
+        since -= self._session.options.max_age_s
         listing, view = await self._session.listing(prefixes, since), await self._view()
         if listing.names and listing.view.object_format != view.object_format:
             raise Rejected(
@@ -219,10 +226,10 @@ class CacheRead:
     async def refs(self, prefixes: Collection[bytes]) -> RefsView:
         """See `Cache`."""
         if self._conversation:
-            self._conversation.listed_at = time.monotonic()
+            self._conversation.listed_at = self._asked_at
         with self._unless_down():
             await self._check()
-            return (await self._list(prefixes or [b""])).view
+            return (await self._list(prefixes or [b""], self._asked_at)).view
         return await self._stored_refs(set(prefixes or [b""]) - {HEAD, _TAGS})
 
     async def _stored_refs(self, prefixes: set[bytes]) -> RefsView:
@@ -243,7 +250,7 @@ class CacheRead:
         """Makes the stored refs follow the forge. With `exact`, the prefixes are full names."""
         with self._unless_down():
             await self._check()
-            listing = await self._list(prefixes)
+            listing = await self._list(prefixes, self._asked_at)
             starts, head = tuple(prefixes), listing.view.head if HEAD in prefixes else None
 
             def lacking(view: RepositoryView) -> Wants:
@@ -293,7 +300,7 @@ class CacheRead:
         self._confirmed |= self._session.confirmed(wants)
         unknown = await self._unknown(wants)
         if unknown and (prefixes := self._prefixes_for(len(unknown))):
-            listing = await self._list(prefixes)
+            listing = await self._list(prefixes, self._asked_at)
             if (unknown := await self._unknown(wants)) and self._mirror.record.refs:
                 wants, unknown = (wants - unknown) | set(listing.names), set()
         named = await self._in_thread(lambda: self._named(wants))

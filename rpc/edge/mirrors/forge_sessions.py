@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Literal, TypeVar
 from cachetools import TTLCache
 
 from quorepo.rpc.config.sections import ImportsSection, NodeSection
-from quorepo.rpc.edge.imports.fetching import TRY_LATER, SourceFailed, terms_of
+from quorepo.rpc.edge.imports.fetching import TRY_LATER, SourceFailed, error_of, terms_of
 from quorepo.rpc.edge.lfs.content import LfsFile
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.mirrors.permits import Permits
@@ -124,10 +124,13 @@ class ForgeSessions:
             log.warning("forge failed", extra=fields(path=mirror.path, host=host, error=cause))
 
     async def run(self, mirror: Mirror, lane: Lane, call: Callable[[SourceClient], _T]) -> _T:
-        """Runs a request in a thread, and obeys the forge's pauses. Raises as `SourceClient`."""
+        """Runs a request in a thread, and obeys the forge's pauses.
+
+        Raises SourceFailed, SourceNotAllowed and LimitExceeded.
+        """
         # These load urllib3, which an edge without caches does not need.
         from quorepo.rpc.edge.imports.source_client import SourceClient
-        from quorepo.rpc.edge.imports.source_common import connections
+        from quorepo.rpc.edge.imports.source_common import connections, report
 
         mirror.source.check(self.config)
         await self.permits.require_outbound(learner_may=True)
@@ -135,7 +138,10 @@ class ForgeSessions:
         if self._connections is None:
             self._connections = await asyncio.to_thread(connections, terms)
             self._connections.connection_pool_kw["maxsize"] = 2 * sum(_THREADS.values())
-        client, result = SourceClient(self._connections, terms), "failed"
+        client = SourceClient(
+            self._connections, terms, convert=lambda f: error_of(report(terms, f))
+        )
+        result = "failed"
         with self.permits.pauses.obeying(mirror):
             try:
                 answer, result = await self._threads[lane].run(lambda: call(client)), "ok"
@@ -154,7 +160,7 @@ class ForgeSessions:
 class Session:
     """What the forge has told one credential about one repository.
 
-    Its methods raise as `SourceClient`, and Unavailable.
+    Its methods raise as `ForgeSessions.run`, and Unavailable.
     """
 
     def __init__(self, sessions: ForgeSessions, mirror: Mirror) -> None:
@@ -224,14 +230,23 @@ class Session:
             return await self._discover(lambda: budget.check(credential))
 
     async def _discover(self, check_budget: Callable[[], None]) -> None:
-        def discover(client: SourceClient) -> Remote:
+        def discover(client: SourceClient) -> Listing | None:
             check_budget()  # again, after a flood's queue for the threads
-            return client.discover()
+            return self._connect(client, began)
 
         began = monotonic()
-        self._remote = await self._ask(discover)
+        if listing := await self._ask(discover):
+            self._keep(listing)
         if began > self._refused_at:
             self._allowed_at, self.refusal = began, None
+
+    def _connect(self, client: SourceClient, began: float) -> Listing | None:
+        """Gets the capabilities. Returns the refs, if the forge has sent them too. Blocks."""
+        remote = client.discover()
+        self._remote = dataclasses.replace(remote, advertised=None)
+        if remote.is_v2:
+            return None
+        return Listing([b""], began, self._followed(client.refs(remote, ())))
 
     async def listing(self, prefixes: Collection[bytes], since: float) -> Listing:
         """Returns a listing that covers the prefixes, and that began after that time."""
@@ -250,12 +265,17 @@ class Session:
         attempts = itertools.count()
 
         def ask(client: SourceClient) -> Listing:
-            if next(attempts) or self._remote is None:  # the capabilities may have changed
-                self._remote = client.discover()
+            # After a failure, the capabilities may have changed.
+            has_ls_refs = not next(attempts) and self._remote and self._remote.is_v2
+            if not has_ls_refs and (whole := self._connect(client, began)):
+                return whole
+            assert self._remote is not None
             return Listing(prefixes, began, self._followed(client.refs(self._remote, prefixes)))
 
-        new = await self._ask(ask)
-        if began > self._refused_at:
+        return self._keep(await self._ask(ask))
+
+    def _keep(self, new: Listing) -> Listing:
+        if (began := new.began) > self._refused_at:
             kept, room = [new], _OLDER_COST_MAX
             for old in self.listings()[:_LISTINGS_MAX]:
                 is_replaced = old.began < began and all(map(new.covers, old.prefixes))

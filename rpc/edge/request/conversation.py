@@ -21,10 +21,12 @@ class Conversation:
         self._push_until = -math.inf
         self.owes_confirmation = False  # it got capabilities without a read index
         self.listed_at = -math.inf  # when it last asked a cache for refs
+        self.greeted_at = -math.inf  # when its only request so far asked for capabilities
 
     def begin(self) -> bool:
         """Notes a request; returns whether it is the first."""
         is_first, self._is_new, self._push = self._is_new, False, None
+        self.greeted_at = -math.inf
         return is_first
 
     def expect_push(self, user: str, path: str) -> None:

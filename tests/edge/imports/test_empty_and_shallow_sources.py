@@ -6,7 +6,7 @@ import pytest
 from support.edge import TOKEN
 from support.git import git, refs_of
 from support.http_backend import backend
-from support.importing import PB, STATES, begin, failed, imported
+from support.importing import PB, STATES, answer, begin, failed, imported
 
 import quorepo
 from quorepo import errors
@@ -39,7 +39,7 @@ def test_an_empty_source_gives_its_default_branch_and_object_format(
     request = PB.GetOperationRequest(name=f"n1/00000000/{done.request_id}")
     found = api.call(api.imports.GetOperation, request).operation
     assert (found.state, found.path) == (STATES.STATE_DONE, f"{path}-moved")
-    assert begin(api, path, "http://127.0.0.1:1/x", done.request_id).revision == done.revision
+    assert begin(api, path, source.url("x"), done.request_id).revision == done.revision
 
 
 def test_an_empty_source_that_names_no_branch_leaves_head_to_the_first_push(
@@ -51,6 +51,22 @@ def test_an_empty_source_that_names_no_branch_leaves_head_to_the_first_push(
         imported(api, path, source.url("empty.git"))
     history.git("push", "--quiet", api.under_test.url(path), "trunk")
     assert client.refs.default_branch(path).name == b"refs/heads/trunk"
+
+
+def test_a_source_without_side_band_is_imported(api, path, source):
+    folder = str(source.root / "app.git")
+    refs = git("upload-pack", "--advertise-refs", folder).stdout.replace("side-band", "some-else")
+
+    def plain(handler):
+        if handler.body:
+            return only_protocol_0(handler)
+        kind = "application/x-git-upload-pack-advertisement"
+        answer(handler, 200, refs.encode(), Content_Type=kind)
+        return True
+
+    source.instead = plain
+    imported(api, path, source.url("app.git/"))
+    assert refs_of(api.under_test.url(path))["HEAD"] == refs_of(folder)["HEAD"]
 
 
 def test_a_source_with_only_a_detached_head_is_not_empty(api, path, source):

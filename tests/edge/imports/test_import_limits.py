@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from http.server import BaseHTTPRequestHandler
 
 from support.grpc_api import Api
@@ -128,7 +129,9 @@ def test_servers_that_are_none_of_git(api: Api, path: str, source: Backend) -> N
         source.instead = instead
         operation = failed(api, path, source.url("app.git"))
         assert operation.error_reason == "SOURCE_FAILED", (body, operation)
-    nobody = failed(api, path, "http://127.0.0.1:1/app.git")
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        nobody = failed(api, path, f"http://127.0.0.1:{deaf.getsockname()[1]}/app.git")
     assert nobody.error_reason == "SOURCE_FAILED"
     assert "127.0.0.1 can't be reached: Connection refused" in nobody.error_message
     assert "nothing was made" in nobody.error_message

@@ -298,7 +298,7 @@ def test_a_listing_that_ends_after_its_header_is_no_empty_repository(old, cache,
         "application/x-git-upload-pack-advertisement",
     )
     old.hook = lambda handler: not answer(handler, 200, body, Content_Type=kind)
-    assert "within its answer" in refusal(work, old.here)
+    assert "before its answer ended" in refusal(work, old.here)
 
 
 def test_rules_and_quotas_hold_also_for_a_fetch_by_id(old, cache, team, work):

@@ -130,6 +130,17 @@ def test_only_those_clone_whom_the_forge_admits(forge, old, tmp_path, version):
     assert forge.ask(header="Bearer caf\xe9").status == 400
 
 
+@pytest.mark.parametrize("version", [0, 2])
+def test_a_forge_of_protocol_0_lists_once_for_each_clone(forge, old, tmp_path, version):
+    forge.hook = lambda handler: handler.headers.__delitem__("Git-Protocol")
+    for count in 1, 2:
+        tip, job = old.work.commit("more"), tmp_path / f"job{count}"
+        old.push("main")
+        git("-c", f"protocol.version={version}", "clone", "--depth=1", forge.url(), str(job))
+        assert git("rev-parse", "HEAD", cwd=job).stdout.strip() == tip
+        assert forge.seen.count((f"/sha1.git/{REFS}", basic(JOB))) == count
+
+
 def test_a_public_repository_needs_no_credential(forge):
     forge.valid = {""}
     assert b"PACK" in forge.fetch("").body
