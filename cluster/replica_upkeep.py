@@ -151,6 +151,7 @@ class ReplicaUpkeep:
             sent=self.source.pinned_files,
             cut_log=compactor.cut_before,
             wipe_log=wipe_log,
+            settled_index=compactor.settled_index,
             retention=self._retention,
             metrics=self._metrics,
         )

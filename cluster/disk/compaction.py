@@ -97,6 +97,15 @@ class Compactor:
                 kept = index
             await self._cut(group, extent, kept, index)
 
+    async def settled_index(self, group: int) -> int:
+        """Returns an index before which no restart, snapshot or backup needs the state."""
+        extent = (await asyncio.wrap_future(self._host.extents()))[group]
+        archived = self._archive_pin(group, extent) if self._archive_pin else None
+        async with self._locks[group]:
+            durable = await asyncio.to_thread(self._stores[group].sync)
+            pins = durable, self._pinned_index(group), archived and archived + 1  # as above
+        return min(pin for pin in pins if pin is not None)
+
     async def wipe_before(self, group: int, index: int) -> None:
         """Takes the dropped entries before an index, and so their small packs, out of the journal's
         files. Cuts the logs that keep those files; after a pin, a later call finishes the work."""

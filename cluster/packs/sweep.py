@@ -48,6 +48,7 @@ from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.journal import LogEntry
 from quorepo.cluster.state.commands import decode_command
+from quorepo.cluster.state.eviction_lookups import evicted, unshared_files
 from quorepo.cluster.state.lfs_lookups import disposable_lfs_files
 from quorepo.cluster.state.machine_tombstones import deleted_before
 from quorepo.cluster.state.pack_table import (
@@ -123,11 +124,15 @@ class Sweeper:
         clock: Callable[[], float] = time.time,
         sent: Callable[[int], frozenset[bytes]] = lambda group: frozenset(),
         wipe_log: Callable[[int, int], Awaitable[None]] | None = None,
+        settled_index: Callable[[int], Awaitable[int]] | None = None,
     ) -> None:
         """`wanted(group)`: packs that a snapshot on its way waits for. `cut_log(group, index)`
         drops the entries before an index, as far as no snapshot or backup needs them.
         `sent(group)`: packs that other replicas still fetch for a snapshot of this node.
-        `wipe_log(group, index)` takes the dropped entries before an index off the disk."""
+        `wipe_log(group, index)` takes the dropped entries before an index off the disk.
+        `settled_index` is that of `Compactor`."""
+        self._settled_index = settled_index
+        self._swept_evictions: dict[int, set[tuple[str, int, int]]] = {}  # by group
         self._wipe_log = wipe_log
         self._sent = sent
         self._cut_log = cut_log
@@ -178,6 +183,7 @@ class Sweeper:
             await self._cut_log(group, cut_at)
         if erased_at and self._wipe_log:
             await self._wipe_log(group, erased_at)
+        removed = await self._sweep_evicted(group)
         # First search as if the log were compacted. If that finds files, compact it and search
         # again, because a snapshot or the backup may keep entries.
         for retained_index in (await self._first_retained_index(group), 0):
@@ -188,9 +194,9 @@ class Sweeper:
                     self._find, group, first_index, replaced_ms, *self._times(group)
                 )
                 if not found:
-                    return 0
+                    break
                 if first_index == extent.first_index:
-                    removed = await self._sweep_found(group, found)
+                    removed += await self._sweep_found(group, found)
                     break
             await self._cut_log(group, first_index)
         if removed:
@@ -198,6 +204,35 @@ class Sweeper:
                 "files removed after their retention", extra=fields(group=group, files=removed)
             )
         return removed
+
+    async def _sweep_evicted(self, group: int) -> int:
+        """Removes the files of the repositories that caches have evicted, without a retention."""
+        layout, store = self._layouts[group], self._stores[group]
+        async with self._locks[group]:
+            rows = set(await asyncio.to_thread(store.read, "reading evictions of", evicted))
+        done = self._swept_evictions[group] = rows & self._swept_evictions.get(group, set())
+        if rows == done or self._settled_index is None:
+            return 0
+        index = await self._settled_index(group)
+
+        def look(connection: sqlite3.Connection) -> list[_Found]:
+            found = {
+                row: list(_of_evicted(connection, layout, *row[:2]))
+                for row in rows - done
+                if row[2] <= index
+            }
+            done.update(row for row, files in found.items() if not files)
+            return list(itertools.chain(*found.values()))
+
+        async with self._locks[group]:
+            found = await asyncio.to_thread(store.read, "reading evicted files of", look)
+        if not found:
+            return 0
+        # Only up to the entries that brought the files, which have mostly left the log already.
+        await self.cut_behind(group, {digest for item in found for digest in item.digests})
+        async with self._locks[group]:
+            found = await asyncio.to_thread(store.read, "reading evicted files of", look)
+            return await self._sweep_found(group, found)
 
     def _times(self, group: int) -> tuple[int, float]:
         """Returns the log time (ms) and the Unix time (s) by which retentions end. Both are 0
@@ -442,6 +477,25 @@ def _of_damaged(
         )
         if is_purged or (digest and is_erased(connection, repository_id, digest)):
             yield _Found("retired pack", frozenset(), with_inodes(copy))
+
+
+def _of_evicted(
+    connection: sqlite3.Connection, layout: GroupLayout, repository_id: str, deleted_ms: int
+) -> Iterator[_Found]:
+    """Yields the remaining files of an evicted repository."""
+    if (folder := layout.retired / f"{repository_id}.git").exists():
+        digests = _digests_in(folder / "objects" / "pack")
+        only_here = (one for one in digests if not _is_in_force(connection, layout, one))
+        yield _Found("retired repository", frozenset(only_here), folder=folder)
+    packs, oids = unshared_files(connection, repository_id, deleted_ms)
+    for digest in packs:
+        if files := with_inodes(*reversed(layout.retired_pack_paths(digest))):
+            yield _Found("retired pack", frozenset({digest}), files)
+    for oid in oids:
+        with contextlib.suppress(FileNotFoundError):
+            status = (path := layout.lfs_path(oid)).stat()
+            if _changed_s(path, status) <= deleted_ms / 1000:  # else it waits for a new entry
+                yield _Found("LFS file", frozenset({lfs_name(oid)}), ((path, status.st_ino),))
 
 
 def _of_lfs(

@@ -12,6 +12,7 @@ from quorepo.cluster.state import formats
 _RETAINED = "WHERE purge_ms IS NOT NULL"
 # By name: the format that added the table, and the definition. A changed index needs a new name.
 _INDEXES = {
+    "evicted": (0, "repositories (purge_ms) WHERE purge_ms <= 0"),
     "forks": (0, "repositories (forked_from) WHERE forked_from IS NOT NULL"),
     "deleted_paths": (0, "repositories (deleted_path) WHERE deleted_path IS NOT NULL"),
     "retained_paths": (0, f"repositories (deleted_path, purge_ms) {_RETAINED}"),

@@ -26,6 +26,7 @@ from quorepo.cluster.state.access_schema import (
 )
 from quorepo.cluster.state.commands import ROLES, rejection
 from quorepo.cluster.state.effects import Applied, Context
+from quorepo.cluster.state.eviction_lookups import is_being_evicted
 from quorepo.cluster.state.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
 from quorepo.cluster.state.migrations import migrate
 from quorepo.internal.v1 import access_pb2, log_pb2
@@ -40,6 +41,11 @@ def change_access(context: Context, command: access_pb2.ChangeAccess) -> Applied
     migrate(context.connection, ACCESS_FORMAT)
     if has_format(context.connection, RECOVERY_FORMAT):
         _write(context, "DELETE FROM access_unused")
+    policy = command.set_policy
+    is_setting = policy.record and policy.kind != MIRROR_STATE
+    scope = policy.scope if is_setting else command.set_grant.scope
+    if scope and is_being_evicted(context.connection, scope):  # the setting would be lost
+        return _missing("a cache is evicting the repository; fetch it, and try again")
     return _KINDS[kind](context, getattr(command, kind))
 
 

@@ -221,10 +221,11 @@ def delete(context: Context, command: log_pb2.DeleteRepository) -> Applied:
     ):
         return Applied(refused)
     machine_expiries.follow(context, command.repository_id, is_living=False)
+    purge_ms = context.time_ms + command.retention_ms if command.retention_ms else None
     tombstone = dataclasses.replace(
         repository,
         deleted_ms=context.time_ms,
-        purge_ms=context.time_ms + command.retention_ms if command.retention_ms else None,
+        purge_ms=0 if command.evict else purge_ms,  # see eviction_lookups.py
         deleted_path=command.path or None,
     )
     tombstone = advance(context, tombstone, "delete", [])

@@ -302,7 +302,7 @@ def _state(mirror: Mirror) -> str:
     if found.waits or found.is_failing:
         return "waiting" if found.waits else "failing"
     if mirror.path.endswith("/"):  # a folder has no runs of its own
-        return "ok"
+        return "full" if found.warning else "ok"
     if found.left_alone_count:
         return "diverged" if _has_diverged(mirror) else "refused"
     return "incomplete" if found.warning else "ok" if found.success_time else "new"

@@ -250,13 +250,21 @@ class EdgeMetrics:
         )
         self.forge_requests = self._counter(
             "quorepo_forge_requests",
-            "Requests of caches to their forges, by kind (question, download, first download) and"
-            " result (ok, refused, failed).",
+            "Requests of caches to their forges, by kind (question, download, first download,"
+            " pass-through) and result (ok, refused, failed).",
             "kind",
             "result",
         )
-        for kind in ("question", "download", "first download"):
+        for kind in ("question", "download", "first download", "pass-through"):
             self.forge_requests.labels(kind, "failed")
+        self.cache_evictions = self._counter(
+            "quorepo_cache_evictions", "Repositories that this node has evicted from caches."
+        )
+        self.cache_passed = self._counter(
+            "quorepo_cache_passed",
+            "Reads that full caches have passed to their forges, by kind (fetch, LFS file).",
+            "kind",
+        )
         self.mirror_runs = self._counter(
             "quorepo_mirror_runs",
             "Runs of mirrors, by direction (pull, push) and result (ok, failed).",

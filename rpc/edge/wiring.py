@@ -108,6 +108,8 @@ from quorepo.rpc.edge.members.member_changes import Members
 from quorepo.rpc.edge.members.peer_channels import PeerChannels
 from quorepo.rpc.edge.mirrors.cache_filling import CacheFills
 from quorepo.rpc.edge.mirrors.cache_reads import Caches
+from quorepo.rpc.edge.mirrors.cache_space import CacheSpace
+from quorepo.rpc.edge.mirrors.eviction import Eviction
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
 from quorepo.rpc.edge.mirrors.forge_logins import ForgeLogins
 from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions
@@ -376,8 +378,12 @@ class Edge(ReadPath):
             self.permits, self.new_repositories.is_visible, self.metrics, config.imports,
             config.node,
         )
-        self.logins.ask_forge = ForgeLogins(self.folders, sessions).identify
-        fills = CacheFills(self.folders, self.pulls, self.clock, self.failures)
+        eviction = Eviction(self.folders, sessions, self.clock, self.metrics)
+        self.cache_space = CacheSpace(
+            eviction, self.quotas, self.guard.visits, self.clock, config.git
+        )
+        self.logins.ask_forge = ForgeLogins(self.folders, sessions, self.cache_space).identify
+        fills = CacheFills(self.folders, self.pulls, self.cache_space, self.clock, self.failures)
         self.caches = Caches(fills, self.folders, self.reads, sessions, self.clock, self.metrics)
         self.reads.sources = Freshness(
             self.access_changes, self.caches, self.directory, self.folders, self.permits,
@@ -643,7 +649,7 @@ class Edge(ReadPath):
             *self.upkeep.jobs(), self.derivation.job(), *self.history_cuts.jobs(),
             self.dispatch.job(), self.mirror_runner.job(), self.expiry.job(), self.quotas.job(),
             self.retentions.job(), self.node_reports.job(),
-            self.owners.job(),
+            self.owners.job(), self.cache_space.job(lambda: self.mirror_runner.troubled_paths),
             readers_job(self.core, self.states, self.guard.visits, self.fronts.readers),
         ]
 

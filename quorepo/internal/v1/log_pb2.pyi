@@ -569,6 +569,7 @@ class DeleteRepository(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     RETENTION_MS_FIELD_NUMBER: _builtins.int
     END_MS_FIELD_NUMBER: _builtins.int
+    EVICT_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     path: _builtins.str
     """its path, kept for restoring it"""
@@ -576,6 +577,8 @@ class DeleteRepository(_message.Message):
     """how long it can be undeleted, in log time; 0: not at all"""
     end_ms: _builtins.int
     """level 9. Not 0: NOT_DUE unless this is the repository's end, and it has come"""
+    evict: _builtins.bool
+    """level 14. A cache drops it: it cannot be undeleted, and its files have no retention"""
     def __init__(
         self,
         *,
@@ -583,10 +586,11 @@ class DeleteRepository(_message.Message):
         path: _builtins.str = ...,
         retention_ms: _builtins.int = ...,
         end_ms: _builtins.int = ...,
+        evict: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_ms", b"end_ms", "path", b"path", "repository_id", b"repository_id", "retention_ms", b"retention_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_ms", b"end_ms", "evict", b"evict", "path", b"path", "repository_id", b"repository_id", "retention_ms", b"retention_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

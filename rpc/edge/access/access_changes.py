@@ -18,6 +18,7 @@ from quorepo.cluster.state.access_lookups import CredentialRow
 from quorepo.cluster.state.access_schema import (
     BINDING,
     CACHE_LEVEL,
+    EVICTION_LEVEL,
     FORGE_LEVEL,
     ID_BYTES,
     KEY_UPDATE_LEVEL,
@@ -228,6 +229,8 @@ def _level_of(change: ChangeAccess) -> int:
         return KEY_UPDATE_LEVEL
     policy = change.set_policy
     folder = decoded(policy.record).folder if policy.kind == MIRROR and policy.record else None
+    if folder and folder.evict:
+        return EVICTION_LEVEL
     if (folder and folder.on_demand) or (policy.kind == MIRROR_STATE and policy.expected_digest):
         return CACHE_LEVEL
     is_for_signatures = policy.kind == RULE and is_about_signatures(Rule.FromString(policy.record))

@@ -144,6 +144,11 @@ def _of_mirror(directory: Directory, acting: bytes, repository_id: str) -> list[
             name = (
                 f"the pull mirror of {mirror.remote_url}; push there, or ask an admin to remove it"
             )
+            if mirror.is_sealed:  # its removal would open the repository to grants
+                name = (
+                    f"the pull mirror of {mirror.remote_url}; push there (an admin drops this "
+                    "copy with `quorepo repo delete` and `quorepo repo purge`)"
+                )
             return [RefRule(name, mirror.matcher, repository_id, may_push=False)]
     return [RefRule("the removal of the mirror", re.compile(b""), may_push=False)] if acting else []
 

@@ -47,7 +47,7 @@ from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK, Advertisement, enc
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.sources import Cache
+from quorepo.rpc.edge.reads.sources import Cache, NoRoom
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.phases import Phase, spent_s
@@ -156,7 +156,8 @@ class Fetches:
         self.metrics.advertisements.labels(UPLOAD_PACK).inc()
         if (cache := await self.reads.sources.cache(path)) is None:
             await self.reads.sources.refresh(path, "repository" if version == 2 else "refs", tell)
-        view = await self._unconfirmed(path, version) or await self._opener(may_be_old)(path)
+        view = (cache.stand_in if cache else None) or await self._unconfirmed(path, version)
+        view = view or await self._opener(may_be_old)(path)
         if version == 2:
             bundle_uri = self.git.bundle_uri and cache is None
             capabilities = advertise_capabilities_v2(view.object_format, bundle_uri=bundle_uri)
@@ -305,7 +306,7 @@ class Fetches:
     ) -> RepositoryView:
         """Serves `upload_pack` with the forge's refs."""
         view = None if _owes_confirmation() else await self.reads.find(path, consistency="local")
-        view = view or await self.stale_reads.open(path)
+        view = cache.stand_in or view or await self.stale_reads.open(path)
         try:
             body = await incoming.read_all(
                 self.limits.fetch_request_bytes_max, "limits.fetch_request_bytes_max"
@@ -787,6 +788,24 @@ class _CacheFetch(_Fetch):
     ) -> None:
         super().__init__(fetches, fetches.stale_reads.open, view, request, reply, None, "")
         self._cache = cache
+
+    async def _answer(self) -> int:
+        request, sent_bytes = self._request, 0
+        try:
+            return await super()._answer()
+        except NoRoom:
+            if self._answering:
+                raise
+        async with contextlib.aclosing(self._cache.pass_fetch(request)) as parts:
+            async for part in parts:
+                if isinstance(part, Negotiation):
+                    self._answering = sends_pack(request, part)
+                    await self._reply.write(fetch_preamble(request, part))
+                elif part:
+                    sent_bytes += len(part)
+                    await self._reply.write(part)
+        await self._reply.write_last(fetch_epilogue(request) if self._answering else b"")
+        return sent_bytes
 
     async def _reopened(self) -> RepositoryView:
         view, self._request = await self._cache.prepare(self._request)

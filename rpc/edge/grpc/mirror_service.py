@@ -20,6 +20,7 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.mirror_records import FolderOptions, MirrorRecord, is_sealed
 from quorepo.rpc.edge.access.owners import Owners, owner_name
 from quorepo.rpc.edge.access.ref_patterns import checked_patterns
+from quorepo.rpc.edge.access.ref_rules import rules_for
 from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.core_client.rejections import MembersTooOld
 from quorepo.rpc.edge.grpc.access_service import AccessCalls
@@ -112,7 +113,31 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
         if len(others) >= _MIRRORS_MAX:
             raise LimitExceeded(f"a repository has at most {_MIRRORS_MAX} mirrors", limit="mirrors")
         change = _change(resource, name, record, b"")
-        return (await self.access_calls.commit(request, context, change))[0]
+        warnings = self._cache_warnings(resource, record)
+        answer = (await self.access_calls.commit(request, context, change))[0]
+        answer.warnings.extend(warnings)
+        return answer
+
+    def _cache_warnings(self, resource: Resource, record: MirrorRecord) -> list[str]:
+        """Names the rules that will make a cache's fetches fail, and a missing quota."""
+        if not (record.folder and record.folder.on_demand):
+            return []
+        warnings = [
+            f"{rule.name} applies to this cache, so jobs will fail {when}"
+            for rule in rules_for(self.directory, caller(), resource)
+            for applies, when in (
+                (rule.no_force, "after a force push at the forge (--no-force)"),
+                (not rule.may_push, "on its refs, because you are not among its pushers"),
+                (rule.require_signatures, "on a commit without a known signature"),
+                (rule.max_file_bytes, "on a file over --max-file-bytes"),
+                (rule.max_push_bytes, "on a download over --max-push-bytes"),
+                (rule.max_repository_bytes, "on a repository over --max-repository-bytes"),
+            )
+            if applies and rule.scope
+        ]
+        if record.folder.evict and not self.pulls.lfs_imports.files.quotas.on(resource.path):
+            warnings.append(f"nothing is evicted until {resource.path!r} has a quota")
+        return warnings
 
     def _checked(self, request: pb.AddMirrorRequest, resource: Resource) -> MirrorRecord:
         given = request.mirror
@@ -213,6 +238,8 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
         record = msgspec.structs.replace(record, continues=mirror.lineage if goes_on else "")
         change = _change(resource, mirror.name, record, mirror.digest)
         answer = (await self.access_calls.commit(request, context, change))[0]
+        if request.HasField("folder"):
+            answer.warnings.extend(self._cache_warnings(resource, record))
         old, new = mirror.record.folder, set(request.folder.repositories or "*")
         if old and "*" not in new and (dropped := set(old.repositories or "*") - new):
             answer.warnings.append(
@@ -231,7 +258,9 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
             raise _no_mirror(resource)
         if found[0].record.forge_decides:
             raise Rejected(
-                "the cluster has no credential for this forge", next_step="fetch with git"
+                "the cluster has no credential for this forge",
+                next_step="fetch with git; to remove a leaked secret from a cache, use "
+                "`quorepo repo delete` and `quorepo repo purge`",
             )
         await self.permits.require_outbound()
         answer = pb.SyncMirrorsResponse()
@@ -383,7 +412,8 @@ def _folder_options(resource: Resource, given: pb.MirrorFolder) -> FolderOptions
         raise InvalidArgument(f"with --forge-decides, the maximum age is at most {VERDICT_S:g} s")
     if decides and given.expire_s:
         raise InvalidArgument(
-            "--expire needs a stored credential, to ask the forge before a copy is deleted"
+            "--expire needs a stored credential, to ask the forge before a copy is deleted",
+            next_step="set a quota, and use --evict",
         )
     if given.evict and not (given.on_demand or decides):
         raise InvalidArgument("--evict is only for a cache: --on-demand or --forge-decides")

@@ -27,6 +27,7 @@ from quorepo.rpc.edge.lfs.files import LfsFiles, Verdict
 from quorepo.rpc.edge.lfs.links import lfs_url
 from quorepo.rpc.edge.lfs.tokens import SCHEME, Operation, Ticket, TransferTokens
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.sources import NoRoom
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.request.visits import count_sent
 from quorepo.storage.disk.lfs_files import WrongContent
@@ -243,7 +244,9 @@ def _batch_entry(
     confirmation: str | None = None,
 ) -> dict[str, Any]:
     entry: dict[str, Any] = {"oid": asked.oid, "size": asked.size}
-    if isinstance(verdict, QuorepoError):
+    if isinstance(verdict, NoRoom) and verdict.link:
+        entry |= {"authenticated": True, "actions": {operation: verdict.link}}
+    elif isinstance(verdict, QuorepoError):
         entry["error"] = {"code": verdict.http_status, "message": str(verdict)}
     elif verdict:
         size = f"/{asked.size}" if operation == "upload" else ""

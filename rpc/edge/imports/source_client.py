@@ -138,7 +138,7 @@ class SourceClient:
     ) -> None:
         """Passes a pack to `write`. Raises NotFound if the server refuses a want."""
         has_pack, rest = False, [*_named(b"have", haves), b"done"]
-        packets = self._fetch(remote, options, _named(b"want", wants), rest)
+        packets = self.exchange(remote, options, _named(b"want", wants), rest)
         with self.translated(), contextlib.closing(packets):
             for packet in packets:
                 if packet.startswith(_PACK_BAND):
@@ -147,7 +147,7 @@ class SourceClient:
             if not has_pack:
                 raise Failed("SourceFailed", f"{self._host} has sent no pack")
 
-    def _fetch(
+    def exchange(
         self, remote: Remote, options: Iterable[bytes], wants: list[bytes], haves: list[bytes]
     ) -> Generator[bytes, None, None]:
         """Sends the two sections of a fetch in the server's protocol, and yields the answer."""
@@ -157,20 +157,29 @@ class SourceClient:
             offered = [each for each in (*_V0_OPTIONS, *options) if each in remote.capabilities]
             first = b" ".join([wants[0], *offered, *_format_of(remote)])
             body = _lines([first, *wants[1:]]) + FLUSH + _lines(haves)
+            body += FLUSH if haves and haves[-1] != b"done" else b""
         is_bare = bool(haves) and not (remote.is_v2 or b"side-band-64k" in remote.capabilities)
         with self.translated(), self._post(remote, body) as response:
             limit = self._terms["bytes_max"], "imports.bytes_max"
             yield from self._packets(response, *limit, has_bare_pack=is_bare)
 
-    def lfs_files(self, files: Iterable[tuple[bytes, int]]) -> set[bytes]:
-        """Returns the ids of those LFS files that the server would send."""
+    def lfs_files(self, files: Iterable[tuple[bytes, int]]) -> dict[bytes, dict[str, object]]:
+        """Returns the download actions of those LFS files that the server would send, by id."""
         objects = [{"oid": oid.hex(), "size": size} for oid, size in files]
         body = {"operation": "download", "transfers": ["basic"], "objects": objects}
         headers = {**AS_GIT_LFS, "Accept": source_lfs.TYPE, "Content-Type": source_lfs.TYPE}
         url = source_lfs.batch_url(self._terms["url"])
         with self.translated(), self._open(url, headers, msgspec.json.encode(body))[1] as response:
             found = source_lfs.objects_of(response).values()
-            return {bytes.fromhex(one.oid) for one in found if one.actions and one.actions.download}
+            links = {one.oid: one.actions and one.actions.download for one in found}
+            return {
+                bytes.fromhex(oid): {
+                    "href": link.href,
+                    "header": source_lfs.link_headers(self._terms, link.href, link.header or {}),
+                }
+                for oid, link in links.items()
+                if link
+            }
 
     def _post(self, remote: Remote, body: bytes) -> urllib3.BaseHTTPResponse:
         return self.post(remote.url, body, len(body), is_v2=remote.is_v2)

@@ -209,11 +209,7 @@ class _Batch:
 
         urllib3 drops `Authorization` when a redirect leaves the origin.
         """
-        credential = self._request["authorization"]
-        if credential and origin_of(url) != origin_of(self._url):  # a source may echo it in a link
-            headers = {name: value for name, value in headers.items() if credential not in value}
-        elif credential and "authorization" not in map(str.lower, headers):
-            headers = {**headers, "Authorization": credential}
+        headers = link_headers(self._request, url, headers)
         if not hasattr(_own, "connections"):
             _own.connections = connections(self._request)
         if "user-agent" not in map(str.lower, headers):
@@ -223,6 +219,16 @@ class _Batch:
             method, url, headers=headers, body=body, retries=retries, preload_content=False
         )
         return contextlib.closing(response)
+
+
+def link_headers(terms: dict[str, Any], url: str, headers: dict[str, str]) -> dict[str, str]:
+    """Returns a link's headers, with the credential only if it leads to the source's origin."""
+    credential = terms["authorization"]
+    if credential and origin_of(url) != origin_of(terms["url"]):  # a source may echo it in a link
+        return {name: value for name, value in headers.items() if credential not in value}
+    if credential and "authorization" not in map(str.lower, headers):
+        return {**headers, "Authorization": credential}
+    return headers
 
 
 def batch_url(url: str) -> str:

@@ -81,6 +81,8 @@ class LfsFiles:
     async def readable(self, path: str) -> RepositoryView:
         """Authorizes a read and opens the repository. Raises as `Guard` and `StaleReads` do."""
         await self.guard.authorize("read", path)
+        if (cache := await self.reads.sources.cache(path)) and cache.stand_in:
+            return cache.stand_in
         await self.reads.sources.refresh(path, "repository")
         return await self.stale_reads.open(path)
 

@@ -22,19 +22,29 @@ from quorepo.rpc.edge.access.owners import owner_name
 from quorepo.rpc.edge.access.ref_rules import rules_for
 from quorepo.rpc.edge.imports.lfs_import import LfsImport, LfsOutcome
 from quorepo.rpc.edge.lfs.content import LfsFile
+from quorepo.rpc.edge.mirrors.cache_space import CacheSpace
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
 from quorepo.rpc.edge.mirrors.forge_sessions import Listing, Session, unlisted
 from quorepo.rpc.edge.mirrors.pulling import MirrorWriter, PullRuns, haves_of, is_lasting
 from quorepo.rpc.edge.mirrors.records import Mirror, State, named_refs
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.sources import NoRoom
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.uploads import Upload
 from quorepo.rpc.edge.request.visits import counted_as, note_cache_fill, share_of_owner, user_served
 from quorepo.rpc.edge.writes.push_checks import early_refusals, is_stale_reason
+from quorepo.rpc.edge.writes.quotas import QuotaExceeded
 from quorepo.rpc.edge.writes.verification import Target, Verification
-from quorepo.storage.errors import CorruptPack, LimitExceeded, QuorepoError, Rejected, Unavailable
+from quorepo.storage.errors import (
+    CorruptPack,
+    LimitExceeded,
+    QuorepoError,
+    Rejected,
+    StorageFull,
+    Unavailable,
+)
 from quorepo.storage.git.commit_reader import existing
 from quorepo.storage.git.fetch_jobs import ObjectSizes
 from quorepo.storage.logs import fields
@@ -48,6 +58,7 @@ Wants = Mapping[bytes, Sequence[bytes]]  # objects, each with the forge's refs o
 BY_ID = b"refs/quorepo-cache/"  # followed by the minute, in Unix time, and the id
 _MINUTE_MS, _DAY_MS, _BY_ID_DAYS, _BY_ID_MAX, _BY_ID_HAVES = 60_000, 86_400_000, 7, 1000, 500
 _NUMBERED = re.compile(rb"refs/(?!heads/|tags/|quorepo-cache/)[^/]+/(\d{1,20})")
+_HOUR_MS = 3_600_000
 _NUMBERED_MAX = 10_000
 _LEASE_MS, _POLL_S = 15_000, 0.05
 _LEASED_FILES_MAX, _LFS_LEASES_LEVEL = 100, 14
@@ -66,6 +77,7 @@ class CacheFills:
 
     folders: FolderRepositories
     pulls: PullRuns
+    space: CacheSpace
     clock: Clock
     failures: Failures
 
@@ -125,6 +137,8 @@ class CacheFills:
             for key in entries:
                 self._running.pop(key, None)
             error = None if task.cancelled() else task.exception()
+            if isinstance(error, NoRoom):  # its reader is served, and the folder's status tells
+                return
             if isinstance(error, QuorepoError):
                 log.warning("cache not filled", extra=fields(path=mirror.path, error=str(error)))
             elif isinstance(error, Exception):
@@ -211,12 +225,50 @@ class Fill:
             if known and known[0] == terms and time.monotonic() < known[1]:
                 await self._session.confirm([oid])  # the reason may quote the object
                 raise NotTaken(known[2], next_step=_WITHOUT, oid=oid.hex())
-        async with self._first_in_turn():
-            await self._bisect(wants)
+        try:
+            if not (view := await self._view()).refs:  # before the lease, which costs two entries
+                await self._check_space(view)
+            async with self._first_in_turn():
+                await self._bisect(wants)
+        except (QuotaExceeded, StorageFull) as error:
+            if self._fills.space.may_pass(mirror):
+                raise NoRoom(error.message) from error
+            if isinstance(error, StorageFull):
+                raise
+            raise await self._refusal(wants, dict.fromkeys(wants, error.why), _RETRY_S) from error
         for listing in self._session.listings()[:1]:
             await self._follow_head(listing)
         names = {name.decode(errors="backslashreplace") for each in wants.values() for name in each}
         await self._forget(names.union(map(bytes.hex, wants)).__contains__)
+
+    async def _check_space(self, view: RepositoryView) -> tuple[QuotaExceeded, int] | None:
+        """Raises QuotaExceeded before a download that would hardly fit, as the last one did not.
+
+        If the reader has no other way and may need less, it returns that error and the free bytes.
+        """
+        mirror, space = self._mirror, self._fills.space
+        is_recent = abs(self._now_ms() - mirror.state.full_ms) < (
+            _HOUR_MS if view.refs else _DAY_MS
+        )
+        size = mirror.state.unfit_bytes if is_recent else 1
+        try:
+            await space.admit(mirror, {b"": size}, reserve=False)
+        except QuotaExceeded as error:
+            if not view.refs or space.may_pass(mirror):
+                raise
+            return error, size - error.excess_bytes
+        if is_recent:
+            await self.note(lambda state: replace(state, full_ms=0))
+        return None
+
+    async def _admit(self, packs: dict[bytes, int]) -> None:
+        """Finds quota for a download. If there is none, all nodes learn its size."""
+        try:
+            await self._fills.space.admit(self._mirror, packs)
+        except QuotaExceeded:
+            size, now_ms = sum(packs.values()), self._now_ms()
+            await self.note(lambda state: replace(state, unfit_bytes=size, full_ms=now_ms))
+            raise
 
     def _terms(self) -> object:
         """Returns all that a refusal depends on, apart from the objects."""
@@ -342,6 +394,8 @@ class Fill:
                     verified = await verification.verify_upload(target, upload.path)
                 else:
                     verified = await verification.verify(target)
+        if verified.packs:
+            await self._admit({pack.digest: pack.pack_bytes for pack in verified.packs})
         for _ in range(_ATTEMPTS_MAX):
             changes = await fills.changes(self._mirror, view, wants)
             by_id = [change for change in changes if change.name.startswith(BY_ID)]
@@ -359,10 +413,13 @@ class Fill:
     async def _download(self, view: RepositoryView, wants: Wants, upload: Upload) -> None:
         pulls = self._pulls
         pulls.new_repositories.check_room()  # or the forge would send a pack in vain
+        full, free_bytes = await self._check_space(view) or (None, 0)
         haves = await pulls.reads.states.in_thread(lambda: _haves(view, wants))
         with upload.path.open("wb") as file:
 
             def write(piece: bytes) -> None:
+                if full and file.tell() + len(piece) > free_bytes:
+                    raise full
                 pulls.disk.check_new(len(piece))
                 file.write(piece)
 

@@ -7,10 +7,11 @@ import dataclasses
 import functools
 import math
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from quorepo.cluster.state.rows import PathRow, RepositoryRow, RepositorySnapshot
 from quorepo.rpc.edge.access.ref_patterns import starts_of
 from quorepo.rpc.edge.access.ref_rules import rules_for
 from quorepo.rpc.edge.imports.fetching import SourceFailed
@@ -29,23 +30,29 @@ from quorepo.rpc.edge.mirrors.cache_filling import (
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
 from quorepo.rpc.edge.mirrors.forge_logins import ForgeCaller, error_for_reader
 from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions, Listing, Session, unlisted
+from quorepo.rpc.edge.mirrors.pass_through import stream_fetch
 from quorepo.rpc.edge.mirrors.records import HEAD, READ_PRECISION, Mirror, State
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView, SelectedView
+from quorepo.rpc.edge.reads.sources import NoRoom
+from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.rights import ANONYMOUS
 from quorepo.rpc.edge.request.visits import current_visit, user_served
+from quorepo.rpc.edge.writes.quotas import QuotaExceeded
 from quorepo.storage.errors import (
     NotFound,
     PermissionDenied,
     QuorepoError,
     Rejected,
+    StorageFull,
     Unauthenticated,
     Unavailable,
 )
 from quorepo.storage.git.advertise import RefsView
-from quorepo.storage.git.fetch_request import INFINITE_DEPTH, FetchRequest
+from quorepo.storage.git.fetch_answer import sends_pack
+from quorepo.storage.git.fetch_request import INFINITE_DEPTH, FetchRequest, Negotiation
 from quorepo.storage.git.ref_table import RefRow
 from quorepo.storage.git.upload_pack import full_names
 from quorepo.storage.workers.shares import user_of
@@ -72,7 +79,10 @@ class Caches:
         """See `Sources.cache`."""
         visit = current_visit()
         if visit and isinstance(caller := visit.identity.revalidator, ForgeCaller):
-            return CacheRead(self, caller.mirror(), caller.session)
+            read = CacheRead(self, own := caller.mirror(), caller.session)
+            if not own.repository_id:
+                await read.use_stand_in()
+            return read
         if (planned := await self.folders.planned_cache(path)) is None:
             return None
         session = self.sessions.of(planned)
@@ -81,12 +91,13 @@ class Caches:
                 f"the forge decides who may fetch {path!r}",
                 next_step=f"fetch over HTTP, with a credential for {planned.url}",
             )
+        await self.fills.space.eviction.hold(path)
         if self.folders.mirror_at(path) is None:
             try:
                 remote = await session.check(user_of(user_served()))
             except SourceFailed as error:
                 raise error_for_reader(planned, error) from error
-            await self.folders.create(path, remote.object_format)
+            await self.fills.space.create(planned, remote.object_format)
         mirror = self.folders.mirror_at(path)
         return CacheRead(self, mirror, session) if mirror else None
 
@@ -96,14 +107,8 @@ class Caches:
             return False
         session = self.sessions.of(mirror)
         await self.fills.share(mirror, session, (), Fill.sweep)
-        if not mirror.is_unread(now_ms := self.clock.now_ms(), 1 + READ_PRECISION):
-            return False
-        with contextlib.suppress(SourceFailed):  # then this may be the last copy
-            await session.check("")
-            if (await session.listing([HEAD], math.inf)).names:
-                return True
-        await self.folders.note(mirror, lambda state: replace(state, read_ms=now_ms))
-        return False
+        is_unread = mirror.is_unread(self.clock.now_ms(), 1 + READ_PRECISION)
+        return is_unread and await self.fills.space.eviction.is_at_source(mirror)
 
     async def sync(self, mirror: Mirror) -> None:
         """Stores all branches and tags."""
@@ -135,12 +140,24 @@ class CacheRead:
         if self._conversation and self._conversation.listed_at > now - _RECENT_S:
             self._since = self._conversation.listed_at
         self.warning = ""
+        self.stand_in: RepositoryView | None = None
+
+    async def use_stand_in(self) -> None:
+        """Puts an empty view in the place of a repository for which there is no room."""
+        with self._unless_down():
+            kind = (await self._session.check(user_of(user_served()))).object_format
+        reads, row = self._caches.reads, RepositoryRow("none", 1, 0, kind, b"", 0, b"", 0, None)
+        path = PathRow(self._first_seen.path, row.repository_id, GROUP_STORAGE, 0)
+        snapshot = RepositorySnapshot(row, [], [], 0, 0)
+        self.stand_in = reads.apart(path, snapshot, reads.states.layout(GROUP_STORAGE))
 
     @property
     def _mirror(self) -> Mirror:
         return self._caches.folders.permits.current(self._first_seen)
 
     async def _view(self) -> RepositoryView:
+        if self.stand_in:
+            return self.stand_in
         view = await self._caches.reads.find(self._first_seen.path, consistency="local")
         view = view or await self._caches.reads.open(self._first_seen.path)
         if view.repository_id != self._first_seen.repository_id:
@@ -190,7 +207,7 @@ class CacheRead:
 
     def _later(self, key: str, work: Callable[[Fill], Awaitable[None]]) -> None:
         """Starts a write that no reader needs. A later reader repeats it if it is left out."""
-        if not self._fills.is_running(self._first_seen, key):
+        if not (self.stand_in or self._fills.is_running(self._first_seen, key)):
             with contextlib.suppress(Unavailable):
                 self._fills.start(self._first_seen, self._session, [key], work)
 
@@ -270,6 +287,8 @@ class CacheRead:
 
     async def prepare(self, request: FetchRequest) -> tuple[RepositoryView, FetchRequest]:
         """See `Cache`."""
+        if self.stand_in:
+            raise NoRoom("this cache has no room for another repository")
         with self._unless_down():
             await self._check()
             wants = set(request.wants)
@@ -294,6 +313,18 @@ class CacheRead:
                 )
             return view, request
         return await self._view(), request
+
+    async def pass_fetch(self, request: FetchRequest) -> AsyncGenerator[Negotiation | bytes]:
+        """See `Cache`."""
+        caches, session = self._caches, self._session
+        with self._unless_down():
+            remote = await session.check(user_of(user_served()))
+            parts = stream_fetch(caches.sessions, session.mirror, remote, request)
+            async with contextlib.aclosing(parts):
+                async for part in parts:
+                    if isinstance(part, Negotiation) and sends_pack(request, part):
+                        caches.metrics.cache_passed.labels("fetch").inc()
+                    yield part
 
     async def _bring(self, wants: set[bytes]) -> None:
         """Makes sure that the forge would send the wants, and that they are stored."""
@@ -401,6 +432,7 @@ class CacheRead:
     async def lfs_files(self, files: Collection[tuple[bytes, int]]) -> dict[bytes, QuorepoError]:
         """See `Cache`."""
         asked, reasons = [LfsFile(*file) for file in files], dict[LfsFile, str]()
+        passed: dict[bytes, QuorepoError] = {}
         url, sizes = self._mirror.url, self._fills.pulls.lfs_imports.files.sizes
         with self._unless_down():
             await self._check()
@@ -409,11 +441,34 @@ class CacheRead:
                 here = await sizes(await self._view(), [file.oid for file in missing])
                 if not (missing := {file for file in missing if file.oid not in here}):
                     break
+                if not await self._stores(missing):
+                    passed = await self._pass_files(missing)
+                    break
                 work = functools.partial(Fill.lfs_files, files=missing, reasons=reasons)
                 if await self._fills.share(self._mirror, self._session, missing, work):
                     break
             return {
                 **{f.oid: NotFound(f"{url} has no such LFS file") for f in set(asked) - served},
                 **{file.oid: Unavailable(why) for file, why in reasons.items()},
+                **passed,
             }
         return {}
+
+    async def _stores(self, files: Collection[LfsFile]) -> bool:
+        """Finds room for LFS files. Returns False if the reader is to get them from the forge."""
+        if self.stand_in:
+            return False
+        try:
+            await self._fills.space.admit(self._mirror, {file.oid: file.size for file in files})
+            await self._fills.pulls.disk.await_room(sum(file.size for file in files))
+        except (QuotaExceeded, StorageFull):  # or the download names those that do not fit
+            return not self._fills.space.may_pass(self._mirror)
+        return True
+
+    async def _pass_files(self, files: Collection[LfsFile]) -> dict[bytes, QuorepoError]:
+        links, passed = await self._session.lfs_links(list(files)), dict[bytes, QuorepoError]()
+        for file in files:
+            passed[file.oid] = error = NoRoom("this cache has no room for the LFS file")
+            error.link = links.get(file.oid)
+        self._caches.metrics.cache_passed.labels("LFS file").inc(len(files))
+        return passed

@@ -81,6 +81,13 @@ class FolderRepositories:
         found = self.permits.of_repository(self.directory.resource(path).repository_id)
         return next((mirror for mirror in found if mirror.record.inherits), None)
 
+    def folder_above(self, mirror: Mirror) -> Mirror:
+        """Returns the folder that follows a mirror. Raises Unavailable if it was removed."""
+        options = mirror.record.folder
+        for folder in self.permits.of_repository(options.path) if options else ():
+            return folder
+        raise Unavailable(f"the mirrored folder of {mirror.path!r} was removed meanwhile")
+
     def _planned(self, path: str) -> Mirror | None:
         """Returns the mirror that a folder would create. Raises Unavailable if it cannot run."""
         if (folder := folder_of(self.directory, path)) is None:

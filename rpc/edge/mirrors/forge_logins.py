@@ -8,16 +8,19 @@ import msgspec
 
 from quorepo.rpc.edge.access.refused_logins import network_of
 from quorepo.rpc.edge.imports.fetching import SourceFailed
+from quorepo.rpc.edge.mirrors.cache_space import CacheSpace
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
 from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions, Session
 from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.records import Mirror
 from quorepo.rpc.edge.request.rights import ALLOWED, Identity, Limit
 from quorepo.rpc.edge.request.visits import counted_as
+from quorepo.rpc.edge.writes.quotas import QuotaExceeded
 from quorepo.storage.errors import (
     PermissionDenied,
     QuorepoError,
     RepositoryNotFound,
+    StorageFull,
     Unauthenticated,
     Unavailable,
 )
@@ -30,6 +33,7 @@ class ForgeLogins:
 
     folders: FolderRepositories
     sessions: ForgeSessions
+    space: CacheSpace
 
     async def identify(self, authorization: str, path: str, client: str) -> Identity | None:
         """Returns a caller that may read one repository; None if the forge has no say on the path.
@@ -53,9 +57,15 @@ class ForgeLogins:
                 raise _credential_wanted(planned, error) from None
             except Unavailable as error:
                 raise error if authorization else _credential_wanted(planned, error) from None
+            await self.space.eviction.hold(path)
             view = await self.folders.reads.find(path, consistency="local")
             if not ((mirror := self.folders.mirror_at(path)) and mirror.is_sealed and view):
-                await self.folders.create(path, remote.object_format)
+                try:
+                    await self.space.create(planned, remote.object_format)
+                except (QuotaExceeded, StorageFull):
+                    if not self.space.may_pass(planned):
+                        raise
+                    return ForgeCaller(self.folders.permits, planned, session, network).now()
                 mirror = self.folders.mirror_at(path)
         if not (mirror and mirror.is_sealed and mirror.record.lineage == planned.record.lineage):
             raise Unavailable(f"{path!r} was changed meanwhile", next_step="try again")
@@ -67,10 +77,13 @@ class ForgeCaller:
 
     def __init__(self, permits: Permits, mirror: Mirror, session: Session, network: str) -> None:
         self._permits, self._mirror, self.session = permits, mirror, session
+        limit = Limit(ALLOWED["read"], repository_ids=frozenset({mirror.repository_id}))
+        if not mirror.repository_id:  # the cache is full, and serves it no stored object
+            limit = Limit(ALLOWED["read"], paths=frozenset({mirror.path}))
         self._identity = Identity(
             f"{session.options.path}:{network}",  # no name of a user or an issuer has a slash
             "read",
-            limits=(Limit(ALLOWED["read"], repository_ids=frozenset({mirror.repository_id})),),
+            limits=(limit,),
             is_replicated=True,
             revalidator=self,
             minted_by=session.options.path,

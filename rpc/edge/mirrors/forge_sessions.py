@@ -12,6 +12,7 @@ import functools
 import itertools
 import logging
 import math
+import operator
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Sequence
 from time import monotonic
@@ -42,7 +43,7 @@ log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
 _Id = TypeVar("_Id", bytes, LfsFile)
-Lane = Literal["question", "download", "first download"]
+Lane = Literal["question", "download", "first download", "pass-through"]
 
 VERDICT_S = 60.0
 _REFUSAL_S, _SESSION_S, _LOG_S = 10.0, 600.0, 10.0
@@ -51,7 +52,12 @@ _BURST, _PAUSE_S = 4, 1.0  # a few listings start at once, and then one in each 
 _PREFIXES_MAX, _PREFIX_BYTES_MAX, _LISTINGS_MAX = 5000, 1000, 64
 _COST_MAX, _SESSION_COST = 500_000, 20  # in refs, of about 500 bytes each
 _OLDER_COST_MAX, _CONFIRMED_MAX = 50_000, 20_000  # the forge is asked again about the rest
-_THREADS: dict[Lane, int] = {"question": 16, "download": 16, "first download": 8}
+_THREADS: dict[Lane, int] = {
+    "question": 16,
+    "download": 16,
+    "first download": 8,
+    "pass-through": 32,
+}
 _LFS_BATCH = 100  # the most that GitHub takes
 
 
@@ -319,6 +325,14 @@ class Session:
         for start in range(0, len(new), _LFS_BATCH):
             served |= await self._confirm_files(new[start : start + _LFS_BATCH])
         return served
+
+    async def lfs_links(self, files: Sequence[LfsFile]) -> dict[bytes, dict[str, object]]:
+        """Returns the forge's download actions for this credential, by file id."""
+        links: dict[bytes, dict[str, object]] = {}
+        for start in range(0, len(files), _LFS_BATCH):
+            ask = operator.methodcaller("lfs_files", files[start : start + _LFS_BATCH])
+            links |= await self._ask(ask, is_verdict=False)
+        return links
 
     async def _confirm_files(self, files: tuple[LfsFile, ...]) -> set[LfsFile]:
         async def ask(_tell: object) -> set[LfsFile]:

@@ -91,6 +91,9 @@ class Permits:
 
     def current(self, mirror: Mirror) -> Mirror:
         """This version of the mirror with its present credential and state. Raises Unavailable."""
+        folder = None if mirror.repository_id else folder_of(self.directory, mirror.path)
+        if folder and folder.lineage == mirror.record.lineage:  # a full cache has not created it
+            return mirror
         for now in self.of_repository(mirror.repository_id):
             if now.version == mirror.version:
                 return now

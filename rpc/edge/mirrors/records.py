@@ -66,6 +66,10 @@ class State(msgspec.Struct, frozen=True):
     head: bytes = b""  # of a cache that serves in outages: the forge's default branch
     leased_ms: int = 0  # of a cache: when a node last said that it makes the first download
     lfs_leased_ms: dict[str, int] = {}  # likewise for LFS files, by the start of their ids
+    is_evicted: bool = False  # of a cache: its deletion is decided; see eviction_lookups.py
+    full_ms: int = 0  # of a cache or its folder: when something did not fit into the quota
+    unfit_bytes: int = 0  # of a cache: the size of that download
+    limits: str = ""  # of a folder: identifies its quotas at that time
 
     @property
     def is_troubled(self) -> bool:
@@ -137,6 +141,11 @@ class Mirror:
     def is_cache(self) -> bool:
         """Whether its folder asks the source only for what readers ask for."""
         return self.record.folder is not None and self.record.folder.on_demand
+
+    @property
+    def evicts(self) -> bool:
+        """Whether its folder evicts repositories at its quota."""
+        return self.record.folder is not None and self.record.folder.evict
 
     def is_unread(self, now_ms: int, share: float) -> bool:
         """Returns whether the last read is older than `share` times the folder's time of expiry."""

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import AsyncGenerator, Collection
 from typing import Literal, Protocol
 
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.shared_calls import Tell
-from quorepo.storage.errors import QuorepoError
+from quorepo.storage.errors import QuorepoError, Rejected
 from quorepo.storage.git.advertise import RefsView
-from quorepo.storage.git.fetch_request import FetchRequest
+from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
 
 # What a reader needs: that the repository exists, its present refs, an object or LFS file that it
 # lacks, or only what it has already. A listing needs the refs, and passes through `corrected`.
 Need = Literal["repository", "refs", "listing", "missing", "stored"]
+
+
+class NoRoom(Rejected):
+    """Raised when a cache cannot store something that its reader may get from the forge instead."""
+
+    link: dict[str, object] | None = None  # of an LFS file: the forge's download action
 
 
 class Cache(Protocol):
@@ -23,12 +29,16 @@ class Cache(Protocol):
     """
 
     warning: str  # lines for the client, after a call
+    stand_in: RepositoryView | None  # an empty view, if there is no room for the repository
 
     async def refs(self, prefixes: Collection[bytes]) -> RefsView:
         """Returns at least the forge's refs with these prefixes; without any, all."""
 
     async def prepare(self, request: FetchRequest) -> tuple[RepositoryView, FetchRequest]:
         """Stores what a fetch needs. Returns the only view and request to answer it from."""
+
+    def pass_fetch(self, request: FetchRequest) -> AsyncGenerator[Negotiation | bytes]:
+        """Yields the forge's negotiation and then its pack's frames, after NoRoom."""
 
     async def lfs_files(self, files: Collection[tuple[bytes, int]]) -> dict[bytes, QuorepoError]:
         """Stores LFS files, by id and size. Returns the errors of those not to be served."""

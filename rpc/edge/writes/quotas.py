@@ -52,13 +52,14 @@ class Quota(NamedTuple):
 class QuotaExceeded(PermissionDenied):
     """Raised when a write would take a folder over its quota.
 
-    `why` is the reason that `git push` shows beside a rejected ref.
+    `why` is the reason that `git push` shows beside a rejected ref. `excess_bytes` is 0 if the
+    number of repositories is the limit.
     """
 
-    def __init__(self, why: str, folder: str, hint: str = "") -> None:
+    def __init__(self, why: str, folder: str, hint: str = "", excess_bytes: int = 0) -> None:
         advice = f"make room in {folder!r}, or ask an admin for more{hint}"
         super().__init__(f"{why}; nothing was changed", next_step=advice)
-        self.why = why
+        self.why, self.folder, self.excess_bytes = why, folder, excess_bytes
 
 
 class _Writer(NamedTuple):
@@ -128,7 +129,12 @@ class Quotas:
             await self.admit(path, repository_id, files)
 
     async def refusals(
-        self, path: str, repository_id: str, portions: Collection[Mapping[bytes, int]]
+        self,
+        path: str,
+        repository_id: str,
+        portions: Collection[Mapping[bytes, int]],
+        *,
+        reserve: bool = True,
     ) -> list[QuotaExceeded | None]:
         """Reserves quota for each portion of files in turn; returns a refusal or None for each."""
         if not (portions and (quotas := self.on(path))):
@@ -147,7 +153,7 @@ class Quotas:
             for files in portions:
                 refusal = self._refusal(quotas, held_bytes, path, repository_id, files)
                 found.append(refusal)
-                for folder in folders if refusal is None else ():
+                for folder in folders if reserve and refusal is None else ():
                     held_bytes[folder] += self._hold(folder, writer, path, repository_id, files)
             return found
 
@@ -249,7 +255,8 @@ class Quotas:
             is_new = check == "total_bytes" and not self._tallies.has(folder, repository_id)
             hint = "; a fork counts with all packs of its source, unless it is separate" * is_new
             self._metrics.rule_refusals.labels(check).inc()
-            return QuotaExceeded(f"{what} prohibited by {name}", folder, hint)
+            excess = used + more - bytes_max if check == "total_bytes" else 0
+            return QuotaExceeded(f"{what} prohibited by {name}", folder, hint, excess)
         return None
 
 

@@ -86,9 +86,15 @@ class Repositories:
         return await self._after_write(path, made.repository.repository_id)
 
     async def delete(
-        self, path: str, *, origin: Origin, only_id: str = "", timeout_s: float = PROPOSE_TIMEOUT_S
+        self,
+        path: str,
+        *,
+        origin: Origin,
+        only_id: str = "",
+        evict: bool = False,
+        timeout_s: float = PROPOSE_TIMEOUT_S,
     ) -> log_pb2.RepositoryResult:
-        """Deletes a repository; it can be taken back for a while. Its id is never used again.
+        """Deletes a repository; without `evict` it can be undeleted. Its id is never used again.
 
         Raises:
             NotFound: there is none, or the path no longer names the repository `only_id`.
@@ -101,7 +107,7 @@ class Repositories:
             raise RepositoryNotFound(path)
         try:
             return await self.reservations.delete(
-                reservation, self._retention_ms, origin, timeout_s
+                reservation, self._retention_ms, origin, timeout_s, evict=evict
             )
         except NotFound:
             raise RepositoryNotFound(path) from None

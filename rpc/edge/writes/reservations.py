@@ -25,6 +25,7 @@ import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 
+from quorepo.cluster.state.access_schema import EVICTION_LEVEL
 from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
@@ -147,9 +148,10 @@ class Reservations:
         origin: Origin,
         timeout_s: float = PROPOSE_TIMEOUT_S,
         end_ms: int = 0,
+        evict: bool = False,
     ) -> log_pb2.RepositoryResult:
         """Deletes the repository, which can be taken back for `retention_ms`. With `end_ms`, only
-        if that is its expiry and has passed.
+        if that is its expiry and has passed. With `evict`, it has no retention at all.
 
         Raises:
             NotFound: there is none, or its tombstone is all there is.
@@ -162,6 +164,8 @@ class Reservations:
         command.delete_repository.retention_ms = retention_ms
         if end_ms:
             command.delete_repository.end_ms, command.level = end_ms, WORK_LEVEL
+        if evict:
+            command.delete_repository.evict, command.level = True, EVICTION_LEVEL
         result = await self._core.propose(reservation.group, command, timeout_s)
         tombstone = result.repository.revision.counter
         try:

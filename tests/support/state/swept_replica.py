@@ -101,6 +101,9 @@ class SweptReplica:
             self.store.sync()
             self.replica_log.drop_prefix(index, index)
 
+    async def _settled_index(self, group: int) -> int:
+        return 0 if self.is_pinned else self.store.sync()
+
     def sweep(self, *, on: bool = True, merged: tuple[int, dict[str, int]] | None = None) -> int:
         """How many files and folders were removed. `merged` has the arguments of `sweep_merged`."""
 
@@ -115,6 +118,7 @@ class SweptReplica:
                 retention=Retention(sweep=on, retired_s=RETIRED_S, quarantine_s=QUARANTINE_S),
                 metrics=ClusterMetrics(CollectorRegistry()),
                 cut_log=self._cut_log,
+                settled_index=self._settled_index,
                 clock=lambda: time.time() + self.later_s,
             )
             sweeper.pause, sweeper._tombstones = self.pause, {GROUP: self.tombstones}

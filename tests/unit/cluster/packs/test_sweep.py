@@ -516,3 +516,16 @@ def test_an_erasure_ends_no_retention_of_a_fork(replica: Replica) -> None:
         replica.commit(log_pb2.EndRetention(repository_id=repository_id))
         replica.sweep()
     assert not replica.kept_aside(shared)
+
+
+def test_an_eviction_has_no_retention_and_keeps_the_later_log(replica: Replica) -> None:
+    digest = replica.stage(1)
+    replica.commit(transaction(update("refs/heads/main", 1), packs=[pack(1)]))
+    later = replica.append(transaction(update("refs/heads/other", 1)))
+    replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY, evict=True))
+    file, _ = replica.layout.deleted_pack_paths(REPOSITORY, digest)
+    replica.is_pinned = True
+    assert (replica.sweep(), file.exists()) == (0, True)
+    replica.is_pinned = False
+    assert (replica.sweep(), file.exists()) == (1, False)
+    assert replica.replica_log.first_index == later.index

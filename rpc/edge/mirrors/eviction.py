@@ -1,0 +1,151 @@
+"""Evicts the least recently read repositories of a cache. DESIGN.md has the protocol."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import logging
+import math
+
+from msgspec.structs import replace
+
+from quorepo.cluster.state.access_lookups import policies_on
+from quorepo.cluster.state.access_schema import WEBHOOK_STATE
+from quorepo.cluster.state.eviction_lookups import least_recently_read
+from quorepo.cluster.state.usage_lookups import files_of
+from quorepo.internal.v1.webhook_pb2 import WebhookState
+from quorepo.rpc.edge.background import is_deletion_paused
+from quorepo.rpc.edge.imports.fetching import SourceFailed
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.mirrors.folders import FolderRepositories
+from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions
+from quorepo.rpc.edge.mirrors.records import HEAD, Mirror, State
+from quorepo.rpc.edge.reads.states import GROUP_STORAGE
+from quorepo.rpc.edge.request.origin import Clock, Origin
+from quorepo.rpc.edge.shared_calls import SharedCalls
+from quorepo.storage.errors import NotFound, OutcomeUnknown, StorageFull, Unavailable
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+# A reader's lease. The difference covers the interval of renewals and the skew of clocks.
+_RENEW_MS, _LEASE_MS = 30_000, 60_000
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class Eviction:
+    """Records which repositories of caches are being read, and evicts others."""
+
+    folders: FolderRepositories
+    sessions: ForgeSessions
+    clock: Clock
+    metrics: EdgeMetrics
+
+    def __post_init__(self) -> None:
+        self._permits, self._reads = self.folders.permits, self.folders.reads
+        self._renewals: SharedCalls[bool] = SharedCalls()
+
+    async def hold(self, path: str) -> None:
+        """Protects a path's repository for a new reader, or finishes its eviction."""
+        if (mirror := self.folders.mirror_at(path)) and mirror.evicts:
+            await self.renew(mirror)
+        if (mirror := self.folders.mirror_at(path)) and mirror.state.is_evicted:
+            async with self._permits.as_owner(self.folders.folder_above(mirror)) as owner:
+                await self._finish(mirror, owner.user)
+
+    async def renew(self, mirror: Mirror) -> None:
+        """Renews the readers' lease if that is due. A read must not fail because of this write."""
+
+        def renewed(state: State) -> State:
+            now_ms = self.clock.now_ms()
+            is_due = abs(now_ms - state.read_ms) > _RENEW_MS and not state.is_evicted
+            return replace(state, read_ms=now_ms) if is_due else state
+
+        if renewed(mirror.state) != mirror.state and not self.folders.directory.is_cut_off:
+            try:
+                note = self.folders.note
+                await self._renewals.run(
+                    mirror.key, lambda _: note(mirror, renewed), lambda _: None
+                )
+            except (NotFound, OutcomeUnknown, StorageFull, Unavailable) as error:
+                log.info("read not recorded", extra=fields(path=mirror.path, error=str(error)))
+
+    async def free(self, needy: Mirror, below: str, size_bytes: int) -> int | None:
+        """Evicts other repositories below a folder: so many bytes, or for 0 one repository.
+
+        Evicts nothing unless that is enough, and then returns the bytes that it could have freed.
+        """
+        folder, now_ms = self.folders.folder_above(needy), self.clock.now_ms()
+        if await is_deletion_paused(self.folders.pulls.core):
+            return 0
+        below, chosen, total = max(below, folder.path, key=len), [], 0
+        ids = await self.folders.directory.many_rows(least_recently_read, below, now_ms, _LEASE_MS)
+        async with self._permits.as_owner(folder) as owner:
+            for mirror in (mirror for key in ids for mirror in self._permits.of_repository(key)):
+                is_other = mirror.record.folder == folder.record.folder and mirror.key != needy.key
+                if not is_other or abs(now_ms - mirror.state.read_ms) <= _LEASE_MS:
+                    continue
+                size = await self._size(mirror)
+                if (size or not size_bytes) and await self._may_evict(mirror):
+                    chosen.append((mirror, size))
+                    if (total := total + size) >= size_bytes:
+                        break
+            else:
+                return total
+            for mirror, size in chosen:
+                if not size or mirror.record.forge_decides or await self.is_at_source(mirror):
+                    await self._evict(mirror, owner.user)
+        return None
+
+    async def is_at_source(self, mirror: Mirror) -> bool:
+        """Whether the source still has a repository. If not, it counts as read just now."""
+        session = self.sessions.of(mirror)
+        with contextlib.suppress(SourceFailed):  # then this may be the last copy
+            await session.check("")
+            if (await session.listing([HEAD], math.inf)).names:
+                return True
+        now_ms = self.clock.now_ms()
+        await self.folders.note(mirror, lambda state: replace(state, read_ms=now_ms))
+        return False
+
+    async def _size(self, mirror: Mirror) -> int:
+        return await self._reads.states.in_group(
+            GROUP_STORAGE, lambda state: sum(files_of(state, [mirror.repository_id]).values())
+        )
+
+    async def _may_evict(self, mirror: Mirror) -> bool:
+        view, state = await self._reads.find(mirror.path, consistency="local"), mirror.state
+        if not (view and mirror.evicts) or mirror.asked > state.answered:
+            return False
+        # A waiting event's payload is built from the repository's commits.
+        for row in self.folders.directory.rows(policies_on, WEBHOOK_STATE, mirror.resource.scopes):
+            if 0 < WebhookState.FromString(row.record).waiting_since_ms < state.read_ms + _LEASE_MS:
+                return False
+        with contextlib.suppress(NotFound):  # another node has evicted it
+            return (mirror.overwrite or not view.refs) and await self.folders.may_delete(mirror)
+        return False
+
+    async def _evict(self, mirror: Mirror, owner: str) -> None:
+        def marked(state: State) -> State:
+            is_unread = state.read_ms == mirror.state.read_ms
+            return replace(state, is_evicted=True) if is_unread else state
+
+        with contextlib.suppress(NotFound, Unavailable):  # another node was first
+            await self.folders.note(mirror, marked)
+        if (now := self.folders.mirror_at(mirror.path)) and now.state.is_evicted:
+            await self._finish(now, owner)
+
+    async def _finish(self, mirror: Mirror, owner: str) -> None:
+        """Deletes a marked repository, unless it got an exemption just before the mark."""
+        key, origin = mirror.repository_id, Origin.new(owner, clock_ms=self.clock.now_ms)
+        with contextlib.suppress(NotFound):  # another node was first
+            is_exempt = not await self._may_evict(mirror)
+            view = await self._reads.find(mirror.path)
+            if is_exempt and view and view.repository_id == key:
+                kept = {"is_evicted": False, "read_ms": self.clock.now_ms()}
+                await self.folders.note(mirror, lambda state: replace(state, **kept))
+                return
+            repositories = self.folders.repositories
+            await repositories.delete(mirror.path, origin=origin, only_id=key, evict=True)
+            self.metrics.cache_evictions.inc()
+            log.info("evicted from a cache", extra=fields(path=mirror.path))

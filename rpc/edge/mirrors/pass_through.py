@@ -1,0 +1,144 @@
+"""Streams the forge's answer to a fetch for which a cache has no room.
+
+The client has seen our capabilities, and the forge may lack some of them or speak protocol 0. So
+the request is encoded again for the forge, and the answer for the client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import threading
+from binascii import hexlify, unhexlify
+from collections.abc import AsyncGenerator, Generator
+from typing import TYPE_CHECKING
+
+from quorepo.rpc.edge.imports.fetching import TRY_LATER, SourceFailed
+from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions
+from quorepo.rpc.edge.mirrors.records import Mirror
+from quorepo.storage.git.fetch_answer import KEEPALIVE, pack_frames, progress_frames, sends_pack
+from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
+
+if TYPE_CHECKING:
+    from quorepo.rpc.edge.imports.source_client import Remote, SourceClient
+
+_BUFFERED_MAX = 16  # packets of at most 64 KiB
+_LINES_MAX = 1_000_000  # of one kind, before the pack
+_POLL_S = 0.5
+_V0_OPTIONS = (b"multi_ack_detailed", b"side-band-64k", b"deepen-since", b"deepen-not")
+_TYPES: dict[int | None, tuple[bytes, ...]]  # no object has two types
+_TYPES = {0: (b"commit", b"tag"), 1: (b"commit",), 2: (b"tree",), 3: (b"blob",), 4: (b"tag",)}
+
+
+async def stream_fetch(
+    sessions: ForgeSessions, mirror: Mirror, remote: Remote, request: FetchRequest
+) -> AsyncGenerator[Negotiation | bytes]:
+    """Yields the negotiation, and then the pack in the client's frames. Raises as `Session`."""
+    loop, room = asyncio.get_running_loop(), threading.Semaphore(_BUFFERED_MAX)
+    parts: asyncio.Queue[Negotiation | bytes | None] = asyncio.Queue()
+
+    def read(client: SourceClient) -> None:
+        with contextlib.closing(_answer(client, remote, request)) as answer:
+            for part in answer:
+                while not room.acquire(timeout=_POLL_S):
+                    if client.cancelled.is_set():
+                        return
+                loop.call_soon_threadsafe(parts.put_nowait, part)
+
+    run = sessions.run(mirror, "pass-through", read)
+    task = asyncio.create_task(asyncio.wait_for(run, sessions.config.timeout_s))
+    task.add_done_callback(lambda _task: parts.put_nowait(None))
+    try:
+        while (part := await parts.get()) is not None:
+            yield part
+            room.release()
+        await task
+    except TimeoutError:
+        raise SourceFailed("it took longer than imports.timeout_s", next_step=TRY_LATER) from None
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+
+
+def _answer(
+    client: SourceClient, remote: Remote, request: FetchRequest
+) -> Generator[Negotiation | bytes]:
+    if not request.wants:  # `--negotiate-only`, for which no common commit is a valid answer
+        yield Negotiation()
+        return
+    found: dict[bytes, list[bytes]] = {b"ACK": [], b"shallow": [], b"unshallow": []}
+    is_ready, has_pack = False, False
+
+    def negotiation() -> Negotiation:
+        common, *boundary = (tuple(dict.fromkeys(oids)) for oids in found.values())
+        return Negotiation(common, is_ready, *boundary)
+
+    # A forge that is ready may wait for `done`, where our client expects the pack at once.
+    for done in sorted({sends_pack(request, Negotiation()), True}):
+        packets = client.exchange(*_encoded(remote, request, done))
+        with client.translated(), contextlib.closing(packets):
+            for packet in packets:
+                if packet.startswith((b"\1", b"\2")):
+                    if not has_pack:
+                        if not (has_pack := sends_pack(request, negotiation())):
+                            break
+                        yield negotiation()
+                    yield _reframed(request, packet)
+                elif (words := packet.split())[-1:] == [b"ready"]:
+                    is_ready = True
+                elif words == [b"NAK"] and not done:
+                    break  # in protocol 0, no flush ends a round
+                elif len(words) > 1 and words[0] in found:
+                    found[words[0]].append(unhexlify(words[1]))
+                    if len(found[words[0]]) > _LINES_MAX:
+                        raise ValueError("too many lines")
+        if has_pack:
+            return
+        if not sends_pack(request, negotiation()):
+            yield negotiation()
+            return
+    raise SourceFailed("the forge has sent no pack", next_step=TRY_LATER)
+
+
+def _reframed(request: FetchRequest, packet: bytes) -> bytes:
+    if packet.startswith(b"\2"):
+        return progress_frames(request, packet[1:].decode(errors="replace"))
+    return pack_frames(request, packet[1:]) or (KEEPALIVE if request.side_band else b"")
+
+
+def _encoded(
+    remote: Remote, request: FetchRequest, done: bool
+) -> tuple[Remote, list[bytes], list[bytes], list[bytes]]:
+    """Returns the arguments of `SourceClient.exchange` for a request."""
+    flags = {
+        b"thin-pack": request.thin_pack,
+        b"ofs-delta": request.ofs_delta,
+        b"include-tag": request.include_tag,
+        b"no-progress": request.no_progress,
+        b"deepen-relative": request.deepen_relative,
+    }
+    offered = {*remote.capabilities, *remote.capabilities.get(b"fetch", b"").split()}
+    if remote.is_v2 and request.version != 2:  # only protocol 0 sends a boundary without a pack
+        v0 = dict.fromkeys([*_V0_OPTIONS, *flags, *offered], b"") | remote.capabilities
+        del v0[b"version 2"]
+        remote = dataclasses.replace(remote, capabilities=v0)
+    if request.deepen_relative and not (remote.is_v2 or b"deepen-relative" in remote.capabilities):
+        raise SourceFailed("the forge does not support --deepen")
+    options = [name for name, is_set in flags.items() if is_set]
+    wants = [b"want " + hexlify(oid) for oid in request.wants]
+    wants += [b"shallow " + hexlify(oid) for oid in request.client_shallow]
+    wants += [b"deepen-not " + name for name in request.deepen_not]
+    if request.depth:
+        wants.append(b"deepen %d" % request.depth)
+    if request.deepen_since is not None:
+        wants.append(b"deepen-since %d" % request.deepen_since)
+    if (chosen := request.filter) and b"filter" in offered:  # else all comes, as it does with git
+        bounds = (b"blob:limit=%d", chosen.blob_bytes_limit), (b"tree:%d", chosen.tree_depth)
+        specs = [form % value for form, value in bounds if value is not None]
+        specs += [b"object:type=" + name for name in _TYPES.get(chosen.only_type, ())]
+        spec = b"+".join(specs).replace(b"blob:limit=0", b"blob:none")
+        wants.append(b"filter " + (b"combine:" if len(specs) > 1 else b"") + spec)
+    haves = [b"have " + hexlify(oid) for oid in request.haves] + [b"done"] * done
+    options += [] if remote.is_v2 else [b"deepen-since", b"deepen-not", b"filter"]
+    return remote, options, wants, haves

@@ -1,0 +1,219 @@
+"""A cache at its quota: it evicts, passes reads to the forge, and says that it is full."""
+
+import json
+import random
+
+import pytest
+from cachetools import TTLCache
+from support.edge import TOKEN
+from support.git import WorkTree
+from support.grpc_api import serving_api
+from support.http_backend import bare_clone
+from support.importing import answer
+from support.levels import raise_level
+from support.lfs_http import named
+from support.raw_http import packet, request
+from support.waiting import PATIENCE_S, eventually
+
+from quorepo import errors
+from quorepo.rpc.edge.mirrors import cache_space, eviction, forge_sessions
+from quorepo.storage.errors import Unavailable
+from quorepo.types import MirrorFolder
+
+JOB = "Bearer the-token-of-a-job"
+LARGE = b"a large file"
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    """Unlike the folder's edge, it hides no refs."""
+    imports = {"allow_http": True, "allow_private": True}
+    with serving_api(tmp_path_factory.mktemp("node") / "data", imports=imports) as api:
+        raise_level(api.under_test)
+        yield api
+
+
+class Cache:
+    def __init__(self, node, old, team):
+        self.node, self.old, self.client, self.folder = node, old, old.client, f"{team}/"
+        self.bodies, self.speaks_v2, self.header = [], True, JOB
+        old.served.authorization, old.served.instead = JOB, self._serve
+
+    def _serve(self, handler):
+        self.bodies.append(handler.body)
+        if not self.speaks_v2:
+            del handler.headers["Git-Protocol"]
+        if is_batch := handler.path.endswith("/batch"):
+            found = named(LARGE) | {"actions": {"download": {"href": self.old.served.url("file")}}}
+            answer(handler, 200, json.dumps({"objects": [found]}).encode())
+        return is_batch
+
+    def add(self, *, evict=False, decides=True, refs=(), **quota):
+        self.client.rules.set(self.folder, "*", **quota)
+        options = {"on_demand": True, "forge_decides": decides, "evict": evict}
+        self.header = JOB if decides else f"Bearer {TOKEN}"
+        return self.client.mirrors.add(
+            self.folder, self.old.served.url(""), "pull", authorization="" if decides else JOB,
+            refs=refs, folder=MirrorFolder(("?", "sha1"), wait_s=PATIENCE_S, **options),
+        )  # fmt: skip
+
+    def post(self, name, target, body, kind):
+        if not (bare := self.old.served.root / f"{name}.git").exists():
+            bare_clone(self.old.bare, bare)
+        headers = {"Authorization": self.header, "Git-Protocol": "version=2", "Content-Type": kind}
+        path = f"/{self.folder}{name}.git/{target}"
+        return request(self.node, "POST", path, body, headers, authorized=False).body
+
+    def fetch(self, name):
+        """Returns whether the forge's last commit came."""
+        lines = packet(f"want {self.old.work.head()}".encode()) + packet(b"done")
+        body = packet(b"command=fetch") + b"0001" + lines + b"0000"
+        kind = "application/x-git-upload-pack-request"
+        return b"PACK" in self.post(name, "git-upload-pack", body, kind)
+
+    def commit(self, size=10):
+        content = random.Random(self.old.work.head()).randbytes(size).hex()
+        self.old.work.commit("more", {"a": content})
+        self.old.push("main")
+
+    def stored(self):
+        return "".join(
+            each.path[len(self.folder) :] for each in self.client.mirrors.list(self.folder)
+        )
+
+    def warning(self):
+        return next(iter(self.client.mirrors.list(self.folder))).status.warning
+
+
+@pytest.fixture
+def cache(api, old, team, monkeypatch):
+    monkeypatch.setattr(forge_sessions, "_PAUSE_S", 0)
+    monkeypatch.setattr(api.under_test.edge.cache_space, "_evictable", TTLCache(10, 1e-9))
+    return Cache(api.under_test, old, team)
+
+
+@pytest.fixture
+def a_minute_passes(api, monkeypatch):
+    class Clock:
+        ahead_ms = 0
+
+        def now_ms(self):
+            return api.under_test.edge.clock.now_ms() + self.ahead_ms
+
+        def advance(self):
+            self.ahead_ms += 61_000
+
+    edge, clock = api.under_test.edge, Clock()
+    for part in edge.cache_space.eviction, edge.caches, edge.caches.fills:
+        monkeypatch.setattr(part, "clock", clock)
+    return clock.advance
+
+
+def test_the_least_recently_read_goes_unless_it_is_read_or_has_a_rule(cache, a_minute_passes):
+    cache.add(evict=True, max_repositories=3)
+    assert all(map(cache.fetch, "abcd"))
+    assert cache.stored() == "abc"
+    cache.client.rules.set(f"{cache.folder}b", "main", no_delete=True)
+    a_minute_passes()
+    assert cache.fetch("a")
+    a_minute_passes()
+    assert cache.fetch("d")
+    assert cache.stored() == "abd"
+    assert cache.fetch("c")
+    assert cache.stored() == "bcd"
+
+
+def test_nothing_is_evicted_or_downloaded_again_for_what_cannot_fit(cache, a_minute_passes):
+    cache.add(evict=True, max_total_bytes=5000)
+    assert cache.fetch("a")
+    a_minute_passes()
+    for downloads in 2, 1:
+        cache.commit(10_000)
+        cache.bodies.clear()
+        assert cache.fetch("sha1")
+        assert sum(b"want " in body for body in cache.bodies) == downloads
+    assert cache.stored() == "asha1"
+
+
+def test_a_stored_credential_keeps_a_last_copy_and_passes_nothing(cache, old, a_minute_passes):
+    cache.add(evict=True, decides=False, max_repositories=2)
+    assert list(map(cache.fetch, "abc")) == [True, True, False]
+    assert "fetches fail" in cache.warning()
+    (old.served.root / "a.git").rename(old.served.root / "gone")
+    a_minute_passes()
+    assert cache.fetch("c")
+    assert cache.stored() == "ac"
+
+
+def test_the_next_reader_finishes_an_interrupted_eviction(cache, a_minute_passes, monkeypatch):
+    async def crash(*_arguments):
+        raise Unavailable("the node has died")
+
+    cache.add(evict=True, max_repositories=1)
+    assert cache.fetch("a")
+    a_minute_passes()
+    with monkeypatch.context() as patch:
+        patch.setattr(eviction.Eviction, "_finish", crash)
+        cache.fetch("b")
+    with pytest.raises(errors.NotFound, match="is evicting"):
+        cache.client.rules.set(f"{cache.folder}a", "main", no_delete=True)
+    assert cache.fetch("a")
+    cache.client.rules.set(f"{cache.folder}a", "main", no_delete=True)
+
+
+def test_without_eviction_a_full_cache_serves_and_warns(cache, old, a_minute_passes, monkeypatch):
+    edge = cache.node.edge
+    cache.add(max_repositories=1, max_total_bytes=1)
+    batch = json.dumps({"operation": "download", "objects": [named(LARGE)]}).encode()
+    for name in "ab":
+        assert cache.fetch(name)
+        files = cache.post(name, "info/lfs/objects/batch", batch, "application/vnd.git-lfs+json")
+        link = json.loads(files)["objects"][0]["actions"]["download"]
+        assert link == {"href": old.served.url("file"), "header": {"Authorization": JOB}}
+        a_minute_passes()
+    assert cache.stored() == "a"
+    assert not cache.fetch("not-among-only")
+    assert "passed to the forge" in cache.warning()
+    eventually(lambda: cache.folder in edge.mirror_runner.troubled_paths)
+    for rule in {"max_file_bytes": 10**6}, {"require_signatures": True}:
+        cache.client.rules.set(cache.folder, "release", **rule)
+        assert not any(map(cache.fetch, "ab"))
+    cache.client.rules.set(cache.folder, "*", max_repositories=9)
+    monkeypatch.setattr(cache_space, "_TICK_S", 0.02)
+    with cache.node.running(edge.cache_space.job(lambda: edge.mirror_runner.troubled_paths)):
+        eventually(lambda: not cache.warning())
+
+
+def test_chosen_refs_are_not_passed_and_inherited_rules_are_named(cache):
+    [warning] = cache.add(refs=["main"], max_total_bytes=1, no_force=True).warnings
+    assert "--no-force" in warning
+    assert not cache.fetch("a")
+
+
+@pytest.mark.parametrize(
+    ("version", "speaks_v2", "quota"),
+    [
+        (2, True, "max_repositories"),
+        pytest.param(0, True, "max_repositories", marks=pytest.mark.slow),
+        pytest.param(2, False, "max_total_bytes", marks=pytest.mark.slow),
+        pytest.param(0, False, "max_total_bytes", marks=pytest.mark.slow),
+    ],
+)
+def test_a_passed_fetch_gives_what_the_forge_would(cache, old, tmp_path, version, speaks_v2, quota):
+    cache.speaks_v2 = speaks_v2
+    cache.add(**{quota: 1})
+    assert cache.fetch("a")
+    old.git("config", "uploadpack.allowFilter", "true")
+    old.git("config", "uploadpack.allowAnySHA1InWant", "true")
+    urls = old.url, f"http://{cache.node.address}/{cache.folder}sha1.git"
+    jobs = [WorkTree(tmp_path / name) for name in ("direct", "cached")]
+    config = "-c", f"protocol.version={version}", "-c", f"http.extraHeader=Authorization: {JOB}"
+    cache.commit()
+    for option in "--depth=1", "--deepen=1", "--unshallow", "--tags", "--filter=blob:none":
+        cache.commit()
+        found = []
+        for job, url in zip(jobs, urls, strict=True):
+            job.git(*config, "-c", f"remote.o.url={url}", "fetch", option, "o", "+main:theirs")
+            objects = job.git("cat-file", "--batch-all-objects", "--batch-check").stdout
+            found.append((objects, job.git("rev-list", "--parents", "theirs").stdout))
+        assert found[0] == found[1], option
