@@ -60,6 +60,7 @@ class SourceFailed(Rejected):
     reason = "SOURCE_FAILED"
     status = 0  # of the HTTP answer that refused; 0: there was none
     wait_s = 0.0  # the pause that the server asks for
+    is_page = False  # a web page came instead of git's answer: for maintenance, or for a login
     serves_no_lfs = False  # and a repeat would not change that
 
     @property
@@ -363,4 +364,5 @@ def error_of(frame: dict[str, Any], outcome: str = "") -> QuorepoError:
     error = SourceFailed(message, next_step=next_step)
     error.status, error.wait_s = frame.get("status", 0), frame.get("wait_s", 0.0)
     error.serves_no_lfs = frame.get("serves_no_lfs", False)
+    error.is_page = frame.get("is_page", False)
     return error

@@ -199,7 +199,7 @@ class SourceClient:
         url, response = self._open(url, AS_GIT | version | headers, body)
         if not response.headers.get("Content-Type", "").startswith(self._type):
             response.close()  # a maintenance page says nothing about the credential
-            raise Failed("SourceFailed", f"{self._host} speaks no smart HTTP there")
+            raise Failed("SourceFailed", f"{self._host} speaks no smart HTTP there", is_page=True)
         return url, response
 
     def _open(
@@ -220,6 +220,12 @@ class SourceClient:
             if response.status == 200:
                 return url, response
             with response:
+                if response.status == 401 and credential and not is_home:  # so it was not rejected
+                    words = (
+                        f"{self._host} redirects to {urlsplit(url).hostname}, which asks for an "
+                        "authorization (401); the credential goes only to the URL's own origin"
+                    )
+                    raise Failed("SourceFailed", words, status=403)
                 location = response.get_redirect_location()
                 if not location or isinstance(body, Iterator):  # a stream cannot be sent again
                     raise self._refusal(response, urlsplit(url).hostname or "")

@@ -52,9 +52,12 @@ class RefusalBudget:
                 )
             try:
                 yield
-            except (SourceFailed, asyncio.CancelledError) as error:  # hanging up saves nothing
-                is_charged = not (isinstance(error, SourceFailed) and error.is_outage)
-                if isinstance(error, SourceFailed) and error.is_refusal:
+            except asyncio.CancelledError:  # or a flood could hang up before each answer
+                is_charged = True
+                raise
+            except SourceFailed as error:
+                is_charged = error.is_page or not error.is_outage
+                if error.is_refusal:
                     self._refusals[credential] += 1
                     asyncio.get_running_loop().call_later(_WINDOW_S, self._forget, credential)
                 raise

@@ -434,6 +434,23 @@ def test_only_a_rejected_token_gets_a_401(api, forge, client, team):
     assert "no cache follows" in refusal("sha1")
 
 
+def test_a_401_of_another_host_erases_no_token(forge, old):
+    with backend(old.served.root) as elsewhere:
+        elsewhere.instead = lambda h: answer(h, 401) or True
+        forge.hook = lambda h: answer(h, 302, b"", Location=elsewhere.url(h.path[1:])) or True
+        got = forge.ask()
+        assert (got.status, b"redirects to" in got.body, forge.ask("").status) == (403, True, 401)
+
+
+def test_a_login_page_erases_no_token_but_counts_as_a_refusal(forge, client, team, monkeypatch):
+    monkeypatch.setattr(refusal_budget, "_BURST", 1)
+    monkeypatch.setattr(refusal_budget, "_INTERVAL_S", 3600)
+    forge.hook = lambda h: answer(h, 200, b"<html>", Content_Type="text/html") or True
+    assert [forge.ask(token).status for token in ("", JOB)] == [401, 503]
+    client.mirrors.resume(f"{team}/", wait_s=0.01)
+    assert b"too many logins" in forge.ask(OTHER).body
+
+
 def test_options_change_in_place(forge, client, team, endpoint, tmp_path):
     run, folder = cli_runner(tmp_path, endpoint), f"{team}/"
     assert "refs/tags/v1" in refs_of(forge.url())
