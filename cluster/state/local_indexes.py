@@ -10,6 +10,13 @@ import sqlite3
 from quorepo.cluster.state import formats
 
 _RETAINED = "WHERE purge_ms IS NOT NULL"
+# A query must repeat an index's condition. Without the `+`, SQLite would prepare every statement
+# with `kind = ?` again for each call, to see whether the index applies.
+ASKED_MIRRORS = "WHERE +kind = 'mirror asked'"
+SEALED_MIRRORS = """WHERE +kind = 'mirror' AND instr(record, '"is_sealed":true')"""
+TROUBLED_MIRRORS = """WHERE +kind = 'mirror state' AND instr(record, '"is_failing":true')
+    + (instr(record, '"left_alone_count":') != instr(record, '"left_alone_count":0'))
+    + (instr(record, '"warning":') != instr(record, '"warning":""'))"""
 # By name: the format that added the table, and the definition. A changed index needs a new name.
 _INDEXES = {
     "evicted": (0, "repositories (purge_ms) WHERE purge_ms <= 0"),
@@ -22,6 +29,9 @@ _INDEXES = {
         "grants (subject, role) WHERE substr(scope, -1) = '/'",
     ),
     "deletions": (0, "repositories (deleted_ms) WHERE deleted_ms IS NOT NULL"),
+    "asked_mirrors": (formats.ACCESS_FORMAT, f"policies (CAST(record AS INT)) {ASKED_MIRRORS}"),
+    "sealed_mirrors": (formats.ACCESS_FORMAT, f"policies (scope) {SEALED_MIRRORS}"),
+    "troubled_mirrors": (formats.ACCESS_FORMAT, f"policies (scope) {TROUBLED_MIRRORS}"),
     "removed_digests": (0, "removed_packs (digest)"),
 }
 

@@ -7,13 +7,15 @@ from sqlite3 import Connection
 from typing import NamedTuple
 
 from quorepo.cluster.state.access_schema import MIRROR, MIRROR_ASKED, MIRROR_STATE
+from quorepo.cluster.state.local_indexes import ASKED_MIRRORS, SEALED_MIRRORS, TROUBLED_MIRRORS
+from quorepo.cluster.state.lookups import applied_index_in
+from quorepo.cluster.state.recovery_schema import group_cut
+
+# ruff: noqa: S608 - only constants are put into the queries
 
 
 class MirrorRow(NamedTuple):
-    """The settings and status of one mirror of a folder or a repository.
-
-    A repository that has no path yields no such row.
-    """
+    """The settings and status of one mirror of a folder or a repository."""
 
     path: str
     repository_id: str  # of a folder: its path
@@ -23,15 +25,17 @@ class MirrorRow(NamedTuple):
     asked: int
 
 
-_SEALED = b'"is_sealed":true'
-_SELECT = f"""
-    SELECT coalesce(path, m.scope) AS shown, m.scope, m.name, m.record, coalesce(s.record, x''),
-        coalesce(CAST(a.record AS INTEGER), 0)
+_ROWS_MAX = 5000
+_IN_SCOPES = "AND m.scope IN (SELECT value FROM json_each(?))"
+_SELECT_ALL = f"""
+    SELECT coalesce(path, iif(m.scope LIKE '%/', m.scope, '')) AS shown, m.scope, m.name, m.record,
+        coalesce(s.record, x''), coalesce(CAST(a.record AS INTEGER), 0)
     FROM policies m LEFT JOIN paths ON repository_id = m.scope
     LEFT JOIN policies s ON (s.kind, s.scope, s.name) = ('{MIRROR_STATE}', m.scope, m.name)
     LEFT JOIN policies a ON (a.kind, a.scope, a.name) = ('{MIRROR_ASKED}', m.scope, m.name)
-    WHERE m.kind = '{MIRROR}' AND (path NOT NULL OR m.scope LIKE '%/')
-    """  # noqa: S608 - constants only
+    WHERE m.kind = '{MIRROR}'
+    """
+_SELECT = f"{_SELECT_ALL} AND shown != ''"
 
 
 def mirrors_of(connection: Connection, repository_id: str) -> list[MirrorRow]:
@@ -40,22 +44,34 @@ def mirrors_of(connection: Connection, repository_id: str) -> list[MirrorRow]:
     return [MirrorRow._make(row) for row in rows]
 
 
+def mirrors_in(connection: Connection, scopes: list[str]) -> list[MirrorRow]:
+    """Returns the mirrors of these scopes. Those of a deleted repository have an empty path."""
+    rows = connection.execute(f"{_SELECT_ALL} {_IN_SCOPES}", (json.dumps(scopes),))
+    return [MirrorRow._make(row) for row in rows]
+
+
 def mirrors_below(
     connection: Connection, start: str = "", after: tuple[str, str] = ("", ""), limit: int = -1
 ) -> list[MirrorRow]:
     """The mirrors whose path begins with `start`, in the order of path and name."""
+    query = """SELECT repository_id FROM paths WHERE path >= ?1 AND path < ?1 || x'ff' UNION ALL
+        SELECT scope FROM policies WHERE kind = ?2 AND scope >= ?1 AND scope < ?1 || x'ff'
+        LIMIT ?3"""
+    found = connection.execute(query, (start, MIRROR, _ROWS_MAX)).fetchall() if start else None
+    # A large folder may have far more repositories than the site has mirrors.
+    only = [] if found is None or len(found) == _ROWS_MAX else [json.dumps([s for (s,) in found])]
     rows = connection.execute(
-        f"{_SELECT} AND substr(shown, 1, length(?)) = ? AND (shown, m.name) > (?, ?)"
-        " ORDER BY shown, m.name LIMIT ?",
-        (start, start, *after, limit),
+        f"{_SELECT} {_IN_SCOPES if only else ''} AND substr(shown, 1, length(?)) = ?"
+        " AND (shown, m.name) > (?, ?) ORDER BY shown, m.name LIMIT ?",
+        (*only, start, start, *after, limit),
     )
     return [MirrorRow._make(row) for row in rows]
 
 
 def any_sealed(connection: Connection) -> list[int]:
     """Returns one row if the record of any mirror has `is_sealed`."""
-    query = "SELECT 1 FROM policies WHERE kind = ? AND instr(record, ?) LIMIT 1"
-    return [row[0] for row in connection.execute(query, (MIRROR, _SEALED))]
+    query = f"SELECT 1 FROM policies {SEALED_MIRRORS} ORDER BY scope LIMIT 1"
+    return [row[0] for row in connection.execute(query)]
 
 
 def other_settings(connection: Connection, repository_id: str, name: str) -> list[str]:
@@ -76,17 +92,33 @@ def counters(connection: Connection, repository_ids: list[str]) -> list[tuple[st
     return connection.execute(query, (json.dumps(repository_ids),)).fetchall()
 
 
-def resting(connection: Connection) -> list[tuple[str, str]]:
-    """The repository id and the name of each mirror whose repository has no path.
+def scopes(connection: Connection) -> list[str]:
+    """Returns the scopes of all mirrors."""
+    query = "SELECT DISTINCT scope FROM policies WHERE kind = ?"
+    return [scope for (scope,) in connection.execute(query, (MIRROR,))]
 
-    Leaves out sealed ones, which hold no credential and must hide the repository's events for good.
+
+def asked_after(connection: Connection, index: int) -> list[str]:
+    """Returns the scopes of the mirrors for which a run was requested after a log index."""
+    query = f"SELECT scope FROM policies {ASKED_MIRRORS} AND CAST(record AS INT) > ?"
+    return [scope for (scope,) in connection.execute(query, (index,))]
+
+
+def troubled(connection: Connection) -> list[tuple[str, str]]:
+    """Returns scope and name of the mirrors whose state has an error, a warning or skipped refs."""
+    query = f"SELECT scope, name FROM policies {TROUBLED_MIRRORS} ORDER BY scope"
+    return connection.execute(query).fetchall()
+
+
+def revised_after(storage: Connection, index: int) -> tuple[int, list[tuple[str, str]] | None]:
+    """Returns the applied index, and repository id and kind of each transaction after `index`.
+
+    The list is None if there are too many, or the history no longer has them all.
     """
-    query = (
-        "SELECT scope, name FROM policies WHERE kind = ? AND scope NOT LIKE '%/'"
-        " AND NOT EXISTS (SELECT 1 FROM paths WHERE repository_id = scope)"
-        " AND NOT instr(record, ?)"
-    )
-    return connection.execute(query, (MIRROR, _SEALED)).fetchall()
+    query = "SELECT repository_id, kind FROM transactions WHERE log_index > ? LIMIT ?"
+    applied, rows = applied_index_in(storage), storage.execute(query, (index, _ROWS_MAX)).fetchall()
+    is_whole = group_cut(storage)[0] <= index <= applied and len(rows) < _ROWS_MAX
+    return applied, rows if is_whole else None
 
 
 def gone_for_good(connection: Connection, repository_ids: list[str]) -> list[str]:

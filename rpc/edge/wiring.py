@@ -409,7 +409,7 @@ class Edge(ReadPath):
             self.states, self.outbound_policy, self.origins, config.node,
         )
         self.mirror_runner = MirrorRunner(
-            self.access_changes, self.caches, self.core, self.directory, self.folders, self.permits,
+            self.access_changes, self.caches, self.core, self.folders, self.permits,
             self.pulls, self.reads, self.mirror_sender, self.clock, self.failures, self.metrics,
             config.node,
         )

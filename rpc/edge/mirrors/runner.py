@@ -11,6 +11,7 @@ import collections
 import contextlib
 import dataclasses
 import functools
+import heapq
 import logging
 import math
 import random
@@ -21,23 +22,17 @@ from urllib.parse import urlsplit
 import msgspec
 
 from quorepo.cluster.state.access_schema import MIRROR, MIRROR_STATE
-from quorepo.cluster.state.mirror_lookups import (
-    MirrorRow,
-    counters,
-    gone_for_good,
-    mirrors_below,
-    resting,
-)
+from quorepo.cluster.state.mirror_lookups import counters, gone_for_good
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
-from quorepo.rpc.edge.access.mirror_records import MirrorRecord
 from quorepo.rpc.edge.access.owners import owner_name
 from quorepo.rpc.edge.background import BackgroundJob, is_deletion_paused, leads
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.imports.fetching import SourceFailed
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.mirrors.cache_reads import Caches
+from quorepo.rpc.edge.mirrors.catalog import Key, MirrorCatalog
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
 from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.pulling import PullRuns
@@ -53,12 +48,10 @@ from quorepo.rpc.edge.mirrors.records import (
     named_refs,
 )
 from quorepo.rpc.edge.mirrors.sending import MirrorSender
-from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
+from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.origin import Clock, Origin
-from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.visits import counted_as, share_of_owner
 from quorepo.storage.errors import NotFound, QuorepoError, Unavailable
 from quorepo.storage.logs import fields
@@ -77,8 +70,9 @@ _FIRST_RETRY_S, _RETRY_S_MAX = 2.0, 300.0
 _BURST, _PUSH_PAUSE_S = 6, 10.0
 _READ_PAUSE_S = 1.0  # the same for the runs that readers of a mirrored folder ask for
 _SPREAD_S_MAX, _TEND_S = 300.0, 3600.0
+_TENDED_MAX = 2000  # caches in each `_TEND_S`; if there are more, each is swept less often
 _SPARE_S = 30.0  # so that starts of processes take at most a hundredth of a core
-_REVIEW_S, _REVIEWED_AT_ONCE, _SWEPT_MAX = 10.0, 50, 50
+_REVIEW_S, _FOLLOWED_AT_ONCE, _SWEPT_MAX = 10.0, 500, 50
 _NOTE_IDLE_MS, _NOTE_CHANGE_MS = 3_600_000, 5000  # between two records of the same result
 _REPORT_S = 60.0  # between two lines about the same fault
 
@@ -94,6 +88,10 @@ class _Turn:
     counter: int | None = None  # of the repository, when the last run began
     paid_until: float = 0.0  # each run moves it on by a pause
     task: asyncio.Task[None] | None = None
+
+    def cancel(self) -> None:
+        if self.task is not None:
+            self.task.cancel()
 
     @property
     def is_running(self) -> bool:
@@ -156,7 +154,6 @@ class MirrorRunner:
     access_changes: AccessChanges
     caches: Caches
     core: Core
-    directory: Directory
     folders: FolderRepositories
     permits: Permits
     pulls: PullRuns
@@ -168,163 +165,176 @@ class MirrorRunner:
     node: NodeSection
 
     def __post_init__(self) -> None:
-        self._mirrors: list[Mirror] = []
-        self._resting: list[tuple[str, str]] = []  # keys of the mirrors of deleted repositories
-        self._waits: dict[bytes, bool] = {}  # by the mirror's version
-        self._counters: dict[str, int] = {}
-        self._applied: dict[int, int] = {}
-        self._change_number: int | None = None  # when `_applied` was read
+        self._catalog = MirrorCatalog(self.permits, self._surviving)
+        self._counters: dict[str, int] = {}  # of the repositories with a push mirror
         self._reviewed = self._swept = -math.inf
-        self._followed: list[Mirror] = []
-        self._turns: dict[bytes, _Turn] = {}  # by the mirror's version
-        self._running: dict[tuple[str, str], _Turn] = {}  # also those that are ending
+        self._is_scheduling = False
+        self._followed: set[Key] = set()
+        self._turns: dict[Key, _Turn] = {}
+        self._heap: list[tuple[float, Key]] = []  # due times; an outdated one only causes a check
+        self._ready: set[Key] = set()  # the only turns that a tick looks at
+        self._running: dict[Key, _Turn] = {}  # also those that are ending
         self._spares = self.pulls.spares
         self._reported: dict[tuple[str, str], float] = {}  # when, by step and path
-        # The path of each mirror that needs an admin; every node knows them.
-        self.troubled_paths: list[str] = []
+
+    @property
+    def troubled_paths(self) -> list[str]:
+        """The path of each mirror that needs an admin; every node knows them."""
+        # Nobody can fix a rehearsal's mirrors, and scripts judge a rehearsal by its health.
+        is_rehearsal = self.permits.outbound_policy.is_rehearsal
+        return [] if is_rehearsal else sorted(self._catalog.troubled.values())
 
     def job(self) -> BackgroundJob:
         """Returns the job that keeps the schedule and starts the runs."""
 
         def interval_s() -> float:
-            return _TICK_S if self._mirrors else _IDLE_TICK_S
+            return _TICK_S if self._catalog.mirrors else _IDLE_TICK_S
 
         return BackgroundJob("mirrors", self._tick, interval_s, stops_first=True, close=self._close)
 
     async def _tick(self) -> None:
         try:
             await self._look()
-            is_in_charge = await self._is_in_charge()
-            self._follow(self._mirrors if is_in_charge else [])
-            self._start_due()
-            if is_in_charge:
+            if await self._is_in_charge():
+                await self._schedule()
+                self._start_due()
                 await self._sweep()
+            else:
+                self._stop_scheduling()
         except QuorepoError:  # another node may be in charge by now
-            self._follow([])
+            self._stop_scheduling()
             raise
         finally:
             await self._spares.end_idle(_SPARE_S)
 
     async def _close(self) -> None:
-        self._follow([])
+        self._stop_scheduling()
         if tasks := [turn.task for turn in self._running.values() if turn.task]:
             await asyncio.wait(tasks)
         await self._spares.end_idle(0)
 
     @contextlib.contextmanager
-    def _surviving(
-        self, what: str, path: str = "", passes: tuple[type[Exception], ...] = (QuorepoError,)
-    ) -> Iterator[None]:
+    def _surviving(self, what: str, path: str = "") -> Iterator[None]:
         """Logs an unexpected error of one step or one mirror, and lets the others go on."""
         try:
             yield
-        except passes:
+        except QuorepoError:
             raise
         except Exception as error:  # noqa: BLE001
             if time.monotonic() > self._reported.get((what, path), -math.inf) + _REPORT_S:
                 self._reported[what, path] = time.monotonic()
                 self.failures.report(log, what, path, error)
 
-    def _readable(self, rows: list[MirrorRow]) -> list[Mirror]:
-        mirrors = []
-        for row in rows:
-            with self._surviving("could not read a mirror's record", row.path):
-                mirrors.append(Mirror.of(row))
-        folders = {each.path: each.record for each in mirrors if each.is_folder}
-
-        def nearest(path: str) -> MirrorRecord | None:
-            return next(
-                (folders[scope] for scope in Resource(path).scopes if scope in folders), None
-            )
-
-        return [each.inheriting(nearest) for each in mirrors]
-
     async def _look(self) -> None:
-        change_number = self.reads.states.change_number
-        is_same = change_number is not None and change_number == self._change_number
-        applied = self._applied if is_same else await self.reads.states.applied()
-        has_changed = applied[GROUP_DIRECTORY] != self._applied.get(GROUP_DIRECTORY)
-        if has_changed:
-            self._mirrors = await self.directory.many_rows(
-                lambda state: self._readable(mirrors_below(state))
-            )
-            self._resting = await self.directory.many_rows(resting)
-        pushed = [m.repository_id for m in self._mirrors if m.direction == PUSH]
-        if pushed and applied != self._applied:
-            with self._surviving("push mirrors run only by their schedule", passes=()):
-                self._counters = dict(
-                    await self.reads.states.in_group(
-                        GROUP_STORAGE, lambda state: counters(state, pushed)
-                    )
-                )
-        # Rights are dear to judge, so all are judged only now and then. Each run checks its own.
-        if time.monotonic() > self._reviewed + _REVIEW_S:
-            await self._review({})
+        for key in [key for key, turn in self._running.items() if not turn.is_running]:
+            self._catalog.stale.add(self._running.pop(key).mirror.repository_id)
+        await self._catalog.update()
+        is_due = time.monotonic() > self._reviewed + _REVIEW_S
+        if is_due and not await self._catalog.review(self._running):
             self._reviewed = time.monotonic()
-        elif has_changed:
-            await self._review(self._waits)
-        self._applied, self._change_number = applied, change_number
-
-    async def _review(self, known: dict[bytes, bool]) -> None:
-        waits, troubled = {}, []
-        for number, mirror in enumerate(self._mirrors, 1):
-            key = mirror.version
-            waits[key] = True
-            with self._surviving("could not check the rights of a mirror's owner", mirror.path):
-                waits[key] = known[key] if key in known else bool(self.permits.waits(mirror))
-            # Without an owner its folder is gone, which an admin wanted.
-            if mirror.record.owner and (waits[key] or mirror.state.is_troubled):
-                troubled.append(mirror.path)
-            if number % _REVIEWED_AT_ONCE == 0:
-                await asyncio.sleep(0)
-        self._waits = waits
-        # Nobody can mend a rehearsal's mirrors, and scripts judge a rehearsal by its health.
-        self.troubled_paths = [] if self.permits.outbound_policy.is_rehearsal else troubled
 
     async def _is_in_charge(self) -> bool:
-        if not (self._mirrors or self._resting) or await self.permits.outbound_policy.reason():
+        has_work = self._catalog.mirrors or self._catalog.resting
+        if not has_work or await self.permits.outbound_policy.reason():
             return False
         return await leads(self.core, GROUP_STORAGE)
 
     async def _sweep(self) -> None:
         """Removes the mirrors, and so the credentials, of repositories that are gone for good."""
-        if not self._resting or time.monotonic() < self._swept + _REVIEW_S:
+        resting = self._catalog.resting
+        if not resting or time.monotonic() < self._swept + _REVIEW_S:
             return
-        self._swept, ids = time.monotonic(), [key[0] for key in self._resting]
-        gone = set(await self.reads.states.in_group(GROUP_STORAGE, lambda s: gone_for_good(s, ids)))
-        for scope, name in [key for key in self._resting if key[0] in gone][:_SWEPT_MAX]:
+        self._swept, ids = time.monotonic(), list(resting)
+        gone = await self.reads.states.in_group(GROUP_STORAGE, lambda s: gone_for_good(s, ids))
+        for scope, name in [(one, name) for one in gone for name in resting[one]][:_SWEPT_MAX]:
             with contextlib.suppress(NotFound):  # a former leader was first
                 await self._propose(SetPolicy(kind=MIRROR, scope=scope, name=name))
 
-    def _follow(self, mirrors: list[Mirror]) -> None:
-        """Schedules these mirrors, and ends the runs of all others."""
-        former, self._turns = self._turns, {}
-        # A mirror that is known and has no turn was resumed just now.
-        known, self._followed = {mirror.key for mirror in self._followed}, mirrors
-        for mirror in mirrors:
-            if mirror.is_folder or self._waits.get(mirror.version, True):
+    def _stop_scheduling(self) -> None:
+        for turn in self._turns.values():
+            turn.cancel()
+        self._turns, self._followed, self._ready, self._heap = {}, set(), set(), []
+        self._is_scheduling, self._counters = False, {}
+        self._catalog.changed.clear()
+
+    async def _schedule(self) -> None:
+        """Updates the turns of the mirrors that have changed, or whose repository has."""
+        catalog = self._catalog
+        if not self._is_scheduling:  # the states say what the former leader has done
+            await self.reads.states.confirm_directory()
+            catalog.reset()
+            await catalog.update()
+            self._is_scheduling = True
+        changed, catalog.changed = catalog.changed, set()
+        for number, key in enumerate(changed, 1):
+            self._follow(key)
+            if number % _FOLLOWED_AT_ONCE == 0:
+                await asyncio.sleep(0)
+        mirrors = (one for scope, _ in changed for one in catalog.mirrors.get(scope, ()))
+        if pushed := [one.repository_id for one in mirrors if one.direction == PUSH]:
+            with self._surviving("push mirrors run only by their schedule"):
+                self._counters.update(
+                    await self.reads.states.in_group(GROUP_STORAGE, lambda s: counters(s, pushed))
+                )
+
+    def _follow(self, key: Key) -> None:
+        """Schedules a mirror, or ends its run if it was removed or changed or must wait."""
+        mirror = next((m for m in self._catalog.mirrors.get(key[0], ()) if m.key == key), None)
+        turn, waits = self._turns.pop(key, None), key in self._catalog.waiting
+        if turn and (waits or mirror is None or mirror.version != turn.mirror.version):
+            turn.cancel()
+            turn = None
+        if mirror is None:
+            self._followed.discard(key)
+            self._counters.pop(key[0], None)
+            return
+        is_known = key in self._followed  # and if it has no turn, it was resumed just now
+        self._followed.add(key)
+        if mirror.is_folder or waits:
+            return
+        if turn is None:
+            if is_known:
+                self.permits.pauses.end(mirror)
+            pause_s = 0 if is_known else _RANDOM.uniform(0, self._spread_s(mirror))
+            turn = _Turn(mirror, time.monotonic() + pause_s, mirror.state.answered)
+        elif turn.failures and mirror.record.request_id != turn.mirror.record.request_id:
+            turn.due, turn.failures = time.monotonic(), 0  # the new credential may help
+        turn.mirror, self._turns[key] = mirror, turn
+        self._ready.add(key)
+
+    def _spread_s(self, mirror: Mirror) -> float:
+        """Returns the longest delay of a mirror's first run under this leader."""
+        if mirror.is_cache:
+            return max(_SPREAD_S_MAX, self._sweeps_s())
+        state = mirror.state
+        is_settled = mirror.direction == PULL and state.success_ms and not state.is_failing
+        return min(mirror.record.interval_s, _SPREAD_S_MAX) if is_settled else 0
+
+    def _sweeps_s(self) -> float:
+        """Returns how long a sweep of all caches takes at the highest rate."""
+        return _TEND_S * len(self._catalog.mirrors) / _TENDED_MAX
+
+    def _candidates(self) -> Iterator[_Turn]:
+        """Yields the idle turns that have work, and leaves the others to the heap."""
+        now = time.monotonic()
+        if len(self._heap) > 2 * len(self._turns):
+            self._heap = sorted((turn.due, key) for key, turn in self._turns.items())
+        while self._heap and self._heap[0][0] <= now:
+            self._ready.add(heapq.heappop(self._heap)[1])
+        ready, self._ready = self._ready, set()
+        for key in ready - self._running.keys():  # the end of a run makes it ready again
+            if (turn := self._turns.get(key)) is None:
                 continue
-            turn = former.pop(mirror.version, None)
-            if turn is None:
-                state, pause_s = mirror.state, 0.0
-                is_settled = mirror.is_cache or (state.success_ms and not state.is_failing)
-                if mirror.direction == PULL and is_settled and mirror.key not in known:
-                    pause_s = _RANDOM.uniform(0, min(mirror.record.interval_s, _SPREAD_S_MAX))
-                if mirror.key in known:
-                    self.permits.pauses.end(mirror)
-                turn = _Turn(mirror, time.monotonic() + pause_s, state.answered)
-            elif turn.failures and mirror.record.request_id != turn.mirror.record.request_id:
-                turn.due, turn.failures = time.monotonic(), 0  # the new credential may help
-            turn.mirror = mirror
-            self._turns[mirror.version] = turn
-        for turn in former.values():
-            if turn.task is not None:
-                turn.task.cancel()
+            if turn.is_asked or turn.due <= now or self._is_behind(turn):
+                self._ready.add(key)
+                yield turn
+            else:
+                heapq.heappush(self._heap, (turn.due, key))
 
     def _start_due(self) -> None:
-        self._running = {key: turn for key, turn in self._running.items() if turn.is_running}
-        idle = (turn for turn in self._turns.values() if turn.mirror.key not in self._running)
-        due = [turn for turn in idle if self._due(turn) and not self._sits_out_pause(turn)]
+        due = [
+            one for one in self._candidates() if self._due(one) and not self._sits_out_pause(one)
+        ]
         for is_first in {turn.is_first for turn in due}:
             runs = _Runs()
             for turn in self._running.values():
@@ -353,10 +363,11 @@ class MirrorRunner:
             return False
         if turn.is_asked or turn.due <= time.monotonic():
             return True
-        is_behind = turn.counter != self._counters.get(turn.mirror.repository_id)
-        if turn.mirror.direction != PUSH or not is_behind or turn.failures:
-            return False
-        return turn.is_within_rate
+        return self._is_behind(turn) and turn.is_within_rate
+
+    def _is_behind(self, turn: _Turn) -> bool:
+        has_changed = turn.counter != self._counters.get(turn.mirror.repository_id)
+        return turn.mirror.direction == PUSH and has_changed and not turn.failures
 
     def _sits_out_pause(self, turn: _Turn) -> bool:
         """Returns whether a run should wait until the server's `Retry-After` has passed.
@@ -371,9 +382,10 @@ class MirrorRunner:
 
     async def _tend(self, turn: _Turn) -> None:
         """Sweeps or expires the repository of a cache. Never raises."""
-        turn.due, mirror = time.monotonic() + _TEND_S, turn.mirror
+        turn.due, mirror = time.monotonic() + max(_TEND_S, self._sweeps_s()), turn.mirror
         with self._surviving("could not sweep a cache", mirror.path):
             try:
+                mirror = self._now(mirror)  # readers have changed its state
                 if await self.caches.tend(mirror) and mirror.overwrite:
                     async with self.permits.as_owner(mirror):
                         await self._expire_if_unread(self._now(mirror))

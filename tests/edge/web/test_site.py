@@ -194,6 +194,16 @@ def test_an_error_page_names_its_cause_and_no_more(api, admin, public, monkeypat
     eventually(lambda: not api.under_test.edge.directory.is_cut_off, what="the majority is back")
 
 
+def test_a_long_search_continues_on_the_next_page(api, admin, team, monkeypatch):
+    for name in ("a", "wanted"):
+        create(api, f"{team}/{name}")
+    monkeypatch.setattr("quorepo.cluster.state.listing_lookups._SCANNED_MAX", 1)
+    monkeypatch.setattr("quorepo.rpc.edge.access.visible_repositories._BATCHES_MAX", 1)
+    first = admin.get(f"/{team}/?q=wanted")
+    assert "No match so far" in first.text
+    assert listed(admin.get(first.links()[-1])) == [f"{team}/wanted"]
+
+
 def test_the_list_has_pages_a_search_and_only_what_the_visitor_reads(api, stranger, admin, team):
     paths = [f"{team}/r{number:02}" for number in range(53)]
     for path in (*paths, f"{team}/gone", f"{team}/<b>&"):

@@ -1,0 +1,44 @@
+"""The lookups of each tick find their mirrors without reading the idle ones."""
+
+import msgspec
+from support.state.state_log import Machine
+
+from quorepo.cluster.state import mirror_lookups
+from quorepo.cluster.state.access_schema import MIRROR, MIRROR_ASKED, MIRROR_STATE
+from quorepo.cluster.state.formats import ACCESS_FORMAT
+from quorepo.cluster.state.migrations import migrate
+from quorepo.rpc.edge.mirrors.records import State, inheriting_record
+
+STATES = {
+    "own/failing": State(is_failing=True),
+    "own/healed": State(last_error='"is_failing":true,"warning":"x"'),
+    "own/skipping": State(left_alone_count=10),
+    "own/warned": State(warning='"ü'),
+}
+
+
+def steps_of_lookups(idle):
+    with Machine() as machine:
+        state, steps = machine.connection, []
+        migrate(state, ACCESS_FORMAT)
+        for path in [*STATES, *(f"idle/{number}" for number in range(idle))]:
+            state.execute("INSERT INTO paths VALUES (?1, ?1, 1, 0)", (path,))
+            for kind, record in {
+                MIRROR: inheriting_record("", "", is_sealed=path in STATES),
+                MIRROR_STATE: STATES.get(path, State()),
+                MIRROR_ASKED: 10 if path in STATES else 9,
+            }.items():
+                row = kind, path, msgspec.json.encode(record)
+                state.execute("INSERT INTO policies VALUES (?, ?, 'pull', ?)", row)
+        state.set_progress_handler(lambda: steps.append(1), 1)
+        troubled = [(path, "pull") for path, one in STATES.items() if one.is_troubled]
+        assert mirror_lookups.troubled(state) == troubled
+        assert mirror_lookups.any_sealed(state)
+        assert sorted(mirror_lookups.asked_after(state, 9)) == [*STATES]
+        assert [row.path for row in mirror_lookups.mirrors_below(state, "own/")] == [*STATES]
+        assert len(mirror_lookups.mirrors_in(state, [*STATES])) == len(STATES)
+        return len(steps)
+
+
+def test_idle_mirrors_add_no_work():
+    assert steps_of_lookups(idle=100) == steps_of_lookups(idle=10)
