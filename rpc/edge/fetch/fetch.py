@@ -249,12 +249,10 @@ class Fetches:
             ConnectionError, CancelledError: the client is gone.
         """
         incoming.expect(self.limits.request_bytes_per_s_min)
-        if cache := await self.reads.sources.cache(path):
-            return await self._from_cache(cache, path, version, incoming, reply, tell)
-        view = await self.reads.find(path_of(path), consistency="local")
-        open_current, owes = self._opener(may_be_old), _owes_confirmation()
-        if view is None:
-            view = await open_current(path_of(path))
+        cache = await self.reads.sources.cache(path)
+        open_current, owes = self._opener(may_be_old or bool(cache)), _owes_confirmation()
+        view = None if cache and owes else await self.reads.find(path_of(path), consistency="local")
+        view = (cache.stand_in if cache else None) or view or await open_current(path_of(path))
         known: SmallReply | None = None
         try:
             if path != view.path:  # here git shows a refusal, as when a prune came since the refs
@@ -264,74 +262,64 @@ class Fetches:
                 self.limits.fetch_request_bytes_max, "limits.fetch_request_bytes_max"
             )
             # A cached reply, which other clients share, contains no warning.
-            asked: tuple[int, bytes] | None = None if warning else (version, body)
+            asked: tuple[int, bytes] | None = None if warning or cache else (version, body)
             if asked and has_digest(view):
                 known = self.small_replies.get((view_digest(view), version, body))
             request = known.request if known else await self._parse(view, version, body)
-            lists = isinstance(request, LsRefsRequest) or (
-                isinstance(request, FetchRequest) and request.want_refs
-            )
-            await self._refresh(path, request, tell)
-            if not tell and (behind := self.reads.sources.warning(path)):
-                warning, asked, known = warning + behind, None, None
-            if lists or owes:  # the client takes `want-ref`'s answer for the refs' values too
-                view, known, asked = await open_current(path), None, None
-                if may_be_old and not tell:
-                    warning = warning or self.stale_reads.warning()
-            if isinstance(request, LsRefsRequest):
-                answer = self.reads.sources.corrected(path, await self._ls_refs(request, view))
-            elif isinstance(request, ObjectInfoRequest):
-                answer = await self._object_info(request, view)
-            elif isinstance(request, BundleUriRequest):
-                answer = await self._bundle_uri(view, has_url)
-            elif request.want_refs:
-                request = resolve_wanted_refs(request, view.resolve)
+            wants_refs = isinstance(request, FetchRequest) and request.want_refs
+            if not cache:  # a cache's refs are the forge's
+                await self._refresh(path, request, tell)
+                if not tell and (behind := self.reads.sources.warning(path)):
+                    warning, asked, known = warning + behind, None, None
+                # The client takes `want-ref`'s answer for the refs' values too.
+                if isinstance(request, LsRefsRequest) or wants_refs or owes:
+                    view, known, asked = await open_current(path), None, None
+                    if may_be_old and not tell:
+                        warning = warning or self.stale_reads.warning()
+            result = await self._dispatch(request, view, cache, has_url, tell)
         except (QuorepoError, asyncio.CancelledError) as caught:
+            if cache and isinstance(caught, Unauthenticated):
+                raise  # git sends another credential only after a 401
             await self._refuse(error_to_tell(caught), incoming, reply)
             return view
-        if isinstance(request, FetchRequest):
-            return await _Fetch(self, open_current, view, request, reply, asked, warning).run(known)
+        if isinstance(result, FetchRequest):
+            if cache:
+                return await _CacheFetch(self, cache, view, result, reply).run(None)
+            return await _Fetch(self, open_current, view, result, reply, asked, warning).run(known)
         with Phase("send"):
-            await reply.write_last(answer)
+            await reply.write_last(result)
         return view
 
-    async def _from_cache(
+    async def _dispatch(
         self,
-        cache: Cache,
-        path: str,
-        version: int,
-        incoming: Incoming,
-        reply: Reply,
+        request: V2Request,
+        view: RepositoryView,
+        cache: Cache | None,
+        has_url: bool,
         tell: Tell | None,
-    ) -> RepositoryView:
-        """Serves `upload_pack` with the forge's refs."""
-        view = None if _owes_confirmation() else await self.reads.find(path, consistency="local")
-        view = cache.stand_in or view or await self.stale_reads.open(path)
-        try:
-            body = await incoming.read_all(
-                self.limits.fetch_request_bytes_max, "limits.fetch_request_bytes_max"
-            )
-            request, answer = await self._parse(view, version, body), bundle_uri_answer(None)
-            if isinstance(request, LsRefsRequest):
-                self.metrics.advertisements.labels("ls-refs").inc()
-                refs = await _forge_refs(cache, request.prefixes, tell)
-                answer = await self.reads.states.in_thread(partial(ls_refs, request, refs))
-            elif isinstance(request, ObjectInfoRequest):
-                selected, _ = await cache.prepare(FetchRequest(version, request.oids))
-                answer = await self._object_info(request, selected)
-            elif isinstance(request, FetchRequest) and request.want_refs:
-                refs = await _forge_refs(cache, request.want_refs, tell)
-                request = resolve_wanted_refs(request, refs.resolve)
-        except Unauthenticated:  # git sends another credential only after a 401
-            raise
-        except (QuorepoError, asyncio.CancelledError) as caught:
-            await self._refuse(error_to_tell(caught), incoming, reply)
-            return view
-        if isinstance(request, FetchRequest):
-            return await _CacheFetch(self, cache, view, request, reply).run(None)
-        with Phase("send"):
-            await reply.write_last(answer)
-        return view
+    ) -> bytes | FetchRequest:
+        """Returns a command's answer, or for a fetch the request with its ref names resolved."""
+        in_thread = self.reads.states.in_thread
+        if isinstance(request, LsRefsRequest):
+            self.metrics.advertisements.labels("ls-refs").inc()
+            theirs = await _forge_refs(cache, request.prefixes, tell) if cache else None
+            with Phase("refs"):
+                answer = await in_thread(lambda: ls_refs(request, theirs or view.git_view()))
+            return answer if cache else self.reads.sources.corrected(view.address, answer)
+        if isinstance(request, ObjectInfoRequest):
+            if cache:
+                view, _ = await cache.prepare(FetchRequest(2, request.oids))
+            job = ObjectSizes(request.oids, await in_thread(lambda: view.git_view().tips()))
+            return object_info_answer(request, await self.builds.run(job, view.describe()))
+        if isinstance(request, BundleUriRequest):
+            if not self.git.bundle_uri:
+                raise InvalidArgument("invalid command 'bundle-uri'")
+            uri = await self.bundles.uri(view) if has_url and not cache else None
+            return bundle_uri_answer(uri)
+        if cache and request.want_refs:
+            refs = await _forge_refs(cache, request.want_refs, tell)
+            return resolve_wanted_refs(request, refs.resolve)
+        return resolve_wanted_refs(request, view.resolve)
 
     def job(self) -> BackgroundJob:
         """Returns the job that empties the caches after a purge or an erasure, because their keys
@@ -374,28 +362,12 @@ class Fetches:
             return parse()
         return await self.reads.states.in_thread(parse)
 
-    async def _ls_refs(self, request: LsRefsRequest, view: RepositoryView) -> bytes:
-        self.metrics.advertisements.labels("ls-refs").inc()
-
-        with Phase("refs"):
-            return await self.reads.states.in_thread(lambda: ls_refs(request, view.git_view()))
-
     async def _refuse(self, error: QuorepoError, incoming: Incoming, reply: Reply) -> None:
         note_failure(error)
         self.metrics.errors.labels(error.reason).inc()
         if not await incoming.drain(self.limits.fetch_request_bytes_max):
             reply.close_after()
         await reply.write(error_packet(str(error)))
-
-    async def _bundle_uri(self, view: RepositoryView, has_url: bool) -> bytes:
-        if not self.git.bundle_uri:
-            raise InvalidArgument("invalid command 'bundle-uri'")
-        return bundle_uri_answer(await self.bundles.uri(view) if has_url else None)
-
-    async def _object_info(self, request: ObjectInfoRequest, view: RepositoryView) -> bytes:
-        tips = await self.reads.states.in_thread(lambda: view.git_view().tips())
-        sizes = await self.builds.run(ObjectSizes(request.oids, tips), view.describe())
-        return object_info_answer(request, sizes)
 
 
 class _CredentialWanted(Unauthenticated):
