@@ -178,11 +178,13 @@ class FolderRepositories:
             await self.pulls.new_repositories.make_empty(path, Content(kind, []), origin, seal)
 
     async def note(self, mirror: Mirror, change: Callable[[State], State]) -> bool:
-        """Changes a cache's state, which all nodes write. Returns whether the state differs."""
+        """Changes a mirror's state. Returns whether the state differs."""
         while (state := change((now := self.permits.current(mirror)).state)) != now.state:
             note = SetPolicy(kind=MIRROR_STATE, scope=now.repository_id, name=now.name)
             note.record, note.mirror_digest = msgspec.json.encode(state), now.digest
-            note.expected_digest = digest_of(now.stored_state)
+            # All nodes write a cache's state. Others have one writer, and run below level 13 too.
+            if now.is_cache:
+                note.expected_digest = digest_of(now.stored_state)
             origin = Origin.new(_CREATOR, clock_ms=self.clock.now_ms)
             with contextlib.suppress(AlreadyExists):  # another node was first
                 await self.access_changes.propose(ChangeAccess(set_policy=note), origin)

@@ -35,7 +35,15 @@ from quorepo.rpc.edge.imports.fetching import (
 )
 from quorepo.rpc.edge.imports.lfs_import import LfsImport, LfsImports, LfsOutcome
 from quorepo.rpc.edge.mirrors.permits import Permits
-from quorepo.rpc.edge.mirrors.records import HEAD, UNCOUNTED, Behind, Mirror, Outcome, OwnRefs
+from quorepo.rpc.edge.mirrors.records import (
+    HEAD,
+    TEXT_CHARACTERS_MAX,
+    UNCOUNTED,
+    Behind,
+    Mirror,
+    Outcome,
+    OwnRefs,
+)
 from quorepo.rpc.edge.mirrors.refusals import Refusals, SearchBudget
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -427,7 +435,9 @@ class _Pull:
             files = await self._bring_files(view, verified, tips, list(set(self._visible.values())))
             if files.missing():
                 self._may_lack_files = True
-                await self._note(warning=files.outcome.warning, loss=UNCOUNTED)
+                await self._note(
+                    warning=files.outcome.warning[:TEXT_CHARACTERS_MAX], loss=UNCOUNTED
+                )
             verified = dataclasses.replace(verified, lost_lfs_files=files.missing())
             self._left |= await self._writer.commit(verified, verification, changes)
 

@@ -19,9 +19,9 @@ import time
 from collections.abc import Iterator
 from urllib.parse import urlsplit
 
-import msgspec
+from msgspec.structs import replace
 
-from quorepo.cluster.state.access_schema import MIRROR, MIRROR_STATE
+from quorepo.cluster.state.access_schema import MIRROR
 from quorepo.cluster.state.mirror_lookups import counters, gone_for_good
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.config.sections import NodeSection
@@ -415,7 +415,7 @@ class MirrorRunner:
         if turn.failures:
             pause_s = min(_FIRST_RETRY_S * 2 ** min(turn.failures - 1, 10), _RETRY_S_MAX)
         try:
-            await self._note(mirror, result)
+            await self.folders.note(mirror, functools.partial(self._with_result, mirror, result))
             turn.answered = mirror.asked
         except QuorepoError as error:
             log.info("could not record a mirror's run", extra=fields(**about, error=str(error)))
@@ -433,7 +433,7 @@ class MirrorRunner:
                 raise Unavailable("the repository was renamed meanwhile")
             if mirror.is_cache:
                 await self.caches.sync(mirror)
-                return Outcome(kept=self._state(mirror).kept, is_partial=True)
+                return Outcome(kept=self._now(mirror).state.kept, is_partial=True)
             if mirror.direction == PULL:
                 note = functools.partial(self._note_early, mirror)
                 outcome = await self.pulls.run(mirror, view, identity, note)
@@ -455,43 +455,28 @@ class MirrorRunner:
             and self._now(mirror).asked <= mirror.state.answered
         ):
             # The time starts anew, in case somebody undeletes the repository.
-            await self._store(mirror, msgspec.structs.replace(mirror.state, read_ms=0))
+            await self._note_early(mirror, read_ms=0)
             await self.folders.delete(mirror, owner)
-
-    def _state(self, mirror: Mirror) -> State:
-        return self._now(mirror).state
 
     def _now(self, mirror: Mirror) -> Mirror:
         found = (m for m in self.permits.of_repository(mirror.repository_id) if m.key == mirror.key)
         return next(found, mirror)
 
     async def _note_early(self, mirror: Mirror, **facts: object) -> None:
-        new = msgspec.structs.replace(self._state(mirror), **facts)
-        warning = new.warning[:TEXT_CHARACTERS_MAX]
-        await self._store(mirror, msgspec.structs.replace(new, warning=warning))
+        await self.folders.note(mirror, lambda state: replace(state, **facts))
 
-    async def _note(self, mirror: Mirror, result: Outcome | str) -> None:
-        """Stores a run's result if it differs or the stored one is old. Most runs log no entry."""
-        old, now_ms = self._state(mirror), self.clock.now_ms()
-        new = msgspec.structs.replace(_after(old, result), answered=mirror.asked)
+    def _with_result(self, mirror: Mirror, result: Outcome | str, old: State) -> State:
+        """Adds a run's result if it differs or the stored one is old. Most runs log no entry."""
+        now_ms = self.clock.now_ms()
+        new = replace(_after(old, result), answered=mirror.asked)
         if mirror.record.inherits and (new.answered != old.answered or not old.read_ms):
-            new = msgspec.structs.replace(new, read_ms=now_ms)
+            new = replace(new, read_ms=now_ms)
         has_changed = isinstance(result, Outcome) and result.changed
         age_ms = abs(now_ms - (old.error_ms if old.is_failing else old.success_ms))
         if new == old and age_ms < (_NOTE_CHANGE_MS if has_changed else _NOTE_IDLE_MS):
-            return
+            return old
         when = {"error_ms" if new.is_failing else "success_ms": now_ms}
-        await self._store(mirror, msgspec.structs.replace(new, node=self.node.name, **when))
-
-    async def _store(self, mirror: Mirror, state: State) -> None:
-        note = SetPolicy(
-            kind=MIRROR_STATE,
-            scope=mirror.repository_id,
-            name=mirror.name,
-            record=msgspec.json.encode(state),
-            mirror_digest=self.permits.current(mirror).digest,
-        )
-        await self._propose(note)
+        return replace(new, node=self.node.name, **when)
 
     async def _propose(self, policy: SetPolicy) -> None:
         origin = Origin.new(f"node:{self.node.name}", clock_ms=self.clock.now_ms)
@@ -501,8 +486,8 @@ class MirrorRunner:
 def _after(state: State, result: Outcome | str) -> State:
     if isinstance(result, str):
         error = result[:TEXT_CHARACTERS_MAX]
-        return msgspec.structs.replace(state, last_error=error, is_failing=True)
-    return msgspec.structs.replace(
+        return replace(state, last_error=error, is_failing=True)
+    return replace(
         state,
         is_failing=False,
         left_alone=named_refs(result.left_alone),
