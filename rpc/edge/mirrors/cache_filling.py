@@ -25,8 +25,9 @@ from quorepo.rpc.edge.lfs.content import LfsFile
 from quorepo.rpc.edge.mirrors.cache_space import CacheSpace
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
 from quorepo.rpc.edge.mirrors.forge_sessions import Listing, Session, unlisted
-from quorepo.rpc.edge.mirrors.pulling import MirrorWriter, PullRuns, haves_of, is_lasting
+from quorepo.rpc.edge.mirrors.pulling import MirrorWriter, PullRuns, haves_of
 from quorepo.rpc.edge.mirrors.records import Mirror, State, named_refs
+from quorepo.rpc.edge.mirrors.refusals import bisect, explain, pause_after
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.sources import NoRoom
 from quorepo.rpc.edge.request.failures import Failures
@@ -48,7 +49,6 @@ from quorepo.storage.errors import (
 from quorepo.storage.git.commit_reader import existing
 from quorepo.storage.git.fetch_jobs import ObjectSizes
 from quorepo.storage.logs import fields
-from quorepo.storage.verify.fsck_policy import way_out
 from quorepo.storage.workers.shares import Shares, Slots, admitted
 
 log = logging.getLogger(__name__)
@@ -62,7 +62,7 @@ _HOUR_MS = 3_600_000
 _NUMBERED_MAX = 10_000
 _LEASE_MS, _POLL_S = 15_000, 0.05
 _LEASED_FILES_MAX, _LFS_LEASES_LEVEL = 100, 14
-_RETRY_S, _LASTING_S = 60.0, 86400.0
+_RETRY_S = 60.0
 _TASKS_MAX, _LFS_PROCESSES_MAX, _ATTEMPTS_MAX = 1000, 4, 3
 _WITHOUT = "tell an admin of this folder, or fetch without the cache"
 
@@ -350,14 +350,11 @@ class Fill:
         except (CorruptPack, LimitExceeded) as fault:
             if len(wants) > 1:
                 heads = {listing.view.head for listing in self._session.listings()}
-                order = sorted(wants, key=lambda oid: heads.isdisjoint(wants[oid]))
-                middle = len(order) // 2 if heads.isdisjoint(wants[order[0]]) else 1
-                for half in order[:middle], order[middle:]:
+                for half in bisect(wants, lambda oid: not heads.isdisjoint(wants[oid])):
                     await self._bisect({oid: wants[oid] for oid in half})
                 return
-            advice = way_out(self._mirror.path, fault.metadata.get("message_id", ""))
-            refused = dict.fromkeys(wants, f"{fault}{advice}")
-            pause_s = _LASTING_S if is_lasting(fault) else _RETRY_S
+            refused = dict.fromkeys(wants, explain(self._mirror.path, fault))
+            pause_s = pause_after(fault, _RETRY_S)
         if refused:
             raise await self._refusal(wants, refused, pause_s)
 

@@ -44,7 +44,7 @@ from quorepo.rpc.edge.mirrors.records import (
     Outcome,
     OwnRefs,
 )
-from quorepo.rpc.edge.mirrors.refusals import Refusals, SearchBudget
+from quorepo.rpc.edge.mirrors.refusals import Refusals, SearchBudget, bisect, explain
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin, Origins
@@ -65,7 +65,6 @@ from quorepo.storage.errors import CorruptPack, LimitExceeded, QuorepoError, Una
 from quorepo.storage.history.history_source import History
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
-from quorepo.storage.verify.fsck_policy import way_out
 
 log = logging.getLogger(__name__)
 
@@ -290,7 +289,7 @@ class _Pull:
         others = [change for change in batch if fault and change.name not in wanted]
         reasons = {c: self._left[c.name] for c in suspects if c.name in self._left}
         if fault:
-            reasons = dict.fromkeys(suspects, self._explain(fault, len(suspects)))
+            reasons = dict.fromkeys(suspects, explain(self._view.path, fault, len(suspects)))
         # Quotas and callbacks judge a whole pack too, so one ref may be the cause of all refusals.
         if reasons and len(reasons) == len(suspects):
             self._last_refusal = reasons[suspects[0]]
@@ -298,10 +297,9 @@ class _Pull:
             budget.spend(self._received, time.monotonic() - began, is_head=is_head)
             if len(suspects) > 1 and not budget.is_spent:
                 self._reopen(suspects)
-                suspects.sort(key=lambda change: change.name != self._their_head)
-                middle = 1 if self._their_head in wanted else len(suspects) // 2
-                return [others + suspects[:middle], suspects[middle:]]
-        self._refusals.add(reasons, is_lasting=len(suspects) == 1 and is_lasting(fault))
+                first, rest = bisect(suspects, lambda change: change.name == self._their_head)
+                return [others + first, rest]
+        self._refusals.add(reasons, fault)
         self._left |= {change.name: reason for change, reason in reasons.items()}
         return [others]
 
@@ -313,10 +311,6 @@ class _Pull:
         """Updates the changes to the source's latest values, and drops those without effect."""
         latest = (RefChange(c.name, self._theirs.get(c.name), c.expected) for c in changes)
         return [change for change in latest if change.new != self._visible.get(change.name)]
-
-    def _explain(self, fault: QuorepoError, refs: int) -> str:
-        shared = f"one of {refs} refs that came together was refused: " if refs > 1 else ""
-        return f"{shared}{fault}{way_out(self._view.path, fault.metadata.get('message_id', ''))}"
 
     async def _download(self, wanted: list[bytes], upload: Upload) -> bool:
         """Fetches the objects that these refs need. Returns whether there are any."""
@@ -583,12 +577,6 @@ def haves_of(
 
 def _collide(one: bytes, other: bytes) -> bool:
     return one.startswith(other + b"/") or other.startswith(one + b"/")
-
-
-def is_lasting(fault: QuorepoError | None) -> bool:
-    """Returns whether a refusal is due to fsck or a size limit, so that a retry cannot help."""
-    facts = fault.metadata if fault else {}
-    return "message_id" in facts or facts.get("limit", "").endswith("bytes_max")
 
 
 def _ancestors(view: RepositoryView, tips: Sequence[bytes]) -> Iterator[bytes]:

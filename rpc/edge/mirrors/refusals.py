@@ -1,17 +1,42 @@
-"""Finds the refs that spoil a pull mirror's download, and decides when they are tried again."""
+"""Finds the refs that spoil a mirror's or cache's download, and decides when to retry them."""
 
 from __future__ import annotations
 
 import collections
 import dataclasses
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
+from typing import TypeVar
 
 from quorepo.rpc.edge.request.record import RefChange
+from quorepo.storage.errors import QuorepoError
 from quorepo.storage.limits import MIB
+from quorepo.storage.verify.fsck_policy import way_out
+
+_T = TypeVar("_T")
 
 _FIRST_RETRY_S, _RETRY_S_MAX, _LASTING_S = 5.0, 3600.0, 86400.0
 _CHEAP_FAILURES, _CHEAP_BYTES, _CHEAP_S = 32, 16 * MIB, 30.0
+
+
+def bisect(suspects: Iterable[_T], is_head: Callable[[_T], bool]) -> tuple[list[_T], list[_T]]:
+    """Splits a refused download. The default branch goes first and alone: most refs build on it."""
+    order = sorted(suspects, key=is_head, reverse=True)
+    middle = 1 if is_head(order[0]) else len(order) // 2
+    return order[:middle], order[middle:]
+
+
+def explain(path: str, fault: QuorepoError, refs: int = 1) -> str:
+    """Returns the reason for each ref of a refused download, with advice."""
+    shared = f"one of {refs} refs that came together was refused: " if refs > 1 else ""
+    return f"{shared}{fault}{way_out(path, fault.metadata.get('message_id', ''))}"
+
+
+def pause_after(fault: QuorepoError | None, usual_s: float) -> float:
+    """Returns the time until a ref's retry, which hardly helps against fsck or a size limit."""
+    facts = fault.metadata if fault else {}
+    is_lasting = "message_id" in facts or facts.get("limit", "").endswith("bytes_max")
+    return _LASTING_S if is_lasting else usual_s
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -32,11 +57,11 @@ class Refusals:
         self.terms = terms
         self._known: dict[bytes, _Refusal] = {}
 
-    def add(self, reasons: dict[RefChange, str], *, is_lasting: bool = False) -> None:
+    def add(self, reasons: dict[RefChange, str], fault: QuorepoError | None = None) -> None:
         """Remembers the refusals of one download. Each repeat doubles the pause."""
         pauses = [2 * self._known[c.name].pause_s for c in reasons if self.reason(c)]
         pause_s = min(max(pauses, default=_FIRST_RETRY_S), _RETRY_S_MAX)
-        retry_at = time.monotonic() + (_LASTING_S if is_lasting else pause_s)
+        retry_at = time.monotonic() + pause_after(fault if len(reasons) == 1 else None, pause_s)
         self._known |= {c.name: _Refusal(c, why, pause_s, retry_at) for c, why in reasons.items()}
 
     def reason(self, change: RefChange) -> str:
