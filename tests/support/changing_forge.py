@@ -22,6 +22,9 @@ CHANGES = (
 FAULTS = "error", "cut", "hang up", "slow"
 KEPT = "prune", "unshallow", "deepen"  # these begin in an earlier job's clone
 JOBS = "clone", "mirror", "shallow", "partial", "by id", "by name", "ls-remote", *KEPT
+STEPS = "by id", "by name", "by id", "deepen", "deepen", "since", "all", "unshallow", "negotiate"
+WORKSPACES = {"shallow": "", "blobless": "--filter=blob:none"}
+_LARGE_BYTES = 20_000  # of a file that all commits share
 _ORIGIN = "forge:app.git"  # each job says what this stands for
 
 
@@ -72,7 +75,8 @@ class Forge:
     def _commit(self, ref, *parents, author="a <a@example.org>"):
         number = next(self.numbers)
         blobs = [self._write("blob", "-" * 80 + f"{n}\n") for n in (number, number // 4)]
-        tree = self.git("mktree", text="100644 blob {}\ta\n100644 blob {}\tb\n".format(*blobs))
+        files = zip([*blobs, self.large], "abc", strict=True)
+        tree = self.git("mktree", text="".join(f"100644 blob {o}\t{name}\n" for o, name in files))
         lines = [f"tree {tree}", *(f"parent {oid}" for oid in dict.fromkeys(parents))]
         lines += [f"{role} {author} {10**9 + number} +0000" for role in ("author", "committer")]
         self.commits.append(self._write("commit", "\n".join([*lines, "", "more\n"])))
@@ -132,6 +136,7 @@ class Forge:
         git("init", "--bare", "--initial-branch=main", str(self.bare))
         for key in "allowFilter", "allowAnySHA1InWant":
             self.git("config", f"uploadpack.{key}", "true")
+        self.large = self._write("blob", random.Random(0).randbytes(_LARGE_BYTES).hex())
         for _ in range(3):
             self._commit("HEAD", *self.commits[-1:])
         self.revoke()  # for a minute, a token still gets what the forge has shown to it
@@ -145,14 +150,14 @@ class Comparison:
 
     def __init__(self, demo, client, folder, seed, decides, stack):
         self.demo, self.client, self.folder, self.decides = demo, client, folder, decides
-        self.rng, self.steps, self.kept = random.Random(seed), [], {}
+        self.rng, self.steps, self.kept, self.token = random.Random(seed), [], {}, ""
         self.forge = Forge(folder / "forge", self.rng)
         self.sound, self.faulty, self.balancer = (
             stack.enter_context(backend(self.forge.root)) for _ in range(3)
         )
         self.nodes = [urlsplit(node.http).netloc for node in demo.nodes.values()]
         turns, self.faults = itertools.cycle(self.nodes), iter(())
-        self.sound.instead, self.faulty.instead = self.forge.redirect, self._misbehave
+        self.sound.instead, self.faulty.instead = self._admit, self._misbehave
         self.balancer.instead = lambda handler: relay(handler, next(turns))
         options = MirrorFolder(
             repositories=("app",),
@@ -162,6 +167,13 @@ class Comparison:
             forge_decides=decides,
         )
         client.mirrors.add(f"{folder.name}/", self.faulty.url(""), "pull", folder=options)
+
+    def _admit(self, handler):
+        """Accepts the forge's token with any suffix, so that each step can have its own."""
+        if handler.headers.get("Authorization", "").partition(".")[0] == self.forge.token:
+            return self.forge.redirect(handler)
+        answer(handler, 401)
+        return True
 
     def _misbehave(self, handler):
         fault = next(self.faults, "")
@@ -176,7 +188,7 @@ class Comparison:
             relay(handler, self.sound.address, is_cut=fault == "cut")
         return True
 
-    def _git(self, address, *arguments, token="", cwd=None):
+    def _git(self, address, *arguments, token="", **more):
         base, header = f"http://{address}/", token or self.forge.token
         if address != self.sound.address:
             base += f"{self.folder.name}/"
@@ -187,7 +199,7 @@ class Comparison:
             "-c",
             f"http.extraHeader=Authorization: {header}",
         )
-        return git(*settings, *arguments, cwd=cwd, check=False, timeout_s=2 * PATIENCE_S)
+        return git(*settings, *arguments, check=False, timeout_s=2 * PATIENCE_S, **more)
 
     def _replace_token(self):
         def admitted(token):
@@ -195,7 +207,7 @@ class Comparison:
                 not self._git(n, "ls-remote", _ORIGIN, token=token).returncode for n in self.nodes
             ]
 
-        revoked, self.sound.authorization = self.sound.authorization, self.forge.token
+        revoked, self.token = self.token, self.forge.token
         assert not any(admitted(revoked or "Bearer never valid"))
         if not self.decides:
             self.client.mirrors.resume(f"{self.folder.name}/", authorization=self.forge.token)
@@ -264,6 +276,61 @@ class Comparison:
             elif kind in KEPT and here[0]:
                 self.kept[kind] = self.folder / f"{number}-here"
 
+    def _step_commands(self, kind, options):
+        forge, choice = self.forge, self.rng.choice
+        fetch, oid = f"fetch --force --no-tags {options} origin", choice(forge.commits[-4:])
+        ref, mine = choice([*refs_in(forge.bare, "refs/heads")]), f"refs/job/{next(forge.numbers)}"
+        date = forge.git("log", "-1", "--format=%ct", oid)
+        return {
+            "by id": [f"{fetch} --depth=1 {oid}:{mine}", f"checkout {oid}"],
+            "by name": [f"{fetch} --depth={choice([1, 2])} {ref}:{mine}", f"checkout {mine}"],
+            "deepen": [f"{fetch} --deepen={choice([1, 2, 20])} {ref}:{mine}"],
+            "since": [f"{fetch} --shallow-since={date} {oid}:{mine}"],
+            "all": [f"{fetch} --prune"],
+            "unshallow": [f"{fetch} --unshallow {ref}:{mine}"],
+            "negotiate": ["fetch --negotiate-only --negotiation-tip=refs/job/* origin"],
+        }[kind]
+
+    def _step(self, place, address, command):
+        """Runs a command with a new token. Returns its result, its packs' bytes, and its words."""
+        number = next(self.forge.numbers)
+        (trace := self.folder / f"packs{number}").touch()
+        done = self._git(
+            address, *command.split(), token=f"{self.forge.token}.{number}", cwd=place,
+            environment={"GIT_TRACE_PACKFILE": str(trace)},
+        )  # fmt: skip
+        shown = {
+            "output": done.stdout,
+            "refs": git("for-each-ref", cwd=place).stdout,
+            "boundary": "".join(file.read_text() for file in place.glob(".git/shallow")),
+            "objects": git("cat-file", "--batch-all-objects", "--batch-check", cwd=place).stdout,
+        }
+        result = {(what, line) for what, text in shown.items() for line in text.splitlines()}
+        return result | {("failed", bool(done.returncode))}, trace.stat().st_size, done.stderr
+
+    def reuse_workspaces(self, rounds):
+        """Runs each step in a workspace and in its copy. Each request reaches another node."""
+        rng, forge, copy = self.rng, self.forge, self.folder / "copy"
+        changes = shuffled(rng, ["push", "push", "pull_request", "force_push", "delete"])
+        kinds = {name: itertools.chain(["by name"], shuffled(rng, STEPS)) for name in WORKSPACES}
+        for name in WORKSPACES:
+            git("init", str(self.folder / name))
+            git("remote", "add", "origin", _ORIGIN, cwd=self.folder / name)
+        for _, name in itertools.product(range(rounds), WORKSPACES):
+            getattr(forge, change := next(changes))()
+            kind, place = next(kinds[name]), self.folder / name
+            version = 2 if kind == "negotiate" else rng.choice([0, 2, 2])
+            for words in self._step_commands(kind, WORKSPACES[name]):
+                command = f"-c protocol.version={version} {words}"
+                self.steps.append(f"{change}; {name}: {command}")
+                shutil.copytree(place, copy)
+                there, bytes_there, said_there = self._step(copy, self.sound.address, command)
+                here, bytes_here, said = self._step(place, self.balancer.address, command)
+                assert here == there, f"{here - there=}\n{there - here=}\n{said}\n{said_there}"
+                assert bytes_here < bytes_there + _LARGE_BYTES / 5, (bytes_here, bytes_there)
+                assert ("failed", False) in there or kind == "unshallow", said_there
+                shutil.rmtree(copy)
+
     def run(self, rounds):
         rng, forge = self.rng, self.forge
         changes, kinds, faults = (shuffled(rng, each) for each in (CHANGES, JOBS, FAULTS))
@@ -274,7 +341,7 @@ class Comparison:
             for change in itertools.islice(changes, rng.randint(2, 3)):
                 self.steps.append(change)
                 getattr(forge, change)()
-            if self.sound.authorization != forge.token:
+            if self.token != forge.token:
                 self._replace_token()
             jobs = [
                 (next(forge.numbers), kind, rng.choice([0, 2, 2]), self._commands(kind), next(ways))
@@ -291,6 +358,7 @@ def compare_with_forge(demo, client, folder, seed, rounds, *, decides):
         comparison = Comparison(demo, client, folder, seed, decides, stack)
         try:
             comparison.run(rounds)
+            comparison.reuse_workspaces(2 * rounds)
         except AssertionError as error:
             error.add_note("\n".join([f"seed {seed}, nodes {comparison.nodes}", *comparison.steps]))
             raise

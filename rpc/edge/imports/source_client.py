@@ -32,6 +32,7 @@ from quorepo.rpc.edge.imports.source_common import (
 )
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.git.advertise import RefsView
+from quorepo.storage.git.fetch_request import INFINITE_DEPTH
 from quorepo.storage.git.pktline import DELIM, FLUSH, Marker, PktLineReader, encode
 from quorepo.storage.objectformat import ObjectFormat
 
@@ -146,6 +147,40 @@ class SourceClient:
                     write(packet[1:])
             if not has_pack:
                 raise Failed("SourceFailed", f"{self._host} has sent no pack")
+
+    def common(self, remote: Remote, tip: bytes, haves: Collection[bytes]) -> set[bytes]:
+        """Returns the haves that the server acknowledges. It may leave out their ancestors.
+
+        Older servers need a want. They get `tip`, which is a have too, so that the pack is empty.
+        """
+        if _waits_for_done(remote):
+            answer = self.exchange(remote, [b"wait-for-done"], [], _named(b"have", haves))
+        else:
+            rest = _named(b"have", [*haves, tip]) + ([] if remote.is_v2 else [b"done"])
+            answer = self.exchange(remote, [b"no-progress"], _named(b"want", [tip]), rest)
+        # With `continue` or `ready`, protocol 0 also acknowledges what it lacks.
+        return _among(answer, b"ACK %s" if remote.is_v2 else b"ACK %s common", haves)
+
+    def deepened(
+        self, remote: Remote, tip: bytes, shallow: Collection[bytes], *, is_relative: bool
+    ) -> set[bytes]:
+        """Returns the shallow commits that `--deepen`, or else `--unshallow`, would extend.
+
+        If the server cannot tell without sending their whole history, it returns all.
+        """
+        if not is_relative and _waits_for_done(remote):
+            return self.common(remote, tip, shallow)
+        if remote.is_v2:
+            can_tell = is_relative and b"shallow" in remote.capabilities.get(b"fetch", b"")
+        else:
+            can_tell = (b"deepen-relative" if is_relative else b"shallow") in remote.capabilities
+        if not can_tell:
+            return set(shallow)
+        options, depth = ([b"deepen-relative"], 1) if is_relative else ([], INFINITE_DEPTH)
+        wants = [*_named(b"want", [tip]), *_named(b"shallow", shallow), b"deepen %d" % depth]
+        rest = [*_named(b"have", [tip, *shallow]), b"done"] if remote.is_v2 else []
+        answer = self.exchange(remote, [b"thin-pack", b"no-progress", *options], wants, rest)
+        return _among(answer, b"unshallow %s", shallow)
 
     def exchange(
         self, remote: Remote, options: Iterable[bytes], wants: list[bytes], haves: list[bytes]
@@ -305,6 +340,16 @@ class SourceClient:
         else:
             return
         raise self._convert(failed)
+
+
+def _waits_for_done(remote: Remote) -> bool:
+    return b"wait-for-done" in remote.capabilities.get(b"fetch", b"")
+
+
+def _among(answer: Iterable[bytes], form: bytes, oids: Iterable[bytes]) -> set[bytes]:
+    """Returns the objects for which the answer has a line of this form."""
+    lines = {form % hexlify(oid): oid for oid in oids}
+    return {oid for packet in answer if (oid := lines.get(packet.rstrip(b"\n")))}
 
 
 def _named(word: bytes, oids: Iterable[bytes]) -> list[bytes]:

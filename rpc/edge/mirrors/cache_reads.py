@@ -31,6 +31,7 @@ from quorepo.rpc.edge.mirrors.forge_logins import ForgeCaller, error_for_reader
 from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions, Listing, Session, unlisted
 from quorepo.rpc.edge.mirrors.pass_through import stream_fetch
 from quorepo.rpc.edge.mirrors.records import HEAD, READ_PRECISION, Mirror, State
+from quorepo.rpc.edge.mirrors.refusals import bisect
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView, SelectedView
 from quorepo.rpc.edge.reads.sources import NoRoom
@@ -295,21 +296,20 @@ class CacheRead:
                 refs = (await self._list(names, self._since)).view
                 wants.update(filter(None, map(refs.resolve, names)))
             await self._bring(wants)
+            extends = (request.depth and request.deepen_relative) or request.depth == INFINITE_DEPTH
+            if extends and request.wants and request.client_shallow:
+                wants |= await self._bring_shallow(request)
+            elif request.haves and not wants:  # `--negotiate-only`
+                await self._bring_available(await self._common(request, request.haves))
             if request.include_tag:
                 await self._bring_tags()
-            if request.depth == INFINITE_DEPTH:  # git completes all that the server has
-                with contextlib.suppress(NotFound, NotTaken):
-                    await self._bring(set(request.client_shallow))
             view = await self._selected()
-            if self._session.options.forge_decides or request.depth == INFINITE_DEPTH:
-                seen = await self._fills.reached(view, {*request.haves, *request.client_shallow})
-                # A client that has sent any have expects acknowledgements, not a pack.
-                no_object = tuple(bytes(len(oid)) for oid in request.haves[:1])
-                request = dataclasses.replace(
-                    request,
-                    haves=tuple(filter(seen.__contains__, request.haves)) or no_object,
-                    client_shallow=tuple(filter(seen.__contains__, request.client_shallow)),
-                )
+            if self._session.options.forge_decides or not wants:
+                request = await self._without_foreign(view, request)
+            if extends:  # any other tip could extend a commit that the forge leaves shallow
+                tips = await self._fills.reached(view, wants)
+                tags = view.git_view().table.starting_with(_TAGS) if request.include_tag else ()
+                view = await self._in_thread(functools.partial(_with_tips, view, tags, tips))
             return view, request
         return await self._view(), request
 
@@ -324,6 +324,53 @@ class CacheRead:
                     if isinstance(part, Negotiation) and sends_pack(request, part):
                         caches.metrics.cache_passed.labels("fetch").inc()
                     yield part
+
+    async def _bring_shallow(self, request: FetchRequest) -> set[bytes]:
+        """Stores and returns the client's shallow commits whose parents the forge would send."""
+        is_relative = request.depth != INFINITE_DEPTH
+        ends = await self._session.query(
+            lambda client, remote: client.deepened(
+                remote, request.wants[0], request.client_shallow, is_relative=is_relative
+            )
+        )
+        await self._bring_available(ends)
+        return ends
+
+    async def _bring_available(self, oids: Collection[bytes]) -> None:
+        """Brings the objects, except those that the forge refuses."""
+        try:
+            await self._bring(set(oids))
+        except NotFound:
+            for half in bisect(oids, lambda _: False) if len(oids) > 1 else ():
+                await self._bring_available(half)
+
+    async def _common(self, request: FetchRequest, oids: Collection[bytes]) -> set[bytes]:
+        """Returns those of the client's objects that the forge acknowledges."""
+        tips = request.wants or (await self._list([HEAD], self._since)).names or oids
+        tip = next(iter(tips))
+        try:
+            return await self._session.query(lambda client, at: client.common(at, tip, oids))
+        except NotFound:  # it has just lost the tip; without haves, the pack is only larger
+            return set()
+
+    async def _without_foreign(self, view: RepositoryView, request: FetchRequest) -> FetchRequest:
+        """Drops the haves and shallow commits that may belong to a former repository at this path.
+
+        An acknowledgement or a delta would tell of them.
+        """
+        claimed = {*request.haves, *request.client_shallow}
+        known = await self._fills.reached(view, claimed)
+        if request.haves and (rest := await self._fills.stored(view, claimed - known)):
+            common = await self._common(request, rest)
+            theirs = await self._in_thread(lambda: _with_tips(view, (), common))
+            known |= await self._fills.reached(theirs, rest)
+        # A client that has sent any have expects acknowledgements, not a pack.
+        no_object = tuple(bytes(len(oid)) for oid in request.haves[:1])
+        return dataclasses.replace(
+            request,
+            haves=tuple(filter(known.__contains__, request.haves)) or no_object,
+            client_shallow=tuple(filter(known.__contains__, request.client_shallow)),
+        )
 
     async def _bring(self, wants: set[bytes]) -> None:
         """Makes sure that the forge would send the wants, and that they are stored."""
@@ -422,9 +469,7 @@ class CacheRead:
                 here = (row for row in listing.view.refs if row[1] in shown)
                 rows |= {row[0]: row for row in here if self._is_latest(listing, row[0])}
             self._confirmed |= shown  # a later view must reach as much
-            for oid in shown.difference(row[1] for row in rows.values()):
-                rows[BY_ID + oid.hex().encode()] = BY_ID + oid.hex().encode(), oid, None
-            return SelectedView(view, sorted(rows.values()))
+            return _with_tips(view, rows.values(), shown)
 
         return await self._in_thread(select)
 
@@ -471,3 +516,11 @@ class CacheRead:
             error.link = links.get(file.oid)
         self._caches.metrics.cache_passed.labels("LFS file").inc(len(files))
         return passed
+
+
+def _with_tips(view: RepositoryView, refs: Collection[RefRow], tips: set[bytes]) -> RepositoryView:
+    """Returns a view that has only these refs and tips. Blocks."""
+    rows = {row[0]: row for row in refs}
+    for oid in tips.difference(row[1] for row in refs):
+        rows[BY_ID + oid.hex().encode()] = BY_ID + oid.hex().encode(), oid, None
+    return SelectedView(view, sorted(rows.values()))

@@ -305,6 +305,12 @@ class Session:
             fetch = functools.partial(self.fetch, new, new, lambda: len, "question")
             await self._calls.run(new, lambda _: fetch(), lambda _: None)
 
+    async def query(self, call: Callable[[SourceClient, Remote], _T]) -> _T:
+        """Sends a request whose answer is not remembered."""
+        remote = self._remote
+        assert remote is not None, "`check` comes first"
+        return await self._ask(lambda client: call(client, remote))
+
     async def fetch(
         self,
         wants: Collection[bytes],

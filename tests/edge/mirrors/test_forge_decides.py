@@ -141,6 +141,34 @@ def test_a_forge_of_protocol_0_lists_once_for_each_clone(forge, old, tmp_path, v
         assert forge.seen.count((f"/sha1.git/{REFS}", basic(JOB))) == count
 
 
+@pytest.mark.parametrize("forge_version", [0, 2])
+def test_a_reused_workspace_gets_what_the_forge_would_send(forge, old, tmp_path, forge_version):
+    if forge_version == 0:
+        forge.hook = lambda handler: handler.headers.__delitem__("Git-Protocol")
+    job, tokens, tips = WorkTree(tmp_path / "job"), map(str, itertools.count(10**9)), []
+
+    def fetch(*arguments):
+        forge.valid.add(basic(token := next(tokens)))
+        (trace := tmp_path / token).touch()
+        more = {"cwd": job.path, "environment": {"GIT_TRACE_PACKFILE": str(trace)}}
+        done = git("fetch", "--no-tags", forge.url(token), *arguments, **more)
+        return done.stdout.split(), trace.stat().st_size
+
+    old.work.commit("large", {"large": hashlib.shake_128().hexdigest(20_000)})
+    for number in range(2):
+        old.work.git("checkout", "--detach", "main")
+        tips.append(old.work.commit("change", {"a": str(number)}))
+        old.push(f"HEAD:refs/pull/{number}")
+    sizes = [fetch("--depth=1", f"{tip}:refs/job/{tip}")[1] for tip in tips]
+    assert sizes[1] < 1000 < sizes[0]
+    assert fetch("--negotiate-only", f"--negotiation-tip={tips[1]}")[0] == tips[1:]
+    old.git("update-ref", "-d", "refs/pull/0")  # git deepens only what a ref reaches
+    for option, expected in ("--deepen=1", [1, 2]), ("--unshallow", [1, 3]):
+        fetch(option, "main")
+        assert [int(job.git("rev-list", "--count", tip).stdout) for tip in tips] == expected
+        old.git("prune")
+
+
 def test_a_public_repository_needs_no_credential(forge):
     forge.valid = {""}
     assert b"PACK" in forge.fetch("").body
@@ -315,6 +343,8 @@ def test_a_new_owner_gets_nothing_of_the_former_repository(forge, old, tmp_path)
     assert not told("fetch", "want {}", "done")
     assert not told("object-info", "size", "oid {}")
     assert not told("fetch", f"want {shared}", "have {}")
+    assert not told("fetch", "wait-for-done", "have {}")
+    assert not told("fetch", f"want {shared}", "shallow {}", "deepen 1", "deepen-relative", "done")
     assert not told("fetch", f"want {shared}", "shallow {}", "deepen 2147483647", "done")
     assert (forge.lfs(OTHER).codes("download", LARGE), forge.ask(OTHER, LFS_FILE).status) == (
         [404],
