@@ -52,6 +52,7 @@ _BATCH_BYTES_MAX = 4 * 1024 * 1024
 _SPARE_FILES = 2  # a pack and its index
 _ENSURED_MAX = 20_000  # repositories, in each group
 _LAST_HOLDERS_MAX = 1000  # packs, in each group
+_TIDY_PAGE = 500  # repositories
 
 AppliedCallback = Callable[[int, int, Mapping[int, Any]], None]
 
@@ -91,7 +92,7 @@ class DiskActions:
         `on_lost(digest)` is called for a pack that is not on this disk. It returns whether the pack
         will be fetched again; if not, apply fails.
 
-        `is_held(digest)` tells whether a pack is anywhere on this disk.
+        `is_held(digest)` tells whether a pack is known to be on this disk.
         """
         self._layout = layout
         self._on_stored = on_stored
@@ -106,6 +107,7 @@ class DiskActions:
         self._failure: OSError | None = None
         self._spares: list[Path] = []  # for the files of the next packs
         self._stores = False
+        self.untidy: StateStore | None = None  # the state, until `tidy` has seen all folders
         # The repository that last received each pack, oldest first. This saves a search: the state
         # may name thousands of deleted repositories that held the same pack.
         self._last_holders: LRUCache[bytes, str] = LRUCache(_LAST_HOLDERS_MAX)
@@ -225,6 +227,8 @@ class DiskActions:
 
     def retire(self, *repository_ids: str) -> None:
         self._ensured.difference_update(repository_ids)
+        if (store := self.untidy) and (left := self.leftovers(store, repository_ids)[0]):
+            self.retire_packs(left)  # `tidy` does not look into retired/
         retire_repository(self._layout, *repository_ids)
 
     def retire_packs(self, packs: Sequence[tuple[str, bytes]]) -> None:
@@ -233,16 +237,24 @@ class DiskActions:
             if all(path.exists() for path in self._layout.retired_pack_paths(digest)):
                 self._on_placed(digest)
 
-    def tidy(self, store: StateStore) -> None:
+    def leftovers(
+        self, store: StateStore, among: Sequence[str]
+    ) -> tuple[list[tuple[str, bytes]], list[str]]:
+        """Returns the packs and the repositories that `tidy` would retire."""
+        packs = repository_packs(self._layout, among)
+        return store.removed_among(packs), store.deleted_among(among)
+
+    def tidy(self, store: StateStore, among: Sequence[str] | None = None) -> None:
         """Retires the packs and repositories that the state has removed. They stay behind after a
         crash between commit and move, or after a snapshot that skipped the deletion.
 
         The search starts from the disk, because the state remembers every deletion ever made.
         """
-        left = store.removed_among(repository_packs(self._layout))
+        among = list(repository_ids(self._layout)) if among is None else among
+        left, deleted = self.leftovers(store, among)
         if left:  # first, or they would come back with their repository
             self.retire_packs(left)
-        if deleted := store.deleted_among(repository_ids(self._layout)):
+        if deleted:
             self.retire(*deleted)
 
 
@@ -292,25 +304,35 @@ class ApplyThread:
         self._stopping = False
         # Held by whoever changes the folders of a group's repositories.
         self._folders = {group: threading.Lock() for group in layouts}
+        self._untidy = {group: repository_ids(layout) for group, layout in layouts.items()}
         self._thread = threading.Thread(target=self._run, name="apply", daemon=True)
 
     def start(self, on_applied: AppliedCallback) -> None:
         """Starts the thread; `on_applied(group, up_to_index, results)` is called on it."""
         self._on_applied = on_applied
         for group in self._stores:
-            self._tidy(group)
+            self._attach(group)
+            self.tidy_page(group)
+        self.on_change()
         self._thread.start()
 
-    def _tidy(self, group: int) -> None:
-        """Sets a newly opened state's callbacks, and retires the files that it has removed."""
+    def tidy_page(self, group: int) -> bool:
+        """Tidies the next folders after a start, and returns whether more may follow. Blocks. The
+        caller keeps the group's store from being replaced."""
+        store, actions = self._stores[group], self._actions[group]
+        page = list(itertools.islice(self._untidy[group], _TIDY_PAGE))
+        if any(actions.leftovers(store, page)):  # apply waits only if there is something to move
+            with self._folders[group]:
+                actions.tidy(store, page)
+        actions.untidy = store if len(page) == _TIDY_PAGE else None
+        return actions.untidy is not None
+
+    def _attach(self, group: int) -> None:
+        """Sets a newly opened state's callbacks."""
         store = self._stores[group]
         store.sync_files = self._actions[group].sync
         store.on_difference = functools.partial(self.on_difference, group)
         store.on_lfs_files = functools.partial(self._look_for, group)
-        with self._folders[group]:
-            self._actions[group].forget()
-            self._actions[group].tidy(store)
-        self.on_change()
 
     def stop(self) -> None:
         """Stops the thread after its current batch. Queued entries are applied after a restart."""
@@ -355,7 +377,11 @@ class ApplyThread:
 
     def resume(self, group: int) -> None:
         """Resumes apply for a paused group, with the group's current store."""
-        self._tidy(group)
+        self._attach(group)
+        with self.between_batches(group):
+            self._actions[group].untidy = None
+            self._actions[group].tidy(self._stores[group])
+        self.on_change()
         with self._wake:
             self._paused.discard(group)
             self._wake.notify_all()

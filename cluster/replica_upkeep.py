@@ -18,6 +18,7 @@ from quorepo.cluster.disk.opening import NodeDisk
 from quorepo.cluster.disk.stored_sizes import StoredSizes
 from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.packs.pack_repair import PackRepair
+from quorepo.cluster.packs.rate_limit import ScanPace
 from quorepo.cluster.packs.scrub import Scrubber
 from quorepo.cluster.packs.sweep import Retention, Sweeper
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients
@@ -61,7 +62,7 @@ class ReplicaUpkeep:
     ) -> None:
         # A long use of a store must hold the group's lock, because a snapshot replaces the store.
         layouts, stores, space = disk.layouts, disk.stores, disk.space
-        self._probe = probe
+        self._probe, self._apply = probe, apply
         self.locks = {group: asyncio.Lock() for group in layouts}
         self._layouts, self._stores, self._space = layouts, stores, space
         self._held, self._raft = disk.held, raft
@@ -173,9 +174,20 @@ class ReplicaUpkeep:
             "compact": compactor.run(),
             "watch the disk": watch.run(),
             "sweep": sweeper.run(Schedule(data_dir, "sweep", self._retention.interval_s)),
+            "tidy": self._tidy(),
             "repair packs": self._repair.run(),
             "measure what is stored": StoredSizes(self._layouts, self._metrics).run(),
         }
+
+    async def _tidy(self) -> None:
+        """Retires the files that a crash left in the folders which the start did not read."""
+        scan = ScanPace()
+        for group, lock in self.locks.items():
+            has_more = True
+            while has_more:
+                await scan.rest()
+                async with lock:
+                    has_more = await scan.run(self._apply.tidy_page, group)
 
     def _note_difference(self, group: int, repository_id: str) -> None:
         """Counts a checksum that differs from the proposer's, and schedules a comparison with the

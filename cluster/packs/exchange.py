@@ -213,7 +213,7 @@ class PackExchange:
         Raises NotFound when it is not there with the announced sizes.
         """
         check_header(header, self._limits.pack_bytes_max)
-        if self._held.has(header.group, header.digest):
+        if self._held.has(header.group, header.digest, header.repository_id):
             return
         async with self._reading(header):
             self._held.add(header.group, header.digest)
@@ -489,7 +489,7 @@ class PackExchange:
 
         It also looks at the disk, because the sender will rely on this copy.
         """
-        held = self._held.has(header.group, header.digest)
+        held = self._held.has(header.group, header.digest, header.repository_id)
         return held and await self._files.read(is_on_disk, layout, header)
 
     async def _drain(
@@ -547,7 +547,7 @@ class PackExchange:
         """
         key = (header.group, header.digest)
         async with self._arriving(header):
-            if self._held.has(*key):
+            if self._held.has(*key, header.repository_id):
                 return True
             try:
                 with self._observe("fetch_in"):

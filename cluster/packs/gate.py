@@ -152,7 +152,9 @@ class StagedPackGate:
             )
         for pack in packs_inside(command):
             self._held.expect(group, pack.digest)
-        needs = [n for n in pack_needs(command) if not self._held.has(group, n.digest)]
+        needs = [
+            n for n in pack_needs(command) if not self._held.has(group, n.digest, n.repository_id)
+        ]
         replacement = replacement_of(command)
         if needs or replacement is None:
             return needs

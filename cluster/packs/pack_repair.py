@@ -24,7 +24,7 @@ from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.packs.gate import pack_header
-from quorepo.cluster.packs.rate_limit import RateLimit
+from quorepo.cluster.packs.rate_limit import RateLimit, ScanPace
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.state.pack_table import (
     PackLocation,
@@ -113,13 +113,14 @@ class PackRepair:
         look_at = loop.time()
         try:
             while True:
-                due = self._asked.is_set() or loop.time() >= look_at
+                is_asked = self._asked.is_set()
+                due = is_asked or loop.time() >= look_at
                 self._asked.clear()
                 if due:
                     look_at = loop.time() + _LOOK_INTERVAL_S
                 for group in self._layouts:
                     if due:
-                        await self.look(group)
+                        await self.look(group, is_urgent=is_asked)
                     else:
                         await self._count(group)
                         await self._fetch_missing(group)
@@ -151,17 +152,20 @@ class PackRepair:
                 self._known.setdefault(group, _Known()).total = total
                 self._counted[group] = applied
 
-    async def look(self, group: int) -> None:
+    async def look(self, group: int, *, is_urgent: bool = True) -> None:
         """Finds what is missing in a group, page by page, and fetches it."""
-        reader, known = self._readers[group], _Known()
+        reader, known, scan = self._readers[group], _Known(), ScanPace()
+        was_missing = bool(self._known.get(group, known).missing)
         page: list[PackLocation] = []
         try:
-            while page := await self._in_thread(
+            while page := await scan.run(
                 reader.read, functools.partial(stored_page, after=page[-1] if page else None)
             ):
                 known.total += len(page)
-                for location in await self._in_thread(self._missing_among, group, page):
+                for location in await scan.run(self._missing_among, group, page):
                     known.add(location)
+                if not (is_urgent or was_missing or known.missing or self._asked.is_set()):
+                    await scan.rest()
         except QuorepoError as error:
             log.info("search for missing packs failed", extra=fields(group=group, error=str(error)))
             return

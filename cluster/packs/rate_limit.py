@@ -1,12 +1,41 @@
-"""Limits a transfer to a given number of bytes per second."""
+"""Limits a transfer to a given number of bytes per second, and a scan to a share of a core."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import Callable
+from typing import TypeVar
+
+T = TypeVar("T")
 
 _BURST_S = 0.25  # what was not used for longer than this is lost
+_SCAN_SHARE = 0.03  # of one core
+_SCAN_FREE_S = 0.5  # of CPU; enough for the whole scan of a small site
+
+
+class ScanPace:
+    """Runs the steps of one background scan in threads, and limits their share of the CPU."""
+
+    def __init__(self) -> None:
+        self._used_s = -_SCAN_FREE_S
+
+    async def run(self, step: Callable[..., T], *arguments: object) -> T:
+        """Runs a step in a thread, and counts its CPU time."""
+
+        def timed() -> T:
+            began_s = time.thread_time()
+            result = step(*arguments)
+            self._used_s += time.thread_time() - began_s
+            return result
+
+        return await asyncio.to_thread(timed)
+
+    async def rest(self) -> None:
+        """Waits in proportion to the CPU time of the steps since the last rest."""
+        if self._used_s > 0:
+            await asyncio.sleep(self._used_s / _SCAN_SHARE)
+            self._used_s = 0.0
 
 
 class RateLimit:

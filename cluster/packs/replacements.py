@@ -163,7 +163,7 @@ class ReplacementChecks:
             return True
 
     def _key(self, group: int, body: Replacement) -> _Key:
-        absent = tuple(d for d in body.removed if not self._held.has(group, d))
+        absent = tuple(d for d in body.removed if not self._held.has(group, d, body.repository_id))
         digest = hashlib.sha256(body.SerializeToString(deterministic=True)).digest()
         return group, type(body).__name__.encode() + digest, absent
 

@@ -46,6 +46,7 @@ from quorepo.cluster.state.pack_table import PackLocation
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.disk.inventory import packs_anywhere
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (
     FatalError,
@@ -298,14 +299,14 @@ class SnapshotReceiver:
     ) -> frozenset[bytes]:
         """Fetches a snapshot's missing packs, and returns the digests of those that no node has.
         Waiting would bring none of those back, and no replica could join the cluster any more."""
-        missing = {p.digest: p for p in packs if not self._held.has(group, p.digest)}
-        size = sum(map(_pack_size, missing.values()))
+        missing = await self._in_thread(self._missing, group, packs)
+        size = sum(map(_pack_size, missing))
         progress = self._progress[group]
         progress.packs_done = len(packs) - len(missing)
         progress.bytes_done += sum(map(_pack_size, packs)) - size
         await self._check_room(size)
         log.info("packs of a snapshot", extra=fields(group=group, missing=len(missing), bytes=size))
-        waiting = collections.deque(sorted(missing.values(), key=_pack_size))
+        waiting = collections.deque(missing)
         lost: set[bytes] = set()
 
         async def work(takes_large: bool) -> None:
@@ -331,6 +332,12 @@ class SnapshotReceiver:
                 worker.cancel()
             await asyncio.gather(*workers, return_exceptions=True)
         return frozenset(lost)
+
+    def _missing(self, group: int, packs: Sequence[PackLocation]) -> list[PackLocation]:
+        """Returns the files that this disk lacks, the smallest first. Blocks."""
+        held, here = self._held, packs_anywhere(self._layouts[group])
+        unseen = (p for p in packs if p.digest not in here or held.is_discarded(group, p.digest))
+        return sorted((p for p in unseen if not held.has(group, p.digest)), key=_pack_size)
 
     @contextlib.asynccontextmanager
     async def _kept(self, source: PeerAddress, manifest: peer_pb2.SnapshotManifest) -> Any:
@@ -405,7 +412,9 @@ class SnapshotReceiver:
         layout, held = self._layouts[group], self._held
 
         def gone() -> list[bytes]:
-            return [p.digest for p in packs if not is_on_disk(layout, pack_header(group, p))]
+            here = packs_anywhere(layout)
+            unseen = (p for p in packs if p.digest not in here)
+            return [p.digest for p in unseen if not is_on_disk(layout, pack_header(group, p))]
 
         def let_go(_: RaftGroup) -> None:
             for digest in lost:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from quorepo.storage.disk.layout import DIGEST_BYTES, GroupLayout
@@ -21,8 +21,6 @@ def retired_packs(layout: GroupLayout) -> set[bytes]:
     neither the pack table nor the journal names it. It must first take the pack out of
     DurablePacks, then unlink the index, then the pack.
     """
-    if not layout.retired_pack_folder.is_dir():
-        return set()
     return _named_packs(layout.retired_pack_folder)
 
 
@@ -42,64 +40,64 @@ def repository_ids(layout: GroupLayout) -> Iterator[str]:
 def is_stored(parent: Path, repository_id: str, digest: bytes) -> bool:
     """Whether a repository in `parent` has the pack and its index. Works on text, because callers
     ask for every pack of a node, and a Path costs more than the look at the disk."""
-    stem = f"{parent}/{repository_id}.git/objects/pack/pack-{digest.hex()}"
+    stem = f"{pack_folder(parent, repository_id)}/pack-{digest.hex()}"
     return os.path.exists(f"{stem}.pack") and os.path.exists(f"{stem}.idx")
 
 
-def repository_packs(layout: GroupLayout) -> Iterator[tuple[str, bytes]]:
-    """Yields (repository id, digest) for each pack of the group that has a .pack or an .idx."""
-    for repository_id, packs, indexes in _packs_by_repository(layout.repositories):
-        yield from ((repository_id, digest) for digest in sorted(packs | indexes))
+def repository_packs(
+    layout: GroupLayout, among: Iterable[str] | None = None
+) -> Iterator[tuple[str, bytes]]:
+    """Yields (repository id, digest) for each pack that has a .pack or an .idx, in the repositories
+    `among` these, or in all."""
+    for repository_id in repository_ids(layout) if among is None else among:
+        named = _named_packs(pack_folder(layout.repositories, repository_id))
+        yield from ((repository_id, digest) for digest in sorted(named))
 
 
-def _packs_by_repository(parent: Path) -> Iterator[tuple[str, set[bytes], set[bytes]]]:
-    """Each repository in `parent`, with the digests of its .pack and of its .idx files."""
-    for repository_id in names_in(parent, ".git"):
-        try:
-            packs, indexes = _digests(parent / f"{repository_id}.git/objects/pack", "pack-")
-        except (FileNotFoundError, NotADirectoryError):
-            continue  # apply moved the repository meanwhile, or the disk lost the folder
-        yield repository_id, packs, indexes
+def pack_folder(parent: Path, repository_id: str) -> str:
+    """Returns the folder with the packs of a repository in `parent`."""
+    return f"{parent}/{repository_id}.git/objects/pack"
 
 
-def _named_packs(folder: Path) -> set[bytes]:
+def _named_packs(folder: Path | str) -> set[bytes]:
     """Digests that have a .pack or an .idx in `folder`."""
     packs, indexes = _digests(folder, "pack-")
     return packs | indexes
 
 
-def held_packs(layout: GroupLayout) -> set[bytes]:
-    """Digests of the packs whose both files are in quarantine, in a repository of the group, or
-    among those that were removed and are kept.
-    """
-    held = _complete_pairs(layout.quarantine, "")
-    if layout.retired_pack_folder.is_dir():
-        held |= _complete_pairs(layout.retired_pack_folder, "pack-")
-    for _, packs, indexes in _packs_by_repository(layout.repositories):
-        held |= packs & indexes
-    return held
+def unplaced_packs(layout: GroupLayout) -> set[bytes]:
+    """Returns the digests of the complete packs in quarantine and in retired/packs."""
+    staged = _complete_pairs(layout.quarantine, "")
+    return staged | _complete_pairs(layout.retired_pack_folder, "pack-")
+
+
+def placed_packs(*parents: Path) -> Iterator[tuple[bytes, str]]:
+    """Yields the digest and the folder of each complete pack of the repositories in `parents`."""
+    for parent in parents:
+        for repository_id in names_in(parent, ".git"):
+            folder = pack_folder(parent, repository_id)
+            yield from ((digest, folder) for digest in _complete_pairs(folder, "pack-"))
 
 
 def packs_anywhere(layout: GroupLayout) -> set[bytes]:
-    """Returns the digests of `held_packs`, plus those of deleted repositories in retired/."""
-    held = held_packs(layout)
-    for _, packs, indexes in _packs_by_repository(layout.retired):
-        held |= packs & indexes
-    return held
+    """Returns the digests of all complete packs of the group. Lists every repository's folder."""
+    placed = placed_packs(layout.repositories, layout.retired)
+    return unplaced_packs(layout) | {digest for digest, _ in placed}
 
 
-def _complete_pairs(folder: Path, prefix: str) -> set[bytes]:
+def _complete_pairs(folder: Path | str, prefix: str) -> set[bytes]:
     """Digests that have both a .pack and an .idx in `folder`."""
     packs, indexes = _digests(folder, prefix)
     return packs & indexes
 
 
-def _digests(folder: Path, prefix: str) -> tuple[set[bytes], set[bytes]]:
+def _digests(folder: Path | str, prefix: str) -> tuple[set[bytes], set[bytes]]:
     """The digests of all .pack and of all .idx files in `folder`."""
-    found: dict[str, set[bytes]] = {".pack": set(), ".idx": set()}
-    with os.scandir(folder) as entries:
+    found: dict[str, set[bytes]] = {"pack": set(), "idx": set()}
+    # Apply may have moved the repository, or the disk may have lost the folder.
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError), os.scandir(folder) as entries:
         for entry in entries:
-            stem, suffix = os.path.splitext(entry.name)
+            stem, _, suffix = entry.name.rpartition(".")
             digests = found.get(suffix)
             if digests is None or not stem.startswith(prefix):
                 continue
@@ -109,4 +107,4 @@ def _digests(folder: Path, prefix: str) -> tuple[set[bytes], set[bytes]]:
                     digests.add(bytes.fromhex(hexadecimal))
                 except ValueError:
                     continue  # not a file of quorepo
-    return found[".pack"], found[".idx"]
+    return found["pack"], found["idx"]

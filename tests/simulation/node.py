@@ -353,7 +353,7 @@ class Node(Ledger):
         needs = self.world.pack_needs(data)
         if not needs:
             return ()
-        return [need for need in needs if not self.packs.held.has(group, need.digest)]
+        return [n for n in needs if not self.packs.held.has(group, n.digest, n.repository_id)]
 
     def lost(self, group: int, needs: Sequence[PackNeed]) -> bool:
         return False
@@ -371,7 +371,7 @@ class Node(Ledger):
         source = self.world.nodes.get(from_replica)
         if life != self.life or self.host is None or source is None or not source.life:
             return
-        held = source.packs.held.has(group, digest)
+        held = source.packs.can_send(group, digest)
         if held and self.rng.random() >= self.world.setting.fetch_fails:
             self.packs.stage(group, digest)
             self.host.packs_arrived(group)

@@ -157,6 +157,12 @@ class PackFiles:
     def has(self, digest: bytes) -> bool:
         return digest in self._whole(f"{self.layouts[1].repositories}/")
 
+    def can_send(self, group: int, digest: bytes) -> bool:
+        """Whether a search of the disk finds the pack, as for a peer or for a snapshot."""
+        return self.held.has(group, digest) or (
+            self.has(digest) and not self.held.is_discarded(group, digest)
+        )
+
     def _whole(self, folder: str) -> set[bytes]:
         names = self._node.disk.names
         stems = (one[:-4] for one in names if one.startswith(folder) and one.endswith(".idx"))

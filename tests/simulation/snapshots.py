@@ -268,16 +268,15 @@ class Snapshots:
         """One pack after another; the source's copy is kept meanwhile."""
         node, staged = self._node, pull.staged
         assert staged is not None
-        held = node.packs.held
         digests = [pack.digest for pack in staged.packs()]
         pull.wanted = frozenset(digests)
-        missing = [digest for digest in digests if not held.has(pull.group, digest)]
+        missing = [digest for digest in digests if not node.packs.can_send(pull.group, digest)]
         if not missing:
             self._lock(pull)
             return
         source = self._reach(pull)
         fails = not node.world.healed and self._rng.random() < node.world.setting.fetch_fails
-        if fails or not source.packs.held.has(pull.group, missing[0]):
+        if fails or not source.packs.can_send(pull.group, missing[0]):
             raise Unavailable("nobody has that pack now")
         node.packs.stage(pull.group, missing[0])
         self._later(self._fetch, pull)

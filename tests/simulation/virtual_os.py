@@ -32,7 +32,7 @@ class VirtualOs:
         self._open: dict[int, tuple[VirtualDisk, str, Inode | None]] = {}
         self._descriptors = itertools.count(1 << 20)
         self.mounts: dict[str, VirtualDisk] = {}
-        self.path = types.SimpleNamespace(exists=self._exists, splitext=os.path.splitext)
+        self.path = types.SimpleNamespace(exists=self._exists)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(os, name)
@@ -143,7 +143,7 @@ class VirtualOs:
 
     def scandir(self, path: Any) -> Any:
         """The entries, of which only names are asked."""
-        if isinstance(path, VirtualPath):
+        if isinstance(path := self._mounted(path), VirtualPath):
             return contextlib.nullcontext(sorted(path.glob("*")))
         return os.scandir(path)
 

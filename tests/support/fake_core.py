@@ -18,7 +18,7 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.edge.core_client.client import LfsRequest, Position
 from quorepo.rpc.edge.core_client.rejections import NeededAgain, check_result
-from quorepo.storage.disk.inventory import held_packs
+from quorepo.storage.disk.inventory import packs_anywhere
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import store_lfs_files
 from quorepo.storage.errors import CorruptPack, OutcomeUnknown, Rejected, Unavailable
@@ -33,8 +33,8 @@ class _OnDisk(DurablePacks):
         super().__init__()
         self._layouts = layouts
 
-    def has(self, group: int, digest: bytes) -> bool:
-        return digest in held_packs(self._layouts[group])
+    def has(self, group: int, digest: bytes, repository_id: str = "") -> bool:
+        return digest in packs_anywhere(self._layouts[group])
 
 
 class _Outcomes:

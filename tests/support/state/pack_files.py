@@ -110,7 +110,7 @@ class _Replica(SweptReplica):
         entry = self.log.command(body)
         command = log_pb2.Command.FromString(entry.data)
         for need in pack_needs(command):
-            if not self.held.has(GROUP, need.digest):
+            if not self.held.has(GROUP, need.digest, need.repository_id):
                 stage_pack(self.layout, need.digest, *self._bytes(need.digest))
                 self.held.add(GROUP, need.digest)
         for pack in packs_inside(command):

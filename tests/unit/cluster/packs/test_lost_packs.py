@@ -209,9 +209,9 @@ async def test_the_disk_is_not_searched_again_and_again_while_nothing_is_missing
     looks: list[int] = []
     look = repair.look
 
-    async def counted(group: int) -> None:
+    async def counted(group: int, **how) -> None:
         looks.append(group)
-        await look(group)
+        await look(group, **how)
 
     monkeypatch.setattr(repair, "look", counted)
     monkeypatch.setattr(repair, "_interval_s", 0.001)

@@ -11,17 +11,22 @@ from types import SimpleNamespace
 
 import pytest
 from prometheus_client import CollectorRegistry
-from support.state.state_log import REPOSITORY, Machine, pack, transaction, update
+from support.state.state_log import REPOSITORY, Machine, RecordingFiles, pack, transaction, update
 from support.state.swept_replica import GROUP, QUARANTINE_S, RETIRED_S, SweptReplica, stage_pack
 
+from quorepo.cluster import apply
 from quorepo.cluster.apply import DiskActions
 from quorepo.cluster.core_metrics import ClusterMetrics
-from quorepo.cluster.packs import pack_repair, sweep
+from quorepo.cluster.packs import pack_repair, rate_limit, sweep
+from quorepo.cluster.packs.durable_packs import DurablePacks
+from quorepo.cluster.packs.gate import StagedPackGate
 from quorepo.cluster.packs.inline_packs import restore_packs
 from quorepo.cluster.raft.entries import COMMAND, NO_OP
+from quorepo.cluster.replica_upkeep import ReplicaUpkeep
 from quorepo.cluster.state import pack_table, tombstone_watch
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.storage.disk.inventory import repository_ids
 from quorepo.storage.disk.layout import pack_copies
 from quorepo.storage.errors import Unavailable
 
@@ -272,3 +277,69 @@ def test_an_entry_that_comes_between_two_pages_of_a_sweep_saves_its_pack(templat
     assert replica.sweep() == 4
     assert all(path.exists() for path in replica.layout.quarantine_paths(staged[2].digest))
     assert replica.held.has(GROUP, staged[2].digest)
+
+
+def restart(replica):
+    layouts = {GROUP: replica.layout}
+    replica.held = DurablePacks.scan(layouts)
+    thread = apply.ApplyThread({GROUP: replica.store}, layouts, pytest.fail, None, replica.held)
+    thread.start(pytest.fail)
+    thread.stop()
+    return thread
+
+
+def test_a_start_costs_the_same_among_many_repositories(template, costs, monkeypatch):
+    monkeypatch.setattr(apply, "_TIDY_PAGE", 2)
+    seen = []
+    for replica in (template(3), template(30)):
+        costs.clear()
+        thread = restart(replica)
+        seen.append(dict(costs))
+        assert thread.tidy_page(GROUP)
+    assert seen[1] == pytest.approx(seen[0], rel=0.1)
+
+
+def test_after_a_start_the_gate_passes_only_packs_that_are_on_the_disk(template):
+    replica = template(0)
+    _, half, damaged, _ = packs = [SHARED, pack(2), pack(3), pack(4)]
+    for one in (half, damaged):
+        replica.stage(one.digest)
+    replica.commit(transaction(update("refs/heads/b", 2), packs=[half, damaged]))
+    replica.layout.pack_paths(REPOSITORY, half.digest)[1].unlink()
+    restart(replica)
+    replica.held.discard(GROUP, damaged.digest)
+    entry = replica.log.command(transaction(update("refs/heads/c", 3), packs=packs))
+    needs = StagedPackGate(replica.held, None, None, None).missing(GROUP, entry.data)
+    assert [need.digest for need in needs] == [one.digest for one in packs[1:]]
+
+
+async def test_what_a_crash_left_is_retired_in_the_background(template, monkeypatch):
+    monkeypatch.setattr(apply, "_TIDY_PAGE", 2)
+    replica = template(7)
+    living, *deleted, pruned = repository_ids(replica.layout)
+    merge = log_pb2.ReplacePacks(
+        repository_id=pruned, removed=[SHARED.digest], added=[pack(2)],
+        object_format=log_pb2.OBJECT_FORMAT_SHA1,
+    )  # fmt: skip
+    entries = [replica.log.command(body) for body in (merge, *map(delete, deleted))]
+    replica.store.apply_batch(entries, RecordingFiles())  # moves no file
+    thread = restart(replica)
+    replica.store.apply_batch([replica.log.command(delete(pruned))], thread._actions[GROUP])
+    assert not replica.layout.deleted_pack_paths(pruned, SHARED.digest)[0].exists()
+    await ReplicaUpkeep._tidy(SimpleNamespace(locks={GROUP: asyncio.Lock()}, _apply=thread))
+    assert list(repository_ids(replica.layout)) == [living]
+
+
+@pytest.mark.parametrize("is_urgent", [False, True])
+async def test_only_a_routine_search_for_lost_packs_rests(template, monkeypatch, is_urgent):
+    rests = []
+
+    async def rest(seconds):
+        rests.append(seconds)
+
+    monkeypatch.setattr(rate_limit, "_SCAN_FREE_S", 0)
+    monkeypatch.setattr(asyncio, "sleep", rest)
+    repair = template(1).repair()
+    await repair.look(GROUP, is_urgent=is_urgent)
+    repair.close()
+    assert bool(rests) is not is_urgent

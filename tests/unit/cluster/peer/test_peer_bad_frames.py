@@ -207,7 +207,7 @@ class Engine:
     def backlog(self, group: int) -> int:
         return 0
 
-    def has(self, group: int, digest: bytes) -> bool:
+    def has(self, group: int, digest: bytes, repository_id: str = "") -> bool:
         return True
 
     async def fetch(self, peers: Sequence[PeerAddress], header: peer_pb2.PackHeader) -> None: ...

@@ -18,7 +18,7 @@ from quorepo.cluster.packs import durable_packs as held_module
 from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.pack_files import PackReader, PackWriter, sweep_temporary
 from quorepo.internal.v1 import peer_pb2
-from quorepo.storage.disk.inventory import held_packs
+from quorepo.storage.disk.inventory import unplaced_packs
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository, fsync_dir, promote_pack
 from quorepo.storage.objectformat import ObjectFormat
 
@@ -142,6 +142,7 @@ def test_held_packs_know_quarantine_and_repositories(layout: GroupLayout) -> Non
     layout.quarantine_paths(hashlib.sha256(b"\1").digest())[1].unlink()  # half a pack
     held = DurablePacks.scan({1: layout})
     wanted = {hashlib.sha256(pack).digest() for pack in (b"\0", b"\2")}
+    assert all(held.has(1, digest, "r1") for digest in wanted)
     assert held.digests(1) == wanted
     assert not held.has(2, next(iter(wanted)))
     held.discard(1, hashlib.sha256(b"\2").digest())
@@ -182,9 +183,9 @@ def test_quarantine_is_made_durable_before_its_packs_count_as_held(
 
     def read(layout: GroupLayout) -> set[bytes]:
         did.append("read")
-        return held_packs(layout)
+        return unplaced_packs(layout)
 
     monkeypatch.setattr(held_module, "fsync_dir", synced)
-    monkeypatch.setattr(held_module, "held_packs", read)
+    monkeypatch.setattr(held_module, "unplaced_packs", read)
     DurablePacks.scan({1: layout})
     assert did == [layout.quarantine, "read"]

@@ -29,7 +29,7 @@ from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage import failpoints
-from quorepo.storage.disk.inventory import held_packs, repository_packs, retired_packs
+from quorepo.storage.disk.inventory import packs_anywhere, repository_packs, retired_packs
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError
 
@@ -199,7 +199,7 @@ def test_removed_pack_moves_to_retired_and_can_come_back(
     store.apply_batch(log.entries, files)
     assert sorted(repository_packs(layout)) == [(REPOSITORY, merged)]
     assert retired_packs(layout) == {first}
-    assert held_packs(layout) == {first, merged}
+    assert packs_anywhere(layout) == {first, merged}
     # The same bytes are pushed again: nothing was staged, the removed file serves.
     log.command(transaction(update(MAIN, 2, 1), packs=[pack(1)]))
     store.apply_batch(log.entries, files)
@@ -344,7 +344,7 @@ def test_folder_is_what_the_table_says_after_any_deaths(
                 files.tidy(store)
                 while rest := log.entries[store.applied_index :]:
                     for entry in rest[:batch]:  # whoever has the log has the packs
-                        for digest in added_by(entry) - held_packs(layout):
+                        for digest in added_by(entry) - packs_anywhere(layout):
                             for path in layout.quarantine_paths(digest):
                                 path.write_bytes(digest)
                     store.apply_batch(rest[:batch], files)
@@ -363,7 +363,7 @@ def test_folder_is_what_the_table_says_after_any_deaths(
             reopened.close()
         assert sorted(digest for _, digest in repository_packs(layout)) == table
         assert removed <= retired_packs(layout)
-        assert set(table) | removed <= held_packs(layout)
+        assert set(table) | removed <= packs_anywhere(layout)
 
 
 def added_by(entry: Entry) -> set[bytes]:
@@ -384,7 +384,7 @@ def test_a_pack_that_a_power_cut_left_in_two_folders_counts_as_held_once_applied
     log.command(transaction(update(MAIN, 1), packs=[pack(1)]))
     store.apply_batch(log.entries, DiskActions(layout, on_placed=lambda new: held.add(1, new)))
     assert held.has(1, digest)
-    assert held_packs(layout) == {digest}
+    assert packs_anywhere(layout) == {digest}
 
 
 def test_a_removed_pack_that_a_power_cut_left_in_two_folders_counts_as_held_once_retired(
@@ -401,7 +401,7 @@ def test_a_removed_pack_that_a_power_cut_left_in_two_folders_counts_as_held_once
     actions = DiskActions(layout, on_placed=lambda new: held.add(1, new))
     actions.retire_packs([(REPOSITORY, digest)])
     assert held.has(1, digest)
-    assert held_packs(layout) == {digest}
+    assert packs_anywhere(layout) == {digest}
 
 
 def test_a_start_spends_nothing_on_what_was_deleted_before(

@@ -232,7 +232,7 @@ async def test_an_eviction_that_is_killed_at_any_unlink_loses_nothing(replica):
         with at_every_failpoint(kill), pytest.raises(Killed):
             await replica.evictor.evict_now("a")
         await replica.restart()
-        assert replica.held.has(GROUP, digest) == (survived == 0)
+        assert replica.held.has(GROUP, digest, "a") == (survived == 0)
         await replica.load("a")
         assert replica.has("a", digest)
 

@@ -9,7 +9,7 @@ import pytest
 from support.repositories.packing import git_bytes
 
 from quorepo.storage import failpoints
-from quorepo.storage.disk.inventory import held_packs
+from quorepo.storage.disk.inventory import packs_anywhere
 from quorepo.storage.disk.layout import (
     ROOTS_KIND,
     GroupLayout,
@@ -104,9 +104,9 @@ def test_a_promotion_that_died_between_the_files_is_finished(layout: GroupLayout
         pytest.raises(OSError, match="failpoint"),
     ):
         promote_pack(layout, repository_id, DIGEST)
-    assert DIGEST not in held_packs(layout)
+    assert DIGEST not in packs_anywhere(layout)
     promote_pack(layout, repository_id, DIGEST)
-    assert held_packs(layout) == {DIGEST}
+    assert packs_anywhere(layout) == {DIGEST}
     assert all(path.exists() for path in layout.pack_paths(repository_id, DIGEST))
 
 
@@ -145,7 +145,7 @@ def test_promoting_what_is_nowhere_fails(layout: GroupLayout) -> None:
         promote_pack(layout, new_repository(layout), DIGEST)
 
 
-def test_a_retired_repository_is_gone_and_its_packs_are_not_held(layout: GroupLayout) -> None:
+def test_a_retired_repository_is_gone_but_its_packs_stay_on_the_disk(layout: GroupLayout) -> None:
     repository_id = new_repository(layout)
     stage(layout)
     promote_pack(layout, repository_id, DIGEST)
@@ -153,7 +153,7 @@ def test_a_retired_repository_is_gone_and_its_packs_are_not_held(layout: GroupLa
     retire_repository(layout, repository_id)
     assert not layout.repository(repository_id).exists()
     assert (layout.retired / f"{repository_id}.git").is_dir()
-    assert held_packs(layout) == set()
+    assert packs_anywhere(layout) == {DIGEST}
 
 
 def test_only_complete_pairs_are_held(layout: GroupLayout) -> None:
@@ -164,7 +164,7 @@ def test_only_complete_pairs_are_held(layout: GroupLayout) -> None:
     (layout.quarantine / "upload-1.tmp").touch()
     (layout.quarantine / f"{'x' * 64}.pack").touch()
     (layout.quarantine / f"{'x' * 64}.idx").touch()
-    assert held_packs(layout) == {DIGEST}
+    assert packs_anywhere(layout) == {DIGEST}
 
 
 def test_a_failed_write_keeps_the_old_file(tmp_path: Path) -> None:

@@ -35,7 +35,7 @@ from support.repositories.packing import (
 )
 
 import quorepo.storage
-from quorepo.storage.disk.inventory import held_packs
+from quorepo.storage.disk.inventory import packs_anywhere
 from quorepo.storage.disk.layout import (
     ROOTS_KIND,
     derived_path,
@@ -407,7 +407,7 @@ def test_kill_at_every_step_leaves_all_objects_readable(tmp_path: Path, point: s
         check=False,
     )
     assert died.returncode == -signal.SIGKILL, died.stderr
-    digests = set(store.digests) | held_packs(store.layout)
+    digests = set(store.digests) | packs_anywhere(store.layout)
     old = PackCache().open(store.layout, store.repository_id, store.digests, store.object_format)
     assert ids(old) == expected
     assert all(old.get(oid) for oid in expected)
@@ -423,7 +423,7 @@ def test_kill_at_every_step_leaves_all_objects_readable(tmp_path: Path, point: s
         check=False,
     )
     assert again.returncode == 0, again.stderr
-    assert len(held_packs(store.layout)) == 4
+    assert len(packs_anywhere(store.layout)) == 4
     store.fsck(*heads)
 
 
