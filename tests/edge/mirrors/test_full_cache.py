@@ -5,6 +5,7 @@ import random
 
 import pytest
 from cachetools import TTLCache
+from support.callbacks import SECRET
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import serving_api
@@ -16,11 +17,14 @@ from support.raw_http import packet, request
 from support.waiting import PATIENCE_S, eventually
 
 from quorepo import errors
+from quorepo.cluster.state.eviction_lookups import least_recently_read
 from quorepo.rpc.edge.mirrors import cache_space, eviction, forge_sessions
+from quorepo.rpc.edge.webhooks.records import waiting_since
 from quorepo.storage.errors import Unavailable
 from quorepo.types import MirrorFolder
 
 JOB = "Bearer the-token-of-a-job"
+LATER = dict.fromkeys(("GIT_AUTHOR_DATE", "GIT_COMMITTER_DATE"), "@4000000000 +0000")
 LARGE = b"a large file"
 
 
@@ -28,7 +32,9 @@ LARGE = b"a large file"
 def api(tmp_path_factory):
     """Unlike the folder's edge, it hides no refs."""
     imports = {"allow_http": True, "allow_private": True}
-    with serving_api(tmp_path_factory.mktemp("node") / "data", imports=imports) as api:
+    with serving_api(
+        tmp_path_factory.mktemp("node") / "data", imports=imports, callbacks=imports
+    ) as api:
         raise_level(api.under_test)
         yield api
 
@@ -145,6 +151,30 @@ def test_a_stored_credential_keeps_a_last_copy_and_passes_nothing(cache, old, a_
     assert cache.stored() == "ac"
 
 
+def test_a_waiting_webhook_event_keeps_its_repository(cache, old, a_minute_passes):
+    cache.add(evict=True, max_repositories=1)
+    cache.client.webhooks.add(cache.folder, old.served.url("refuses"), secret=SECRET)
+    with cache.node.running(cache.node.edge.dispatch.job()):
+        assert cache.fetch("a")
+        eventually(lambda: cache.node.edge.states.reader(0).read(waiting_since))
+    a_minute_passes()
+    assert cache.fetch("b")
+    assert cache.stored() == "a"
+
+
+def test_the_search_for_idle_repositories_scans_no_table(cache):
+    def plan(state):
+        state.set_trace_callback((statements := []).append)
+        least_recently_read(state, cache.folder, 0, 0)
+        state.set_trace_callback(None)
+        return str(state.execute(f"EXPLAIN QUERY PLAN {statements[0]}").fetchall())
+
+    cache.add(max_repositories=1)
+    found = cache.node.edge.states.reader(0).read(plan)
+    assert "(path>? AND path<?)" in found
+    assert "(kind=? AND scope=? AND name=?)" in found
+
+
 def test_the_next_reader_finishes_an_interrupted_eviction(cache, a_minute_passes, monkeypatch):
     async def crash(*_arguments):
         raise Unavailable("the node has died")
@@ -208,6 +238,8 @@ def test_a_passed_fetch_gives_what_the_forge_would(cache, old, tmp_path, version
     urls = old.url, f"http://{cache.node.address}/{cache.folder}sha1.git"
     jobs = [WorkTree(tmp_path / name) for name in ("direct", "cached")]
     config = "-c", f"protocol.version={version}", "-c", f"http.extraHeader=Authorization: {JOB}"
+    for job in jobs * (0 if version and speaks_v2 else 20):  # for several rounds of haves
+        job.git("commit", "--allow-empty", "--message=own", environment=LATER)
     cache.commit()
     for option in "--depth=1", "--deepen=1", "--unshallow", "--tags", "--filter=blob:none":
         cache.commit()

@@ -105,7 +105,8 @@ def test_eviction_spares_another_nodes_reader_and_frees_every_disk(demo, tmp_pat
 
     def clone(node, name):
         job = tmp_path / f"job{next(jobs)}"
-        git("clone", url(demo, node, f"full/{name}"), str(job), environment=with_git_lfs())
+        here = url(demo, node, f"full/{name}")
+        git("clone", here, str(job), environment=with_git_lfs(), timeout_s=900)
         assert (job / "a.bin").read_bytes() + (job / "b").read_bytes() == data[name]
 
     def stored(name):
