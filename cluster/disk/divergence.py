@@ -28,6 +28,7 @@ from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import NotFound, Unavailable
 
 FINGERPRINTS_MAX = 50_000  # for a node of the version before, which asks for all at once
+_PAGE = 1000  # repositories in one query
 
 RepositoryKey = tuple[int, str]  # group, repository
 _Revision = tuple[int, str, int, str]  # group, repository, incarnation, the counter in words
@@ -62,7 +63,7 @@ def _behind(readers: Mapping[int, StateReader], after: RepositoryKey) -> Iterato
     """Yields the keys after `after` of the repositories that are not deleted."""
     for group, reader in readers.items():
         last = after[1] if group == after[0] else ""
-        while group >= after[0] and (rows := reader.repositories(last)):
+        while group >= after[0] and (rows := reader.repositories(last, _PAGE)):
             last = rows[-1].repository_id
             yield from ((group, row.repository_id) for row in rows if not row.deleted)
 

@@ -37,7 +37,7 @@ from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.state.pack_table import PackLocation
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.stored_files import must_hold, outside_tier, stored_page, stored_totals
+from quorepo.cluster.state.stored_files import must_hold, outside_tier, stored_page
 from quorepo.cluster.state.tier_lookups import stored_among
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.inventory import is_stored
@@ -164,9 +164,12 @@ class Scrubber:
         totals: dict[int, tuple[int, int]] = {}
         for group in sorted(one for one in self._layouts if one >= first_group):
             with _skipping("the scrub could not verify a group's packs", group):
-                totals[group] = await self._in_thread(self._readers[group].read, stored_totals)
-                report.packs_total += totals[group][0]
-                report.bytes_total += totals[group][1]
+                count = size = 0
+                async for one in self._locations(group):
+                    count, size = count + 1, size + one.pack_bytes + one.index_bytes
+                totals[group] = count, size
+                report.packs_total += count
+                report.bytes_total += size
         for group, (packs_left, bytes_left) in totals.items():
             with _skipping("the scrub could not verify a group's packs", group):
                 start = after if group == first_group else None

@@ -1,17 +1,22 @@
 """Reads of the directory's tables for users and their rights (access_schema.py).
 
-Every function returns a list of rows and needs a state that has these tables. The lookups that a
+Every function needs a state that has these tables. The lookups that a
 request makes go by primary keys, so their cost does not depend on the number of users or grants.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from sqlite3 import Connection
 from typing import NamedTuple
 
 from quorepo.cluster.state.access_schema import OPENPGP_CERTIFICATE, OPENPGP_KEY
+
+_SCOPES_MAX = 5000
+_PAGE = 1000
+
+# ruff: noqa: S608 - only constants are put into the queries
 
 
 class UserRow(NamedTuple):
@@ -178,17 +183,42 @@ def grants_on(
     return [GrantRow._make(row) for row in rows]
 
 
+def scopes_below(connection: Connection, path: str, kind: str = "") -> list[str] | None:
+    """Returns the scopes at or below a path that may have a policy of this kind, or else a grant.
+
+    Returns None for a large folder, which may have more repositories than the site has such rows.
+    """
+    if path == "/":
+        return None
+    rows = connection.execute(
+        "SELECT repository_id FROM paths WHERE path BETWEEN :path AND CAST(:end AS TEXT) UNION ALL"
+        f" SELECT scope FROM {'policies WHERE kind = :kind AND' if kind else 'grants WHERE'}"
+        f" scope BETWEEN :path AND CAST(:end AS TEXT) LIMIT {_SCOPES_MAX}",
+        {"path": path, "end": path.encode() + b"\xff" * path.endswith("/"), "kind": kind},
+    ).fetchall()
+    return [scope for (scope,) in rows] if len(rows) < _SCOPES_MAX else None
+
+
+def _source(table: str, scopes: Collection[str] | None) -> tuple[str, list[str]]:
+    """Returns a FROM clause for a table's rows on these scopes, or on all, and its parameters."""
+    if scopes is None:
+        return table, []
+    clause = f"(SELECT value FROM json_each(?)) CROSS JOIN {table} ON scope = value"
+    return clause, [json.dumps([*{*scopes}])]
+
+
 def grants_below(
     connection: Connection, path: str, subject: str, after: tuple[str, str], limit: int
 ) -> list[tuple[GrantRow, str]]:
     """A page of the grants on `path` and below it, by (subject, scope), each with its path."""
     start = path.removeprefix("/") if path.endswith("/") else None
+    grants, only = _source("grants", scopes_below(connection, path))
     rows = connection.execute(
         "SELECT subject, scope, role, coalesce(path, scope) AS shown"
-        " FROM grants LEFT JOIN paths ON repository_id = scope"
+        f" FROM {grants} LEFT JOIN paths ON repository_id = scope"
         " WHERE (subject, scope) > (?, ?) AND subject <= ?"
         " AND (shown = ? OR substr(shown, 1, length(?)) = ?) ORDER BY subject, scope LIMIT ?",
-        (*max(after, (subject, "")), subject or "\x7f", path, start, start, limit),
+        (*only, *max(after, (subject, "")), subject or "\x7f", path, start, start, limit),
     )
     return [(GrantRow._make(row[:3]), row[3]) for row in rows]
 
@@ -201,8 +231,9 @@ def paths_of(connection: Connection, repository_id: str) -> list[str]:
 
 def policies_on_folders(connection: Connection, kind: str) -> list[PolicyRow]:
     """The policies of a kind, except those on single repositories."""
-    query = "SELECT scope, name, record FROM policies WHERE kind = ? AND scope LIKE '%/'"
-    return [PolicyRow._make(row) for row in connection.execute(query, (kind,))]
+    query = "SELECT scope FROM policies WHERE kind = ? AND substr(scope, -1) = '/'"
+    scopes = {scope for (scope,) in connection.execute(query, (kind,))}
+    return policies_on(connection, kind, tuple(sorted(scopes)))
 
 
 def policies_on(connection: Connection, kind: str, scopes: tuple[str, ...]) -> list[PolicyRow]:
@@ -215,12 +246,31 @@ def policies_on(connection: Connection, kind: str, scopes: tuple[str, ...]) -> l
     return [PolicyRow._make(row) for row in rows]
 
 
-def policies_with_paths(connection: Connection, kind: str) -> list[tuple[str, PolicyRow]]:
-    """Returns (path, policy) for all policies of a kind. A deleted repository's path is empty."""
+def policy_scopes(connection: Connection, kind: str, after: str, limit: int) -> list[str]:
+    """Returns a page of the scopes that have a policy of this kind."""
+    query = "SELECT DISTINCT scope FROM policies WHERE kind = ? AND scope > ? ORDER BY 1 LIMIT ?"
+    return [scope for (scope,) in connection.execute(query, (kind, after, limit))]
+
+
+def policy_scope_pages(connection: Connection, kind: str) -> Iterator[list[str]]:
+    """Yields all pages of `policy_scopes`."""
+    page = [""]
+    while page := policy_scopes(connection, kind, page[-1], _PAGE):
+        yield page
+
+
+def policies_with_paths(
+    connection: Connection, kind: str, scopes: Collection[str]
+) -> list[tuple[str, PolicyRow]]:
+    """Returns (path, policy) for the policies of a kind on these scopes.
+
+    A deleted repository's path is empty.
+    """
+    policies, only = _source("policies", scopes)
     rows = connection.execute(
         "SELECT coalesce(path, iif(scope LIKE '%/', scope, '')), scope, name, record"
-        " FROM policies LEFT JOIN paths ON repository_id = scope WHERE kind = ? ORDER BY 1, 3",
-        (kind,),
+        f" FROM {policies} LEFT JOIN paths ON repository_id = scope WHERE kind = ? ORDER BY 1, 3",
+        (*only, kind),
     )
     return [(path, PolicyRow._make(row)) for path, *row in rows]
 
@@ -246,13 +296,15 @@ def policies_around(
 ) -> list[tuple[str, str, bytes]]:
     """A page of the policies on `scopes` and below `path`, as (path, name, record)."""
     start = path.removeprefix("/") if path.endswith("/") else None
+    below = scopes_below(connection, path, kind)
+    policies, only = _source("policies", None if below is None else [*scopes, *below])
     return connection.execute(
         "SELECT coalesce(path, scope) AS shown, name, record"
-        " FROM policies LEFT JOIN paths ON repository_id = scope"
+        f" FROM {policies} LEFT JOIN paths ON repository_id = scope"
         " WHERE kind = ? AND (path IS NOT NULL OR scope LIKE '%/') AND (shown, name) > (?, ?)"
         " AND (scope IN (SELECT value FROM json_each(?)) OR substr(shown, 1, length(?)) = ?)"
         " ORDER BY shown, name LIMIT ?",
-        (kind, *after, json.dumps(scopes), start, start, limit),
+        (*only, kind, *after, json.dumps(scopes), start, start, limit),
     ).fetchall()
 
 

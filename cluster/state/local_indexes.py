@@ -28,6 +28,8 @@ _INDEXES = {
         formats.ACCESS_FORMAT,
         "grants (subject, role) WHERE substr(scope, -1) = '/'",
     ),
+    "folder_scopes": (formats.ACCESS_FORMAT, "policies (kind) WHERE substr(scope, -1) = '/'"),
+    "erasures": (formats.ACCESS_FORMAT, "access_history (action) WHERE action = 'erase'"),
     "deletions": (0, "repositories (deleted_ms) WHERE deleted_ms IS NOT NULL"),
     "asked_mirrors": (formats.ACCESS_FORMAT, f"policies (CAST(record AS INT)) {ASKED_MIRRORS}"),
     "sealed_mirrors": (formats.ACCESS_FORMAT, f"policies (scope) {SEALED_MIRRORS}"),

@@ -104,15 +104,6 @@ def moved_since(directory: Connection, log_index: int) -> set[str] | None:
     return {row[0] for row in directory.execute(query, (log_index,))}
 
 
-def rules_changed_since(directory: Connection, log_index: int) -> bool:
-    """Returns whether the history shows a change of a folder's rules after `log_index`."""
-    query = (
-        "SELECT 1 FROM access_history WHERE log_index > ?"
-        " AND action IN ('rule set', 'rule remove') AND scope LIKE '%/'"
-    )
-    return directory.execute(query, (log_index,)).fetchone() is not None
-
-
 def paths_below(directory: Connection, folder: str, after: str, limit: int) -> dict[str, str]:
     """Returns a page of the paths in `team/` or `/` by repository id. Some may be only reserved."""
     start = folder.removeprefix("/")

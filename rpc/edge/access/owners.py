@@ -28,6 +28,7 @@ _BANS: dict[Kind, Ban] = {
 }
 _OUTDATED = "a restore brought it back, after it had been removed or its URL had changed"
 _COUNT_INTERVAL_S = 15.0
+_COUNTED_MAX = 500  # callbacks in one interval; a platform may have one for each repository
 
 
 class _Owner(NamedTuple):
@@ -53,6 +54,7 @@ class Owners:
         self._directory = directory
         self._users_file = users_file
         self.stopped_callbacks = 0  # for health
+        self._counted = "", 0  # the last scope of the running count, and its sum so far
 
     def record(self, identity: Identity, kind: Kind, resource: Resource) -> bytes:
         """Returns the record that stores the caller, an admin of the resource, as an owner.
@@ -137,12 +139,16 @@ class Owners:
         return BackgroundJob("stopped callbacks", self._count_stopped, _COUNT_INTERVAL_S)
 
     async def _count_stopped(self) -> object:
-        rows, count = await self._directory.many_rows(access_lookups.policies_with_paths, KIND), 0
-        for path, row in rows:
+        read, (after, count) = self._directory.many_rows, self._counted
+        scopes = await read(access_lookups.policy_scopes, KIND, after, _COUNTED_MAX)
+        for path, row in await read(access_lookups.policies_with_paths, KIND, scopes):
             count += bool(path and self.why_stopped(Callback.of(row)))
-            await asyncio.sleep(0)  # a platform may have one for each repository
-        self.stopped_callbacks = count
-        return None if rows else IDLE  # a token expires without a change of the state
+            await asyncio.sleep(0)
+        if len(scopes) < _COUNTED_MAX:
+            self.stopped_callbacks, self._counted = count, ("", 0)
+        else:
+            self._counted = scopes[-1], count
+        return None if scopes or after else IDLE  # a token expires without a change of the state
 
     def timeline(self) -> int:
         """Returns the timeline, which each restore and recovery increases. Raises Unavailable."""

@@ -22,8 +22,9 @@ def reaching(
         for grant in deciding_grants(above, resource):
             found[grant] = grant.scope if grant.scope.endswith("/") else resource.path
     if folders := {resource.path for resource in resources if resource.path.endswith("/")}:
+        top = next(iter(folders)) if len(folders) == 1 else "/"
         for name in names:
-            for grant, path in _grants_of(connection, name):
+            for grant, path in _grants_of(connection, name, top):
                 if not folders.isdisjoint(Resource(path).scopes):
                     found[grant] = path
     giving = [(grant, path) for grant, path in found.items() if grant.role != "none"]
@@ -34,11 +35,11 @@ def reaching_as_group(connection: Connection, user: str, group: str) -> list[tup
     """Returns the grants that give a user a role where `group` has one, each with its path."""
     resources = [
         Resource(path, "" if grant.scope.endswith("/") else grant.scope)
-        for grant, path in _grants_of(connection, group)
+        for grant, path in _grants_of(connection, group, "/")
         if grant.role != "none"
     ]
     return reaching(connection, user, resources)
 
 
-def _grants_of(connection: Connection, subject: str) -> list[tuple[GrantRow, str]]:
-    return access_lookups.grants_below(connection, "/", subject, ("", ""), -1)  # -1: no limit
+def _grants_of(connection: Connection, subject: str, folder: str) -> list[tuple[GrantRow, str]]:
+    return access_lookups.grants_below(connection, folder, subject, ("", ""), -1)  # -1: no limit

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import asyncio
+import threading
+from collections.abc import Callable, Collection, Iterator, Sequence
 from sqlite3 import Connection
 from typing import NamedTuple, get_args
 
+from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_lookups import PolicyRow, policies_with_paths
+from quorepo.cluster.state.change_lookups import changes_after
+from quorepo.cluster.state.lookups import applied_index_in
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook
 from quorepo.rpc.edge.access.grants import administers
 from quorepo.rpc.edge.access.mirror_records import decoded
@@ -14,7 +19,7 @@ from quorepo.rpc.edge.access.owners import Kind, Owners, owner_name
 from quorepo.rpc.edge.callbacks.records import Callback
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.request.rights import EVERYTHING, Resource
+from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.webhooks.records import shown_url
 from quorepo.storage.errors import PermissionDenied
 from quorepo.v1.user_pb2 import Integration
@@ -39,6 +44,37 @@ class Found(NamedTuple):
         return Resource(scope) if scope.endswith("/") else Resource(self.path or "/", scope)
 
 
+class _OwnerIndex:
+    """Finds integrations by owner, which SQL cannot do because it is inside their records.
+
+    It reads all of them once, and then follows the history. Blocks; any thread may call it.
+    """
+
+    def __init__(self) -> None:
+        self._scopes: dict[str, set[str]] = {}  # by user; some may be outdated
+        self._log_index = 0
+        self._lock = threading.Lock()
+
+    def find(self, state: Connection, users: set[str]) -> list[Found]:
+        with self._lock:
+            if applied_index_in(state) > self._log_index:  # another thread may be ahead
+                self._follow(state)
+            scopes = {scope for user in users for scope in self._scopes.get(user, ())}
+        found = (one for kind in KINDS for one in _on(state, kind, scopes))
+        return [one for one in found if one.owner and owner_name(one.owner) in users]
+
+    def _follow(self, state: Connection) -> None:
+        applied, changes = changes_after(state, self._log_index)
+        if changes is None:
+            self._scopes = {}
+        for kind in KINDS:
+            scopes = [one.scope for one in changes or () if one.action == f"{kind} set"]
+            for one in _on(state, kind, None if changes is None else scopes):
+                if one.owner:
+                    self._scopes.setdefault(owner_name(one.owner), set()).add(one.row.scope)
+        self._log_index = applied
+
+
 class Integrations:
     """Finds callbacks, webhooks and mirrors, and reports which of them are stopped.
 
@@ -48,27 +84,43 @@ class Integrations:
     def __init__(self, directory: Directory, owners: Owners) -> None:
         self._directory = directory
         self._owners = owners
+        self._by_owner = _OwnerIndex()
 
     async def of_user(self, user: str) -> list[Found]:
         """Returns the integrations that this user set up."""
-        return await self._find(
-            KINDS, lambda one: bool(one.owner) and owner_name(one.owner) == user
-        )
+        return await self._find(lambda state: self._by_owner.find(state, {user}))
 
     async def around(self, resource: Resource, kinds: Sequence[Kind]) -> list[Found]:
         """Returns the integrations on a resource, above it and below it."""
+
+        def read(state: Connection) -> Iterator[Found]:
+            for kind in kinds:
+                below = access_lookups.scopes_below(state, resource.path, kind)
+                for one in _on(state, kind, None if below is None else [*resource.scopes, *below]):
+                    if (
+                        one.row.scope in resource.scopes
+                        or resource.scopes[0] in one.resource.scopes
+                    ):
+                        yield one
+
         return await self._find(
-            kinds,
-            lambda one: (
-                one.row.scope in resource.scopes or resource.scopes[0] in one.resource.scopes
-            ),
+            lambda state: sorted(read(state), key=lambda one: (kinds.index(one.kind), one.path))
         )
 
     async def running_for(self, subject: str) -> list[Found]:
-        """Returns the working integrations that may depend on a right of this user or group."""
-        is_group = subject.startswith("@")
-        found = await (self.around(EVERYTHING, KINDS) if is_group else self.of_user(subject))
-        return [one for one in found if not self._problem(one)]
+        """Returns the working integrations that may depend on a right of this user or group.
+
+        `@anyone` has no members, and is never an admin.
+        """
+        users, running = {subject}, []
+        if subject.startswith("@"):
+            members = await self._directory.many_rows(access_lookups.users, subject, "", -1)
+            users = {member.name for member in members}
+        for one in await self._find(lambda state: self._by_owner.find(state, users)):
+            if not self._problem(one):
+                running.append(one)
+            await asyncio.sleep(0)
+        return running
 
     def message(self, found: Found) -> Integration:
         """Converts an integration to its API message."""
@@ -96,11 +148,7 @@ class Integrations:
             warnings[_NAMED_MAX:] = [f"and {len(more)} more; the lists of each kind show them"]
         return warnings
 
-    async def _find(self, kinds: Sequence[Kind], is_wanted: Callable[[Found], bool]) -> list[Found]:
-        def read(connection: Connection) -> list[Found]:
-            rows = ((kind, *row) for kind in kinds for row in policies_with_paths(connection, kind))
-            return [one for row in rows if is_wanted(one := _parsed(*row))]
-
+    async def _find(self, read: Callable[[Connection], list[Found]]) -> list[Found]:
         found = await self._directory.many_rows(read)
         return [one for one in found if administers(self._directory, caller(), one.resource)]
 
@@ -116,6 +164,12 @@ class Integrations:
         except PermissionDenied as error:
             return error.message
         return ""
+
+
+def _on(state: Connection, kind: Kind, scopes: Collection[str] | None) -> Iterator[Found]:
+    """Yields the integrations of a kind on these scopes, or on all scopes."""
+    for page in access_lookups.policy_scope_pages(state, kind) if scopes is None else [[*scopes]]:
+        yield from (_parsed(kind, *row) for row in policies_with_paths(state, kind, page))
 
 
 def _parsed(kind: Kind, path: str, row: PolicyRow) -> Found:

@@ -16,9 +16,9 @@ from typing import Any, NamedTuple, TypeVar
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_lookups import PolicyRow
-from quorepo.cluster.state.lookups import applied_index_in
+from quorepo.cluster.state.change_lookups import changes_after
 from quorepo.cluster.state.recovery_schema import uses_access
-from quorepo.cluster.state.usage_lookups import files_of, rules_changed_since
+from quorepo.cluster.state.usage_lookups import files_of
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.ref_rules import RULE
 from quorepo.rpc.edge.background import BackgroundJob
@@ -100,7 +100,7 @@ class Quotas:
         self._held: dict[str, _Held] = collections.defaultdict(_Held)
         self._lock = asyncio.Lock()
         self._folders: set[str] = set()  # that had quotas at the log index `_rules_index`
-        self._rules_index: int | None = None
+        self._rules_index = 0
 
     def on(self, path: str) -> list[Quota]:
         """The quotas on and above a path."""
@@ -167,24 +167,30 @@ class Quotas:
         )
 
     async def _follow_once(self) -> None:
-        def read_rules(directory: Connection) -> None:
-            if self._rules_index is None or rules_changed_since(directory, self._rules_index):
-                rows = access_lookups.policies_on_folders(directory, RULE)
-                self._folders = {quota.folder for quota in _quotas(rows)}
-            self._rules_index = applied_index_in(directory)
-
         def track() -> list[str]:
             for folder in self._tallies.by_folder.keys() - self._folders:
                 self._held.pop(folder, None)
             self._tallies.track(self._folders)
             return self._tallies.incomplete(self._folders)
 
-        await self._reads.states.in_group(
-            GROUP_DIRECTORY, lambda state: read_rules(state) if uses_access(state) else None
-        )
+        await self._reads.states.in_group(GROUP_DIRECTORY, self._follow_rules)
         if self._folders or self._tallies.by_folder:
             for folder in await self._with_tallies((), track):
                 await self._with_tallies([folder], lambda: None)
+
+    def _follow_rules(self, directory: Connection) -> None:
+        if not uses_access(directory):
+            return
+        applied, changes = changes_after(directory, self._rules_index)
+        if changes is None:
+            self._folders, pages = set(), access_lookups.policy_scope_pages(directory, RULE)
+        else:
+            pages = iter([[one.scope for one in changes if one.action.startswith(RULE)]])
+        for scopes in pages:
+            rows = access_lookups.policies_on(directory, RULE, tuple(scopes))
+            self._folders.difference_update(scopes)
+            self._folders.update(quota.folder for quota in _quotas(rows))
+        self._rules_index = applied
 
     async def _with_tallies(self, folders: Collection[str], then: Callable[[], _T]) -> _T:
         """Calls `then` while the tallies are up to date, and no thread changes them."""
