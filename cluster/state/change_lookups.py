@@ -31,7 +31,7 @@ def changes_after(directory: Connection, index: int) -> tuple[int, list[AccessCh
     replaced since, or there are too many changes.
     """
     applied = applied_index_in(directory)
-    if not index or not group_cut(directory)[0] <= index <= applied:
+    if not 0 < index <= applied:
         return applied, None
     if not has_format(directory, ACCESS_FORMAT):
         return applied, []
@@ -40,4 +40,6 @@ def changes_after(directory: Connection, index: int) -> tuple[int, list[AccessCh
         " ORDER BY log_index LIMIT ?",
         (index, _ROWS_MAX),
     ).fetchall()
-    return applied, [AccessChange._make(row) for row in rows] if len(rows) < _ROWS_MAX else None
+    # The cut is checked last, because the caller may read without a transaction.
+    is_whole = len(rows) < _ROWS_MAX and group_cut(directory)[0] <= index
+    return applied, [AccessChange._make(row) for row in rows] if is_whole else None

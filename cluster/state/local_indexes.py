@@ -17,6 +17,8 @@ SEALED_MIRRORS = """WHERE +kind = 'mirror' AND instr(record, '"is_sealed":true')
 TROUBLED_MIRRORS = """WHERE +kind = 'mirror state' AND instr(record, '"is_failing":true')
     + (instr(record, '"left_alone_count":') != instr(record, '"left_alone_count":0'))
     + (instr(record, '"warning":') != instr(record, '"warning":""'))"""
+# The states that do not begin with `WebhookState.is_routine`.
+NOTABLE_WEBHOOKS = "WHERE +kind = 'webhook state' AND substr(record, 1, 2) != x'3801'"
 # By name: the format that added the table, and the definition. A changed index needs a new name.
 _INDEXES = {
     "evicted": (0, "repositories (purge_ms) WHERE purge_ms <= 0"),
@@ -34,6 +36,12 @@ _INDEXES = {
     "asked_mirrors": (formats.ACCESS_FORMAT, f"policies (CAST(record AS INT)) {ASKED_MIRRORS}"),
     "sealed_mirrors": (formats.ACCESS_FORMAT, f"policies (scope) {SEALED_MIRRORS}"),
     "troubled_mirrors": (formats.ACCESS_FORMAT, f"policies (scope) {TROUBLED_MIRRORS}"),
+    "access_paths": (formats.ACCESS_FORMAT, "access_history (path)"),
+    "former_paths": (
+        formats.ACCESS_FORMAT,
+        "access_history (detail) WHERE action IN ('rename', 'release')",
+    ),
+    "notable_webhooks": (formats.ACCESS_FORMAT, f"policies (scope) {NOTABLE_WEBHOOKS}"),
     "removed_digests": (0, "removed_packs (digest)"),
 }
 

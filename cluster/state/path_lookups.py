@@ -35,9 +35,20 @@ def renamed_from(connection: Connection, path: str) -> tuple[str, str] | None:
     return found
 
 
-def renames_after(connection: Connection, log_index: int, limit: int) -> list[PathChange]:
-    """A page of the renames, in log order."""
-    return _changes(connection, "new_path != '' AND log_index > ?", (log_index,), limit)
+def renames_after(
+    connection: Connection, log_index: int, limit: int, only: str = ""
+) -> list[PathChange]:
+    """Returns a page of the renames in log order, of all repositories or `only`.
+
+    One repository's last page ends with the newest rename of any, so that a cursor passes them.
+    """
+    wanted = "new_path != '' AND log_index > ?"
+    if not only:
+        return _changes(connection, wanted, (log_index,), limit)
+    newest = last_rename_before(connection, 2**62)  # first: the caller may have no transaction
+    own = _changes(connection, f"{wanted} AND repository_id = ?", (log_index, only), limit)
+    after = max(own[-1].log_index if own else log_index, newest - 1)
+    return own + _changes(connection, wanted, (after,), limit - len(own))
 
 
 def first_change(connection: Connection, repository_id: str) -> PathChange | None:

@@ -294,14 +294,16 @@ class StateReader:
 
     # ---- connections
 
-    def transactions(self, after_index: int, limit: int) -> tuple[list[TransactionRow], int, int]:
-        """Reads all repositories' transactions after a log index, in log order.
+    def transactions(
+        self, after_index: int, limit: int, only: str = ""
+    ) -> tuple[list[TransactionRow], int, int]:
+        """Reads the transactions after a log index in log order, of all repositories or `only`.
 
         Returns: `limit` of them and the rest of the last one's entry, and the log index and log
         time (Unix ms) up to which there are no others: those of the last one, or of the state.
         """
         with self._reading() as (_, connection):
-            found = transactions_after(connection, after_index, limit)
+            found = transactions_after(connection, after_index, limit, only)
             if len(found) >= limit:
                 return found, found[-1].log_index, found[-1].time_ms
             index, time_ms = connection.execute(

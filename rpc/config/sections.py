@@ -338,11 +338,12 @@ class ApiSection(Section):
         "have few. The others get RESOURCE_EXHAUSTED without details.",
     )
     watchers_max: int = Field(
-        64,
+        5000,
         ge=1,
-        le=500,
+        le=50_000,
         description="Most calls of Watch that one node serves at a time, plus a quarter for users "
-        "that have few.",
+        "that have few. Capped at half the limit of open files. They do not count for "
+        "`api.calls_max`.",
     )
     watch_heartbeat_s: float = Field(
         10.0, gt=0, description="Seconds without an event after which Watch reports its progress."

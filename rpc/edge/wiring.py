@@ -406,7 +406,7 @@ class Edge(ReadPath):
         )
         self.dispatch = Dispatch(
             self.access_changes, self.core, self.deliverer, self.directory, self.webhook_pages,
-            self.states, self.outbound_policy, self.origins, config.node,
+            self.states, self.outbound_policy, self.origins, self.users_file, config.node,
         )
         self.mirror_runner = MirrorRunner(
             self.access_changes, self.caches, self.core, self.folders, self.permits,

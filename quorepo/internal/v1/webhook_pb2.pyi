@@ -93,10 +93,14 @@ class WebhookState(_message.Message):
     LOST_FIELD_NUMBER: _builtins.int
     WAITING_SINCE_MS_FIELD_NUMBER: _builtins.int
     STOPPED_FIELD_NUMBER: _builtins.int
+    CHECKPOINT_FIELD_NUMBER: _builtins.int
+    IS_ROUTINE_FIELD_NUMBER: _builtins.int
     waiting_since_ms: _builtins.int
     """the time of the oldest event that is not delivered; 0: none"""
     stopped: _builtins.str
     """why its owner's right has ended"""
+    is_routine: _builtins.bool
+    """it has only `finished`; written first, so that an index can test it"""
     @_builtins.property
     def failing(self) -> _containers.RepeatedCompositeFieldContainer[Global___WebhookState.Entry]:
         """the oldest first"""
@@ -107,6 +111,10 @@ class WebhookState(_message.Message):
 
     @_builtins.property
     def lost(self) -> _webhook_pb2.Delivery: ...
+    @_builtins.property
+    def checkpoint(self) -> Global___Checkpoint:
+        """one webhook carries it for all"""
+
     def __init__(
         self,
         *,
@@ -115,11 +123,43 @@ class WebhookState(_message.Message):
         lost: _webhook_pb2.Delivery | None = ...,
         waiting_since_ms: _builtins.int = ...,
         stopped: _builtins.str = ...,
+        checkpoint: Global___Checkpoint | None = ...,
+        is_routine: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["lost", b"lost"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checkpoint", b"checkpoint", "lost", b"lost"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failing", b"failing", "finished", b"finished", "lost", b"lost", "stopped", b"stopped", "waiting_since_ms", b"waiting_since_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint", b"checkpoint", "failing", b"failing", "finished", b"finished", "is_routine", b"is_routine", "lost", b"lost", "stopped", b"stopped", "waiting_since_ms", b"waiting_since_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___WebhookState: _TypeAlias = WebhookState  # noqa: Y015
+
+@_typing.final
+class Checkpoint(_message.Message):
+    """No webhook that existed at `directory_index` has an undelivered event before `cursor`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CURSOR_FIELD_NUMBER: _builtins.int
+    DIRECTORY_INDEX_FIELD_NUMBER: _builtins.int
+    EXCEPTIONS_FIELD_NUMBER: _builtins.int
+    cursor: _builtins.bytes
+    directory_index: _builtins.int
+    @_builtins.property
+    def exceptions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """ids of webhooks for which this may be false"""
+
+    def __init__(
+        self,
+        *,
+        cursor: _builtins.bytes = ...,
+        directory_index: _builtins.int = ...,
+        exceptions: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "directory_index", b"directory_index", "exceptions", b"exceptions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Checkpoint: _TypeAlias = Checkpoint  # noqa: Y015

@@ -6,10 +6,12 @@ HTTP routes or gRPC services.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 import re
 import shlex
+from collections.abc import Callable, Iterator
 
 from quorepo.cluster.state import access_lookups
 from quorepo.internal.v1.access_pb2 import ChangeAccess
@@ -23,6 +25,7 @@ from quorepo.rpc.edge.access.mirror_records import (
 )
 from quorepo.rpc.edge.access.open_past import is_past_open, past_change, readable_since_ms
 from quorepo.rpc.edge.access.path_limits import bans_on
+from quorepo.rpc.edge.access.rechecks import Rechecks
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.callbacks.previews import PreviewReader
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -57,6 +60,7 @@ from quorepo.storage.names import AT, normalize_path
 log = logging.getLogger(__name__)
 
 _REVIEW_INTERVAL_S = 0.25
+_REVIEWED_AT_ONCE = 100
 _LIKE_A_MOMENT = re.compile(r"/at/[0-9][^/]*$")
 
 
@@ -75,6 +79,8 @@ class Guard:
         self._metrics = metrics
 
         self.visits: set[Visit] = set()
+        self._idle: dict[Visit, Callable[[], None]] = {}
+        self._rechecks = Rechecks[Visit](directory, logins.users_file)
         self.usage_by_repository, self.usage_by_user = RecentUsage(), RecentUsage()
 
     async def authorize(self, action: Action, path: str | None = None) -> None:
@@ -302,10 +308,43 @@ class Guard:
         """Returns the job that ends the visits whose credential or right to read has ended."""
         return BackgroundJob("revocations", self._review_all, _REVIEW_INTERVAL_S, is_vital=True)
 
+    @contextlib.contextmanager
+    def idle(self, on_review: Callable[[], None]) -> Iterator[None]:
+        """Marks the current request as sending no data, so that only a change of its rights causes
+        a review. Leaving the block revalidates the credential, and raises as `Logins`."""
+        visit = current_visit()
+        assert visit is not None, "every protocol serves its requests inside a visit"
+        self._idle[visit] = on_review
+        try:
+            yield
+        finally:
+            del self._idle[visit]
+            self._rechecks.discard(visit)
+        visit.identity = self._logins.again(visit.identity)
+
+    def _hold(self, visit: Visit) -> None:
+        who, scopes = visit.identity, list[str]()
+        if who.revalidator is not None:  # a callback's answer can change at any time
+            return
+        for path, actions in visit.allowed.items():
+            key = actions.get("read", "")
+            scopes += Resource((self.paths_of(key) or [path])[0], key).scopes
+        subject = who.account or (who.minted_by or who.user).partition(":")[0]
+        self._rechecks.hold(visit, subject, scopes, who.expires_ms)
+
     async def _review_all(self) -> None:
-        for visit in list(self.visits):
+        self._rechecks.pop_due()
+        due = self.visits.difference(self._rechecks.held.keys_of)
+        for number, visit in enumerate(sorted(due, key=self._idle.__contains__), 1):
+            if number % _REVIEWED_AT_ONCE == 0:
+                await asyncio.sleep(0)
+            if visit not in self.visits:
+                continue
             try:
                 self._review(visit)
+                if on_review := self._idle.get(visit):
+                    on_review()
+                    self._hold(visit)
             except QuorepoError as error:
                 if visit.end(error):
                     self._metrics.visits_ended.inc()

@@ -112,7 +112,7 @@ class Logins:
         self._identify_guest = identify_guest
         self._refresh_keys = refresh_keys
         self._previews = previews
-        self._users_file = users_file
+        self.users_file = users_file
         self._has_seals = False
         self.used: set[bytes] = set()  # digests whose use today is not yet in the directory
         # `ForgeLogins.identify`. The wiring sets it, because it writes, and writes need logins.
@@ -218,12 +218,12 @@ class Logins:
                     return True
             is_name = token == name != password and len(name) <= _NAME_CHARACTERS_MAX
             is_stored = not is_name and self._directory.rows(access_lookups.owner_of, digest)
-            if is_stored or self._users_file.users.find(Proof("token", digest)):
+            if is_stored or self.users_file.users.find(Proof("token", digest)):
                 return True
         return False
 
     def _in_file(self, proof: Proof) -> Identity | None:
-        identity = self._users_file.users.find(proof)
+        identity = self.users_file.users.find(proof)
         if identity is None or identity.role == "admin":
             return identity
         with contextlib.suppress(Unavailable):  # the file's users log in without state
@@ -325,7 +325,7 @@ class Logins:
                 "only the users of auth.tokens_file",
                 next_step="use another node",
             )
-        judged = directory.remembered(self._judge, proof, self._users_file.users)
+        judged = directory.remembered(self._judge, proof, self.users_file.users)
         if isinstance(judged, _Refused):
             raise RefusedToken(judged.message, next_step=judged.next_step, actor=judged.actor)
         identity, begins_ms, used_ms = judged

@@ -11,7 +11,17 @@ from msgspec.structs import replace
 
 from quorepo.cluster.state.access_lookups import paths_of
 from quorepo.cluster.state.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
-from quorepo.cluster.state.history_lookups import former_paths, history_from, ref_changes
+from quorepo.cluster.state.history_lookups import (
+    Selection,
+    former_paths,
+    history_from,
+    ref_changes,
+    repositories_ever_at,
+    select_access,
+    select_purges,
+    select_transactions,
+)
+from quorepo.cluster.state.key_ranges import Range, starting_with
 from quorepo.cluster.state.lookups import repository_in
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.recovery_schema import HistoryTable
@@ -30,9 +40,12 @@ def scan_changes(
 
     def of_group(group: int, storage: Connection) -> Scan:
         def steps(paths: Connection) -> Iterable[Step]:
+            ids = None if query.path == "/" else repositories_ever_at(storage, paths, _range(query))
+            if ids is not None:
+                ids.add(query.repository_id)
             return heapq.merge(
-                _transactions(storage, paths, str(group), query),
-                _purges(storage, str(group), query),
+                _transactions(storage, paths, str(group), query, ids),
+                _purges(storage, str(group), query, ids),
                 _locks(storage, str(group), query),
             )
 
@@ -44,17 +57,26 @@ def scan_changes(
     ]
 
 
+def _range(query: Query) -> Range:
+    path = query.path.encode()
+    return starting_with(query.path) if path.endswith(b"/") else (path, path + b"\1")
+
+
+def _access_of(state: Connection, query: Query) -> Selection | None:
+    return None if query.path == "/" else select_access(state, _range(query), query.repository_id)
+
+
 def _keyed(
-    storage: Connection, table: HistoryTable, source: str, after: Key
+    storage: Connection, table: HistoryTable, source: str, after: Key, selection: Selection | None
 ) -> Iterator[tuple[Key, Row]]:
-    for rows in history_from(storage, table, lambda ms, at: Key(ms, source, at) > after):
+    for rows in history_from(storage, table, lambda ms, at: Key(ms, source, at) > after, selection):
         for part, row in enumerate(rows, 1 - len(rows)):
             if (key := Key(row["time_ms"], source, row["log_index"], part)) > after:
                 yield key, row
 
 
 def _transactions(
-    storage: Connection, directory: Connection, source: str, query: Query
+    storage: Connection, directory: Connection, source: str, query: Query, ids: set[str] | None
 ) -> Iterator[Step]:
     @functools.cache
     def paths(repository_id: str) -> tuple[list[tuple[int, str]], str]:
@@ -64,7 +86,8 @@ def _transactions(
             last = tombstone.deleted_path or ""
         return former_paths(directory, repository_id), last
 
-    for key, row in _keyed(storage, "transactions", source, query.after):
+    selection = None if ids is None else select_transactions(storage, ids)
+    for key, row in _keyed(storage, "transactions", source, query.after, selection):
         repository_id = row["repository_id"]
         former, last = paths(repository_id)
         path = next((path for until_ms, path in former if key.time_ms <= until_ms), last)
@@ -88,10 +111,11 @@ def _transactions(
         yield key, entry if shown or not changes else None
 
 
-def _purges(storage: Connection, source: str, query: Query) -> Iterator[Step]:
+def _purges(storage: Connection, source: str, query: Query, ids: set[str] | None) -> Iterator[Step]:
     if not has_format(storage, RECOVERY_FORMAT):
         return
-    for key, row in _keyed(storage, "purged", source, query.after):
+    selection = None if ids is None else select_purges(storage, ids)
+    for key, row in _keyed(storage, "purged", source, query.after, selection):
         tombstone = repository_in(storage, row["repository_id"])
         assert tombstone is not None, "a tombstone stays for ever"
         path, repository_id = tombstone.deleted_path or "", tombstone.repository_id
@@ -103,7 +127,9 @@ def _purges(storage: Connection, source: str, query: Query) -> Iterator[Step]:
 def _locks(storage: Connection, source: str, query: Query) -> Iterator[Step]:
     """Yields the entries of a storage group's access history: LFS locks and erasures."""
     if has_format(storage, ACCESS_FORMAT):
-        for key, row in _keyed(storage, "access_history", source, query.after):
+        for key, row in _keyed(
+            storage, "access_history", source, query.after, _access_of(storage, query)
+        ):
             entry = _access_entry(row)
             is_wanted = query.wants_user(entry.user) and query.wants_repository(
                 entry.path, row["scope"]
@@ -130,7 +156,10 @@ def _access_changes(directory: Connection, query: Query) -> Iterator[Step]:
     if not has_format(directory, ACCESS_FORMAT):
         return
     for (row,) in history_from(
-        directory, "access_history", lambda ms, at: key_of(ms, at, 1) > query.after
+        directory,
+        "access_history",
+        lambda ms, at: key_of(ms, at, 1) > query.after,
+        _access_of(directory, query),
     ):
         whole = _access_entry(row)
         parts = [whole]

@@ -79,6 +79,11 @@ class Cursor(NamedTuple):
         return _FORMS[1].pack(1, GROUP_STORAGE, *self.transactions[:2])
 
 
+def later(one: Cursor, other: Cursor) -> Cursor:
+    """Returns the cursor with the later mark of the two in each log."""
+    return Cursor(max(one.transactions, other.transactions), max(one.renames, other.renames))
+
+
 def start_of(request: WatchRequest, storage: Connection, directory: Connection) -> Cursor:
     """The cursor after which a watch begins. Raises InvalidArgument too."""
     if request.cursor:

@@ -6,13 +6,14 @@ temporary path of an import or a restore. Must not know cursors or messages.
 
 from __future__ import annotations
 
+import json
 import math
 from dataclasses import replace
 from sqlite3 import Connection
 from typing import NamedTuple
 
 from quorepo.cluster.state import access_lookups, caller_lookups
-from quorepo.cluster.state.formats import PATH_FORMAT, has_format
+from quorepo.cluster.state.formats import ACCESS_FORMAT, PATH_FORMAT, has_format
 from quorepo.cluster.state.lookups import repository_in
 from quorepo.cluster.state.path_lookups import PathChange, first_change, release_after
 from quorepo.cluster.state.path_schema import is_temporary
@@ -21,7 +22,10 @@ from quorepo.rpc.edge.access.grants import subjects_of
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.request.rights import Identity, Resource
+from quorepo.rpc.edge.request.rights import ANYONE, Identity, Resource
+
+# A topic is a repository's id, a path, a folder, or a slash and the subject of a grant.
+ALL_REPOSITORIES, PUBLIC = "/", f"/{ANYONE}"
 
 
 class CurrentLocation(NamedTuple):
@@ -71,6 +75,29 @@ def current_location(
     return CurrentLocation(resource, tombstone, shown_from, is_filled_here, release)
 
 
+def topics_of(
+    keys: set[str], storage: Connection, directory: Connection, *, with_readers: bool
+) -> set[str]:
+    """Returns the topics of changed repositories, at their present and former paths."""
+    paths = set[str]()
+    for key in keys:
+        paths.update(access_lookups.paths_of(directory, key))
+        if has_format(directory, PATH_FORMAT):
+            query = "SELECT old_path, new_path FROM path_changes WHERE repository_id = ?"
+            paths.update(*directory.execute(query, (key,)))
+        if (row := repository_in(storage, key)) and row.deleted_path:
+            paths.add(row.deleted_path)
+    topics = keys.union(["/"], paths, *(Resource(path).scopes for path in paths if path))
+    if with_readers and has_format(directory, ACCESS_FORMAT):
+        readers = directory.execute(
+            "SELECT subject FROM json_each(?1) CROSS JOIN grants ON scope = value UNION"
+            " SELECT subject FROM json_each(?1) CROSS JOIN ended_grants ON scope = value",
+            (json.dumps(list(topics)),),
+        )
+        topics.update(f"/{subject}" for (subject,) in readers)
+    return topics
+
+
 class EventPaths:
     """Filters events, and the repository paths in them, by the watcher's permissions."""
 
@@ -80,6 +107,17 @@ class EventPaths:
         self._directory = directory
         self._guard = guard
         self._visible_repositories = visible_repositories
+
+    def topics(self, identity: Identity) -> set[str]:
+        """Returns topics of which every event that the caller may see has at least one."""
+        for limit in reversed(identity.limits):
+            parts = limit.parts or (limit,)
+            reach = {PUBLIC}.union(*(part.paths | part.repository_ids for part in parts))
+            if ALL_REPOSITORIES not in reach:
+                return reach
+        if identity.role != "none":
+            return {ALL_REPOSITORIES}
+        return {f"/{subject}" for subject in subjects_of(self._directory, identity.account)}
 
     def shown(
         self, identity: Identity, change: TransactionRow | PathChange, now: CurrentLocation

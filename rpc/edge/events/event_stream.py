@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from sqlite3 import Connection
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from quorepo.cluster.state.lookups import applied_index_in
+from quorepo.cluster.state.machine import load_position
 from quorepo.cluster.state.path_lookups import PathChange, renames_after, renames_cut
 from quorepo.cluster.state.recovery_schema import group_cut
 from quorepo.cluster.state.rows import TransactionRow
@@ -23,11 +26,12 @@ from quorepo.rpc.edge.events.event_cursors import (
     Cursor,
     Mark,
     check_kept,
+    later,
     positions_of,
     start_of,
 )
 from quorepo.rpc.edge.events.event_history import PAGE, creates, filled_with, in_order
-from quorepo.rpc.edge.events.event_paths import EventPaths, Paths, current_location
+from quorepo.rpc.edge.events.event_paths import EventPaths, Paths, current_location, topics_of
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.request.rights import Identity
@@ -53,6 +57,19 @@ _KINDS = {
 _WITH_DETAILS = (event_pb2.Event.KIND_REPOSITORY_FORKED, event_pb2.Event.KIND_HEAD_CHANGED)
 
 
+class Position(NamedTuple):
+    """A stream's cursor, with the directory's index and the log time that it has looked at."""
+
+    cursor: Cursor
+    directory_index: int
+    time_ms: int
+
+    @property
+    def entries(self) -> int:
+        """The number of entries of both logs before it."""
+        return self.cursor.transactions.done + self.directory_index
+
+
 class EventStream:
     """Reads the repository events for one watcher, page by page, and advances its cursor."""
 
@@ -65,8 +82,10 @@ class EventStream:
         request: event_pb2.WatchRequest,
         only: str,
         who: Callable[[], Identity],
+        turns: asyncio.Semaphore | None = None,
     ) -> None:
-        """`only`: the id of the one repository that is watched; empty: all."""
+        """`only` is the id of the watched repository; empty for all. Each read holds `turns`."""
+        self._turns = turns or contextlib.nullcontext()
         self._event_paths = event_paths
         self._reads = reads
         self._visible_refs = visible_refs
@@ -82,12 +101,30 @@ class EventStream:
 
     async def begin(self) -> None:
         """Sets the stream to the start that the request names. Raises as `start_of`."""
-        reads = self._reads
-        self.cursor = await self.read(partial(start_of, self._request))
-        for group in (GROUP_DIRECTORY, GROUP_STORAGE):
-            self._timelines[group] = await reads.states.in_group(group, timeline_starts)
-        self._time_ms = await reads.states.in_thread(self._storage.log_time_ms)
-        self.directory_index = await reads.states.in_group(GROUP_DIRECTORY, applied_index_in)
+
+        def start(storage: Connection, directory: Connection) -> Position:
+            states = {GROUP_DIRECTORY: directory, GROUP_STORAGE: storage}
+            self._timelines = {group: timeline_starts(state) for group, state in states.items()}
+            cursor = start_of(self._request, storage, directory)
+            return Position(cursor, applied_index_in(directory), load_position(storage).log_time_ms)
+
+        self.cursor, self.directory_index, self._time_ms = await self.read(start)
+
+    @property
+    def position(self) -> Position:
+        """How far the stream has come."""
+        return Position(self.cursor, self.directory_index, self._time_ms)
+
+    def skip_to(self, position: Position) -> None:
+        """Moves forward without reading. No event of this stream may lie in between."""
+        if position.cursor.transactions >= self.cursor.transactions:
+            self._time_ms = position.time_ms
+        self.cursor = later(self.cursor, position.cursor)
+        self.directory_index = max(self.directory_index, position.directory_index)
+
+    def topics(self) -> set[str]:
+        """Returns topics of which each of this stream's events has at least one."""
+        return {self._only} if self._only else self._event_paths.topics(self._who())
 
     def progress(self) -> event_pb2.WatchResponse:
         """The message that says only how far the stream has come."""
@@ -96,14 +133,8 @@ class EventStream:
 
     async def next_page(self) -> AsyncIterator[event_pb2.WatchResponse]:
         """The next events after `cursor`. Raises CursorOutOfRange, Unavailable."""
-        reads, mark = self._reads, self.cursor.transactions
-        rows, reached, self._time_ms = await reads.states.in_thread(self._transactions)
-        if any(self._only in ("", row.repository_id) for row in rows):
-            await (
-                reads.states.confirm()
-            )  # renames, paths and grants must be as new as the transactions
-        renames, self.directory_index = await reads.states.in_group(GROUP_DIRECTORY, self._renames)
-        changes, reached = in_order(rows, reached, renames, mark)
+        mark = self.cursor.transactions
+        changes, reached = await self._changes(lambda: True)
         for change in changes:
             group, end = GROUP_DIRECTORY, WHOLE
             if isinstance(change, TransactionRow):
@@ -115,7 +146,34 @@ class EventStream:
                     yield response
             self._advance(group, change.log_index, end)
         self._advance(GROUP_STORAGE, max(mark.log_index, reached))
+
+    async def skim(self, with_paths: Callable[[], bool], *, with_readers: bool) -> set[str]:
+        """Moves past the next page, and returns its topics: only the ids unless `with_paths()`."""
+        changes, reached = await self._changes(with_paths)
+        topics = {change.repository_id for change in changes}
+        if topics and with_paths():
+            topics = await self.read(partial(topics_of, topics, with_readers=with_readers))
+        if renames := [change for change in changes if isinstance(change, PathChange)]:
+            self._advance(GROUP_DIRECTORY, renames[-1].log_index)
+        self._advance(GROUP_STORAGE, max(self.cursor.transactions.log_index, reached))
+        return topics
+
+    async def _changes(
+        self, needs_paths: Callable[[], bool]
+    ) -> tuple[list[TransactionRow | PathChange], int]:
+        rows, reached, self._time_ms = await self._in_thread(self._transactions)
+        if rows and needs_paths():
+            await self._reads.states.confirm()  # renames, paths and grants must be as new
+        renames, self.directory_index = self._reads.states.right_now(
+            GROUP_DIRECTORY, self._renames
+        ) or await self._in_thread(lambda: self._directory.read(self._renames))
+        changes, reached = in_order(rows, reached, renames, self.cursor.transactions)
         self.has_more = len(changes) >= PAGE
+        return changes, reached
+
+    async def _in_thread(self, function: Callable[[], _T]) -> _T:
+        async with self._turns:
+            return await self._reads.states.in_thread(function)
 
     def _transactions(self) -> tuple[list[TransactionRow], int, int]:
         """Reads the next page of transactions. Blocks.
@@ -123,18 +181,19 @@ class EventStream:
         It checks for a cut of the history last, as a cut can overtake a slow watcher at any time.
         """
         done = self.cursor.transactions.done
-        page = self._storage.transactions(done, PAGE)
+        page = self._storage.transactions(done, PAGE, self._only)
         check_kept(done, self._storage.read(group_cut)[0])
         return page
 
     def _renames(self, directory: Connection) -> tuple[list[PathChange], int]:
         done = self.cursor.renames.done
+        page = renames_after(directory, done, PAGE, self._only), applied_index_in(directory)
         check_kept(done, renames_cut(directory))
-        return renames_after(directory, done, PAGE), applied_index_in(directory)
+        return page
 
     async def read(self, function: Callable[[Connection, Connection], _T]) -> _T:
         """What `function(storage, directory)` reads, in a reader thread."""
-        return await self._reads.states.in_thread(
+        return await self._in_thread(
             lambda: self._storage.read(lambda s: self._directory.read(partial(function, s)))
         )
 
@@ -181,9 +240,7 @@ class EventStream:
         self, change: PathChange, paths: Paths
     ) -> AsyncIterator[event_pb2.WatchResponse]:
         """Yields a finished import's or restore's events, as if a push had made the repository."""
-        refs, request_id = await self._reads.states.in_group(
-            GROUP_STORAGE, partial(filled_with, change)
-        )
+        refs, request_id = await self.read(lambda storage, _: filled_with(change, storage))
 
         async def page(start: int) -> list[_RefChange]:
             part = refs[start : start + _CHANGES_PER_MESSAGE + 1]
@@ -200,7 +257,7 @@ class EventStream:
     async def _transaction(
         self, row: TransactionRow, paths: Paths
     ) -> AsyncIterator[event_pb2.WatchResponse]:
-        reads, mark = self._reads, self.cursor.transactions
+        mark = self.cursor.transactions
 
         def read(start: int) -> list[_RefChange]:
             key, limit = row.repository_id, _CHANGES_PER_MESSAGE + 1
@@ -210,14 +267,14 @@ class EventStream:
             return changes
 
         async def page(start: int) -> list[_RefChange]:
-            return await reads.states.in_thread(partial(read, start))
+            return await self._in_thread(partial(read, start))
 
         event = _event(_KINDS[row.kind], GROUP_STORAGE, row, paths)
         event.revision.incarnation, event.revision.counter = row.incarnation, row.counter
         if event.kind in _WITH_DETAILS:
             await self._add_details(event)
         is_first = row.counter == 1 and mark.log_index != row.log_index
-        if is_first and await reads.states.in_group(GROUP_STORAGE, partial(creates, row)):
+        if is_first and await self.read(lambda storage, _: creates(row, storage)):
             yield self._message(_creation(event), 0)
         async for response in self._parts(event, mark, positions_of(row), page):
             yield response
@@ -252,9 +309,7 @@ class EventStream:
 
     async def _add_details(self, event: event_pb2.Event) -> None:
         """Adds a fork's source or HEAD's branch to an event, from the repository as it is now."""
-        row = await self._reads.states.in_thread(
-            lambda: self._storage.repository(event.repository_id)
-        )
+        row = await self._in_thread(lambda: self._storage.repository(event.repository_id))
         if row is None:
             return
         hidden = self._visible_refs.hidden_from(self._who())

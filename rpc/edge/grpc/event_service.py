@@ -9,30 +9,36 @@ any node.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import AsyncIterator
+import resource
+from collections.abc import AsyncGenerator, AsyncIterator
+from functools import partial
 
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
+from quorepo.rpc.edge.events.event_feed import EventFeed
 from quorepo.rpc.edge.events.event_paths import EventPaths
 from quorepo.rpc.edge.events.event_stream import EventStream
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.metrics import EdgeMetrics
-from quorepo.rpc.edge.reads.applied_feed import AppliedFeed
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.request.slots import OwnSlots
 from quorepo.rpc.edge.request.visits import current_visit, user_served
 from quorepo.storage.errors import LimitExceeded, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.names import normalize_path
-from quorepo.storage.workers.shares import has_room
+from quorepo.storage.workers.shares import Shares, user_of
 from quorepo.v1 import event_pb2, event_pb2_grpc
 
 log = logging.getLogger(__name__)
+
+_READS_PER_USER = 4  # one event can wake thousands, which must not fill the queue of the threads
 
 
 class EventService(event_pb2_grpc.EventServiceServicer):
@@ -49,16 +55,21 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         metrics: EdgeMetrics,
         api: ApiSection,
     ) -> None:
-        self._event_paths = event_paths
         self._guard = guard
         self._reads = reads
-        self._visible_refs = visible_refs
-        self._visible_repositories = visible_repositories
         self._stopping = stopping
         self._metrics = metrics
         self._api = api
-        self._feed = AppliedFeed(self._applied, lambda: stopping.is_set())
-        metrics.watchers.set_function(lambda: self._feed.watchers)
+        self._new_stream = partial(
+            EventStream, event_paths, reads, visible_refs, visible_repositories
+        )
+        everything = self._new_stream(event_pb2.WatchRequest(), "", caller)
+        self._feed = EventFeed(reads.states, everything, stopping)
+        # Each watcher may have its own connection, and pushes need descriptors too.
+        self._at_most = min(api.watchers_max, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
+        self._watchers = Shares(self._at_most)
+        self._turns = OwnSlots(_READS_PER_USER)
+        metrics.watchers.set_function(lambda: self._watchers.taken)
         metrics.watch_lag_entries.set_function(self._feed.lag_entries)
 
     async def Watch(
@@ -67,65 +78,62 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         """Streams events until the client leaves or the node stops."""
         if request.repository:
             await self._guard.authorize("read", request.repository)
-        at_most = self._api.watchers_max
-        if not has_room(at_most, self._feed.users, user_served()):
+        if not self._watchers.take(user := user_served()):
+            is_capped = self._at_most < self._api.watchers_max
+            why = "half its limit of open files" if is_capped else "api.watchers_max"
             raise LimitExceeded(
-                f"this node serves {at_most} watchers already (api.watchers_max)",
+                f"this node serves {self._at_most} watchers already ({why})",
                 limit="api.watchers_max",
                 next_step="watch on another node",
             )
         watch = fields(user=caller().user, path=request.repository, resumed=bool(request.cursor))
         log.info("watch begins", extra=watch)
         sent = 0
-        with self._feed.watching(user_served()) as key:
-            try:
-                await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
-                async for response in self._watch(request, key):
+        try:
+            await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+            async with contextlib.aclosing(self._watch(request)) as responses:
+                async for response in responses:
                     if response.HasField("event"):
                         self._metrics.watch_events.inc()
                         sent += 1
                     yield response
-            finally:
-                log.info("watch ends", extra={"fields": {**watch["fields"], "events": sent}})
-
-    async def _applied(self) -> int:
-        """Returns the sum of the applied indexes of both logs."""
-        return sum((await self._reads.states.applied()).values())
+        finally:
+            self._watchers.give_back(user)
+            log.info("watch ends", extra={"fields": {**watch["fields"], "events": sent}})
 
     async def _watch(
-        self, request: event_pb2.WatchRequest, key: object
-    ) -> AsyncIterator[event_pb2.WatchResponse]:
+        self, request: event_pb2.WatchRequest
+    ) -> AsyncGenerator[event_pb2.WatchResponse, None]:
+        visit = current_visit()
+        assert visit is not None, "every protocol serves its requests inside a visit"
         reads, only = self._reads, ""
         if request.repository:
             path = normalize_path(request.repository)
             only = (await reads.open(path, consistency="local")).repository_id
-            if (visit := current_visit()) is not None:
-                visit.counters.clear()  # a watch reads no pack, and would keep merged ones for ever
-        stream = EventStream(
-            self._event_paths,
-            self._reads,
-            self._visible_refs,
-            self._visible_repositories,
-            request,
-            only,
-            caller,
-        )
+            visit.counters.clear()  # a watch reads no pack, and would keep merged ones for ever
+        turns = self._turns.mine(user_of(user_served()))
+        stream = self._new_stream(request, only, lambda: visit.identity, turns)
         await stream.begin()
-        self._feed.mark_sent(key, stream.cursor.transactions.done + stream.directory_index)
-        yield stream.progress()
-        loop = asyncio.get_running_loop()
-        heartbeat_s = self._api.watch_heartbeat_s
-        said = loop.time()
-        while not self._stopping.is_set():
-            async for response in stream.next_page():
-                yield response
-                said = loop.time()
-            handled = stream.cursor.transactions.done + stream.directory_index
-            self._feed.mark_sent(key, handled)
-            if stream.has_more:
-                continue
-            if loop.time() - said >= heartbeat_s:
-                yield stream.progress()
-                said = loop.time()
-            await self._feed.wait(handled, max(0.0, said + heartbeat_s - loop.time()))
+        feed, now = self._feed, asyncio.get_running_loop().time
+        with feed.watching(stream) as watcher:
+            yield stream.progress()
+            heartbeat_s, said = self._api.watch_heartbeat_s, now()
+            while not self._stopping.is_set():
+                feed.subscribe(watcher)
+                async for response in stream.next_page():
+                    yield response
+                    said = now()
+                if now() - said >= heartbeat_s:
+                    yield stream.progress()
+                    said = now()
+                if stream.has_more:
+                    continue
+                with self._guard.idle(partial(feed.check_topics, watcher)):
+                    while not await feed.wait(watcher, said + heartbeat_s):
+                        if not only:  # its topics depend on its rights
+                            visit.identity = self._guard.again(visit.identity, 0)
+                        feed.skip(watcher)
+                        yield stream.progress()
+                        said = now()
+                feed.skip(watcher)
         raise Unavailable("this node is stopping", next_step="resume on another node")

@@ -84,7 +84,7 @@ class GrpcServer:
             options=_OPTIONS,
             # `Methods` shares api.calls_max between users. This bounds the calls that it has not
             # judged yet, or is refusing.
-            maximum_concurrent_rpcs=2 * api.calls_max + _UNJUDGED_CALLS,
+            maximum_concurrent_rpcs=2 * api.calls_max + api.watchers_max * 5 // 4 + _UNJUDGED_CALLS,
         )
         self._add_services(methods, services, api)
 

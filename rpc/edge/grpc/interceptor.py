@@ -174,6 +174,8 @@ class Methods(grpc.GenericRpcHandler):
         self._proxies = TrustedProxies(config.listen.trusted_proxies)
         self._handlers: dict[str, Any] = {}
         self._calls = Shares(api.calls_max)
+        # Watch enforces api.watchers_max. This also bounds the calls that have not reached it.
+        self._watches = Shares(api.watchers_max + api.calls_max)
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
         """The handler of a call."""
@@ -271,7 +273,7 @@ class Methods(grpc.GenericRpcHandler):
             try:
                 with (
                     await self._admit(request, context, facts, change) as visit,
-                    _CallSlot(self._calls),
+                    _CallSlot(self._watches if facts.name == "Watch" else self._calls),
                 ):
                     if received is _decoded and isinstance(request, HttpBody):
                         request = await _only(request, change)

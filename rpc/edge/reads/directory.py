@@ -15,6 +15,7 @@ from collections.abc import Callable, Hashable, Sequence
 from sqlite3 import Connection
 from typing import Any, TypeVar, TypeVarTuple
 
+from quorepo.cluster.state.change_lookups import AccessChange, changes_after
 from quorepo.cluster.state.levels import FINISH_UPGRADE, cluster_level
 from quorepo.cluster.state.lookups import path_in
 from quorepo.cluster.state.nonblocking_reader import Moment, NonblockingReader
@@ -118,6 +119,10 @@ class Directory:
             return lookup(connection, *arguments) if uses_access(connection) else []
 
         return await self._states.in_thread(lambda: self._reader.read(read))
+
+    def changes_after(self, index: int) -> tuple[int, list[AccessChange] | None]:
+        """Returns what `change_lookups.changes_after` does. Later lookups see those changes."""
+        return self.remembered(self._changes_after, index)
 
     def resource(self, path: str) -> Resource:
         """What a normalized path names now."""
@@ -268,6 +273,11 @@ class Directory:
         if moment is None or moment != self._moment:
             self._remembered, self._remembered_bytes = {}, 0
         self._moment, self._number = moment, None if moment is None else number
+
+    def _changes_after(self, index: int) -> tuple[int, list[AccessChange] | None]:
+        [found] = self._read(lambda connection: [changes_after(connection, index)])
+        self._look()  # the core counts a change only after it has become visible
+        return found
 
     def _uses_access(self) -> bool:
         return self._read(lambda connection: [uses_access(connection)])[0]

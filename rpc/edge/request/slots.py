@@ -89,9 +89,9 @@ class OwnSlots:
         self._count = count
         self._semaphores: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
-    def mine(self) -> asyncio.Semaphore:
-        """The semaphore of the current caller."""
-        return self._semaphores.setdefault(user_served(), asyncio.Semaphore(self._count))
+    def mine(self, caller: str = "") -> asyncio.Semaphore:
+        """Returns the semaphore of a caller, by default the current one."""
+        return self._semaphores.setdefault(caller or user_served(), asyncio.Semaphore(self._count))
 
 
 class RequestSlots:

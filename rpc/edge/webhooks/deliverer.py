@@ -106,7 +106,7 @@ class Deliverer:
         event, key = Event(), due.event.repository_id
         event.CopyFrom(due.event)
         event.path = self._path(key) or event.path
-        if due.change and not self._path(key) and key in await self._pages.purged():
+        if due.change and not self._path(key) and await self._pages.purged({key}):
             raise Purged("the repository was purged")
         if (owner := self.owner(webhook, event.path)) is None:
             return False

@@ -1,4 +1,4 @@
-"""Fills the outboxes from the history and saves their cursors, while this node leads the directory.
+"""Runs the deliveries and saves their progress, while this node leads the directory.
 
 Must not know what a request looks like. See rpc/edge/webhooks/DESIGN.md.
 """
@@ -7,43 +7,53 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import heapq
+import itertools
 import logging
 import time
-from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 
 from quorepo.cluster.state.access_schema import WEBHOOK
+from quorepo.cluster.state.purge_lookups import last_purge_index, purged_after
 from quorepo.internal.v1.access_pb2 import ChangeAccess, NoteDeliveries, SetPolicy
+from quorepo.internal.v1.webhook_pb2 import Checkpoint
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.outbound_policy import OutboundPolicy
-from quorepo.rpc.edge.background import IDLE, BackgroundJob, leads, pause
+from quorepo.rpc.edge.access.owners import owner_name
+from quorepo.rpc.edge.access.rechecks import Rechecks
+from quorepo.rpc.edge.access.users_file import UsersFile
+from quorepo.rpc.edge.background import IDLE, BackgroundJob, leads
 from quorepo.rpc.edge.core_client.client import Core
-from quorepo.rpc.edge.events.event_cursors import Cursor, CursorOutOfRange, parsed
-from quorepo.rpc.edge.events.event_stream import EventStream
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
+from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
 from quorepo.rpc.edge.request.origin import Origins
+from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.webhooks import records
 from quorepo.rpc.edge.webhooks.deliverer import Deliverer
 from quorepo.rpc.edge.webhooks.outbox import Outbox
-from quorepo.rpc.edge.webhooks.pages import Item, Page, Pages
-from quorepo.rpc.edge.webhooks.slots import DeliverySlots
+from quorepo.rpc.edge.webhooks.pages import Pages
+from quorepo.rpc.edge.webhooks.routing import Routing
 from quorepo.storage.errors import NotFound, PermissionDenied, Unavailable
 
 log = logging.getLogger(__name__)
 
-_POLL_S = 0.025
 _LEAD_S = 0.5
 _HEALTH_S = 5.0
 _SAVE_S = 2.0
 _IDLE_SAVE_S = 30.0  # of a cursor that only passed the events of others
 _NOTES_PER_ENTRY_BYTES = 128 * 1024
+# Each idle save writes this share of the cursors. So none is older than two hours, a cut (which
+# keeps 26) overtakes none, and a release without checkpoints can resume.
+_IDLE_ROUNDS, _IDLE_SAVED_MIN = 240, 50
+_EXCEPTIONS_MAX = 5000
+_NOTED_AT_ONCE = 100
 _STUCK_NAMED = 10
 
 
 class Dispatch:
-    """Reads repository events, and queues each event in the `Outbox` of every matching webhook.
+    """Runs the `Routing` of events to outboxes, and replicates their states and cursors.
 
     Only the leader of the directory's Raft group does this.
     """
@@ -58,6 +68,7 @@ class Dispatch:
         states: States,
         outbound_policy: OutboundPolicy,
         origins: Origins,
+        users_file: UsersFile,
         node: NodeSection,
     ) -> None:
         self._access_changes = access_changes
@@ -69,9 +80,7 @@ class Dispatch:
         self._outbound_policy = outbound_policy
         self._origins = origins
         self._node = node
-        self._outboxes: dict[records.Row, Outbox] = {}
-        self._slots = DeliverySlots()
-        self._skips: set[str] = set()
+        self._users_file = users_file
         self._judged = -_HEALTH_S
         self.stuck: list[str] = []  # by the saved states, so every node names the same webhooks
 
@@ -90,7 +99,7 @@ class Dispatch:
         return job
 
     async def _has_webhooks(self) -> bool:
-        return bool(await self._directory.many_rows(records.stored_rows, 1))
+        return bool(await self._directory.many_rows(records.stored_keys, 1))
 
     async def _should_deliver(self) -> bool:
         directory = self._directory
@@ -109,128 +118,86 @@ class Dispatch:
 
         Always ends by raising, to cancel all requests.
         """
-        self._outboxes = {}
+        stream = await self._pages.stream()
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._read(tasks))
-            tasks.create_task(self._keep_saving(on_saved))
+            routing = Routing(
+                self._deliverer, self._directory, self._pages, self._states, stream, tasks
+            )
+            tasks.create_task(routing.run())
+            tasks.create_task(self._keep_saving(routing, on_saved))
             while await self._has_webhooks() and await self._should_deliver():  # noqa: ASYNC110
                 await asyncio.sleep(_LEAD_S)
             raise Unavailable("this node does not deliver any more")
 
-    async def _read(self, tasks: asyncio.TaskGroup) -> None:
-        stream = await self._pages.stream()
-        seen: dict[int, int] = {}
-        current: set[Outbox] = set()  # they have all that was applied at `seen`
-        while True:
-            change_number = self._states.change_number
-            applied = await self._states.applied()
-            if applied != seen:
-                current.clear()
-                if applied[GROUP_DIRECTORY] != seen.get(GROUP_DIRECTORY):
-                    await self._load(tasks, stream)
-                seen = applied
-            behind = [box for box in self._outboxes.values() if box not in current and box.has_room]
-            if not behind:
-                is_idle = current.issuperset(self._outboxes.values())  # none waits for room
-                await pause(_POLL_S, self._states.changes, change_number if is_idle else None)
-            behind.sort(key=lambda box: box.read_to)
-            while behind:
-                start = behind[0].read_to
-                try:
-                    page = await self._pages.after(stream, start)
-                except CursorOutOfRange:
-                    await self._continue(stream, behind.pop(0))
-                    continue
-                takers = {box for box in behind if _reaches(start, page, box.read_to)}
-                self._hand_out(page, await self._pages.erased(page), takers)
-                current.update(() if page.has_more else takers)
-                behind = [box for box in behind if box not in takers]
-
-    async def _load(self, tasks: asyncio.TaskGroup, stream: EventStream) -> None:
-        """Matches the outboxes to the stored webhooks.
-
-        A replaced one restarts at its saved cursor.
-        """
-        directory, outboxes = self._directory, self._outboxes
-        rows = set(await directory.many_rows(records.stored_rows))
-        self._skips.update(await directory.many_rows(records.skipped))
-        for row in outboxes.keys() - rows:
-            outboxes.pop(row).close()
-        new = {row[:2]: row for row in rows - outboxes.keys()}
-        for webhook, cursor, state in await directory.many_rows(records.saved, list(new)):
-            box = Outbox(
-                self._deliverer,
-                self._slots,
-                tasks,
-                self._skips,
-                webhook,
-                parsed(cursor),
-                state,
-            )
-            await self._continue(stream, box)
-            outboxes[new[webhook.scope, webhook.id]] = box
-
-    async def _continue(self, stream: EventStream, box: Outbox) -> None:
-        box.read_to, was_cut = await self._pages.continued(stream, box.read_to)
-        if was_cut:
-            box.note_loss("a cut of the history", self._directory.now_ms())
-
-    def _hand_out(self, page: Page, erased: list[Item], takers: set[Outbox]) -> None:
-        by_scope = defaultdict(list)
-        for box in takers:
-            by_scope[box.webhook.scope].append(box)
-        for item in page.items:
-            for box in (box for scope in item.scopes for box in by_scope.get(scope, ())):
-                if _later(item.after, box.read_to) != box.read_to:
-                    if item in erased and "push" in box.webhook.stored.events:
-                        box.note_loss("a purge", item.event.time.ToMilliseconds())
-                    own = item._replace(before=_later(item.before, box.read_to))
-                    box.add(list(self._pages.due(box.webhook, own)))
-        for box in takers:
-            box.read_to = _later(page.end, box.read_to)
-
-    async def _keep_saving(self, on_saved: Callable[[], None]) -> None:
+    async def _keep_saving(self, routing: Routing, on_saved: Callable[[], None]) -> None:
         idle_saved = time.monotonic()
+        rechecks = Rechecks[Outbox](self._directory, self._users_file, "token ", "key ")
+        purge_index = await self._states.in_group(GROUP_STORAGE, last_purge_index)
         while True:
             await asyncio.sleep(_SAVE_S)
-            if with_idle := time.monotonic() - idle_saved >= _IDLE_SAVE_S:
+            purges = await self._states.in_group(
+                GROUP_STORAGE, partial(purged_after, log_index=purge_index)
+            )
+            purge_index = max(purges.values(), default=purge_index)
+            routing.active |= rechecks.pop_due() | rechecks.held.with_any(purges)
+            await self._save_all(routing, rechecks, list(routing.active), with_idle=False)
+            if routing.directory_index and time.monotonic() - idle_saved >= _IDLE_SAVE_S:
                 idle_saved = time.monotonic()
-            notes, size = list[NoteDeliveries.Note](), 0
-            purged = await self._pages.purged()
-            for box in list(self._outboxes.values()):
-                if box.webhook.scope in purged:
+                await self._save_all(
+                    routing, rechecks, self._plan_idle_save(routing), with_idle=True
+                )
+            on_saved()
+
+    def _plan_idle_save(self, routing: Routing) -> list[Outbox]:
+        """Returns the outboxes whose cursors to save now, and makes a checkpoint for the others."""
+        boxes, chosen = routing.outboxes.values(), set(routing.active)
+        stale = [box for box in boxes if box.saved_cursor != routing.head and box not in chosen]
+        count = max(_IDLE_SAVED_MIN, len(boxes) // _IDLE_ROUNDS + 1)
+        if len(stale) <= count:
+            routing.checkpoint = Checkpoint()
+        elif len(chosen) <= _EXCEPTIONS_MAX:
+            routing.checkpoint = Checkpoint(
+                cursor=routing.head.packed(),
+                directory_index=routing.directory_index,
+                exceptions=[box.webhook.id for box in chosen],
+            )
+        chosen.update(itertools.islice(boxes, 1))  # the first one carries the checkpoint
+        return list(chosen.union(heapq.nsmallest(count, stale, lambda box: box.saved_cursor)))
+
+    async def _save_all(
+        self, routing: Routing, rechecks: Rechecks[Outbox], boxes: list[Outbox], *, with_idle: bool
+    ) -> None:
+        notes, size = list[NoteDeliveries.Note](), 0
+        for start in range(0, len(boxes), _NOTED_AT_ONCE):
+            batch = boxes[start : start + _NOTED_AT_ONCE]
+            named = {key for box in batch for key in (box.webhook.scope, *box.repository_ids)}
+            purged = await self._pages.purged(named)
+            for box in batch:
+                rechecks.discard(box)
+                if not routing.is_open(box):
+                    routing.active.discard(box)
+                elif box.webhook.scope in purged:
                     await self._remove(box.webhook)
-                elif note := self._note(box, purged, with_idle):
-                    notes.append(note)
-                    size += note.ByteSize()
+                else:
+                    self._check_owner(box, rechecks)
+                    if note := _note(routing, box, purged, with_idle):
+                        notes.append(note)
+                        size += note.ByteSize()
                 if size >= _NOTES_PER_ENTRY_BYTES:
                     await self._save(notes)
                     notes, size = [], 0
-            if notes:
-                await self._save(notes)
-            on_saved()
+        if notes:
+            await self._save(notes)
 
-    def _note(self, box: Outbox, purged: set[str], with_idle: bool) -> NoteDeliveries.Note | None:
-        """Returns an outbox's progress to save, if any, and marks it as saved already.
-
-        If the log entry fails, all outboxes begin again from the directory.
-        """
+    def _check_owner(self, box: Outbox, rechecks: Rechecks[Outbox]) -> None:
+        webhook = box.webhook
         try:
-            self._deliverer.owner(box.webhook)
-            box.stopped = ""
+            owner, box.stopped = self._deliverer.owner(webhook), ""
         except PermissionDenied as error:
-            box.stopped = error.message
-        cursor, state = box.cursor, box.state(purged).SerializeToString()
-        is_news = state != box.saved_state
-        if not is_news and not (with_idle and cursor != box.saved_cursor):
-            return None
-        box.saved_cursor, box.saved_state = cursor, state
-        return NoteDeliveries.Note(
-            scope=box.webhook.scope,
-            name=box.webhook.id,
-            cursor=cursor.packed(),
-            state=state if is_news else None,
-        )
+            owner, box.stopped = None, error.message
+        scopes = Resource(self._deliverer.path_of(webhook) or "/", webhook.scope).scopes
+        keys = (*scopes, *box.repository_ids)  # a purge of those changes its state
+        rechecks.hold(box, owner_name(webhook.stored.owner), keys, owner.expires_ms if owner else 0)
 
     async def _save(self, notes: list[NoteDeliveries.Note]) -> None:
         await self._propose(ChangeAccess(note_deliveries=NoteDeliveries(notes=notes)))
@@ -245,12 +212,26 @@ class Dispatch:
         await self._access_changes.propose(change, self._origins.new(f"node:{self._node.name}"))
 
 
-def _later(one: Cursor, other: Cursor) -> Cursor:
-    return Cursor(max(one.transactions, other.transactions), max(one.renames, other.renames))
+def _note(
+    routing: Routing, box: Outbox, purged: set[str], with_idle: bool
+) -> NoteDeliveries.Note | None:
+    """Returns an outbox's progress to save, if any, and marks it as saved already.
 
-
-def _reaches(start: Cursor, page: Page, cursor: Cursor) -> bool:
-    """Returns whether a webhook's cursor lies within the page that was read from `start`."""
-    if cursor == start:
-        return True
-    return _later(start, cursor) == cursor and cursor.transactions <= page.end.transactions
+    If the log entry fails, all outboxes begin again from the directory.
+    """
+    cursor, message = routing.cursor_of(box), box.state(purged)
+    if routing.checkpoint.cursor and box is next(iter(routing.outboxes.values())):
+        message.checkpoint.CopyFrom(routing.checkpoint)
+    if box.is_empty and box not in routing.behind:
+        routing.active.discard(box)
+    state = records.encoded(message)
+    is_news = state != box.saved_state
+    if not is_news and not (with_idle and cursor != box.saved_cursor):
+        return None
+    box.saved_cursor, box.saved_state = cursor, state
+    return NoteDeliveries.Note(
+        scope=box.webhook.scope,
+        name=box.webhook.id,
+        cursor=cursor.packed(),
+        state=state if is_news else None,
+    )

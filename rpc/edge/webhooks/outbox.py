@@ -18,7 +18,7 @@ from quorepo.rpc.edge.callbacks.callback_sender import NotDelivered
 from quorepo.rpc.edge.events.event_cursors import Cursor
 from quorepo.rpc.edge.webhooks.deliverer import Deliverer, Purged, delivery_of
 from quorepo.rpc.edge.webhooks.pages import Due
-from quorepo.rpc.edge.webhooks.records import Webhook
+from quorepo.rpc.edge.webhooks.records import Webhook, encoded
 from quorepo.rpc.edge.webhooks.slots import DeliverySlots
 from quorepo.storage.errors import FatalError, QuorepoError
 from quorepo.storage.logs import fields
@@ -52,7 +52,9 @@ class Outbox:
         self._skips = skips
         self.webhook = webhook
         self.read_to = cursor  # every event up to here is waiting or finished
-        self.saved_cursor, self.saved_state = cursor, state.SerializeToString()
+        # A state of an older release lacks the mark, and is saved again.
+        is_current, state.is_routine = state.is_routine or not state.ByteSize(), False
+        self.saved_cursor, self.saved_state = cursor, encoded(state) if is_current else b""
         self._lost = state.lost
         self.stopped = state.stopped
         self._finished = deque(state.finished, _LISTED)
@@ -70,6 +72,16 @@ class Outbox:
     def cursor(self) -> Cursor:
         """The cursor before the oldest undelivered event. A new leader resumes there."""
         return next((due.before for due in self._waiting.values()), self.read_to)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no delivery waits."""
+        return not self._waiting
+
+    @property
+    def repository_ids(self) -> set[str]:
+        """The repositories that its state can name."""
+        return {*self._lanes, *(entry.repository_id for entry in self._finished)}
 
     def add(self, dues: list[Due]) -> None:
         """Queues the deliveries of one event behind those of its repository."""

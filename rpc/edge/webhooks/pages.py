@@ -11,7 +11,7 @@ from typing import NamedTuple, cast
 
 from quorepo.cluster.state.path_lookups import PathChange, path_at
 from quorepo.cluster.state.path_schema import is_temporary
-from quorepo.cluster.state.purge_lookups import last_purge_index, purged_up_to
+from quorepo.cluster.state.purge_lookups import is_purged
 from quorepo.cluster.state.rows import TransactionRow
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns
@@ -100,7 +100,6 @@ class Pages:
         self._reads = reads
         self._hidden = hidden
         self._new = partial(EventStream, paths, reads, visible_refs, visible_repositories)
-        self._purged: tuple[int, set[str]] = 0, set()  # with the log index of the last purge
 
     async def stream(self) -> EventStream:
         """A stream whose cursor is at the end of the history."""
@@ -130,15 +129,11 @@ class Pages:
         )
         return Page(items, stream.cursor, is_full or stream.has_more)
 
-    async def purged(self) -> set[str]:
-        """The ids of the purged repositories."""
-
-        def read(storage: Connection) -> tuple[int, set[str]]:
-            index, known = last_purge_index(storage), self._purged
-            return known if index == known[0] else (index, purged_up_to(storage, index))
-
-        self._purged = await self._reads.states.in_group(GROUP_STORAGE, read)
-        return self._purged[1]
+    async def purged(self, keys: set[str]) -> set[str]:
+        """Returns those of the repositories that were purged."""
+        return await self._reads.states.in_group(
+            GROUP_STORAGE, lambda storage: {key for key in keys if is_purged(storage, key)}
+        )
 
     async def erased(self, page: Page) -> list[Item]:
         """The page's changes of refs that a purge has emptied."""
@@ -147,7 +142,7 @@ class Pages:
             for item in page.items
             if item.event.kind == Event.KIND_REFS_CHANGED and not item.event.ref_changes
         ]
-        purged = await self.purged() if empty else ()
+        purged = await self.purged({item.event.repository_id for item in empty}) if empty else ()
         return [item for item in empty if item.event.repository_id in purged]
 
     def due(self, webhook: Webhook, item: Item) -> Iterator[Due]:

@@ -6,8 +6,15 @@ import dataclasses
 from collections.abc import Container
 from sqlite3 import Connection
 
-from quorepo.cluster.state.access_schema import WEBHOOK, WEBHOOK_CURSOR, WEBHOOK_SKIP, WEBHOOK_STATE
+from quorepo.cluster.state.access_schema import (
+    WEBHOOK,
+    WEBHOOK_CURSOR,
+    WEBHOOK_SKIP,
+    WEBHOOK_STATE,
+)
 from quorepo.cluster.state.formats import ACCESS_FORMAT, has_format
+from quorepo.cluster.state.key_ranges import starting_with
+from quorepo.cluster.state.local_indexes import NOTABLE_WEBHOOKS
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook, WebhookState
 
 STUCK_MS = 300_000
@@ -15,7 +22,7 @@ HIDDEN_QUERY = "?<hidden query>"  # with a blank, so that a copy of it is refuse
 _WITH_PATHS = "policies LEFT JOIN paths ON repository_id = scope"
 _PATH = "coalesce(path, iif(scope LIKE '%/', scope, ''))"  # empty: the repository was deleted
 
-Row = tuple[str, str, bytes]  # scope, id, record
+Key = tuple[str, str]  # scope, id
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -33,9 +40,9 @@ def shown_url(stored: StoredWebhook) -> str:
     return url + HIDDEN_QUERY if query else url
 
 
-def stored_rows(connection: Connection, limit: int = -1) -> list[Row]:
-    """Every webhook, unparsed."""
-    query = "SELECT scope, name, record FROM policies WHERE kind = ? LIMIT ?"
+def stored_keys(connection: Connection, limit: int = -1) -> list[Key]:
+    """Returns the scope and id of every webhook."""
+    query = "SELECT scope, name FROM policies WHERE kind = ? LIMIT ?"
     return connection.execute(query, (WEBHOOK, limit)).fetchall()
 
 
@@ -49,12 +56,18 @@ def listed(
     connection: Connection, path: str, after: tuple[str, str], limit: int
 ) -> list[tuple[str, str, str]]:
     """Path, scope and id of the webhooks on a path and below it, in the order of paths and ids."""
-    start = path.removeprefix("/") if path.endswith("/") else None
+    first, end = starting_with(path)
+    within = "BETWEEN CAST(:first AS TEXT) AND CAST(:end AS TEXT)"
+    scopes = (
+        f"AND scope IN (SELECT repository_id FROM paths WHERE path {within} UNION ALL"  # noqa: S608
+        f" SELECT scope FROM policies WHERE kind = :kind AND scope {within} AND scope LIKE '%/')"
+    )
     return connection.execute(
-        f"SELECT {_PATH} AS shown, scope, name FROM {_WITH_PATHS}"  # noqa: S608
-        " WHERE kind = ? AND (shown, name) > (?, ?)"
-        " AND (shown = ? OR substr(shown, 1, length(?)) = ?) ORDER BY shown, name LIMIT ?",
-        (WEBHOOK, *after, path, start, start, limit),
+        f"SELECT {_PATH} AS shown, scope, name FROM {_WITH_PATHS} WHERE kind = :kind"  # noqa: S608
+        f" AND (shown, name) > (:path, :name) {'' if path == '/' else scopes}"
+        " ORDER BY shown, name LIMIT :limit",
+        {"kind": WEBHOOK, "path": after[0], "name": after[1], "limit": limit}
+        | {"first": first, "end": end if path.endswith("/") else first},
     ).fetchall()
 
 
@@ -82,10 +95,16 @@ def saved(
     return found
 
 
-def states(connection: Connection) -> list[tuple[str, str, WebhookState]]:
-    """Path, id and state of the webhooks."""
-    query = f"SELECT {_PATH}, name, record FROM {_WITH_PATHS} WHERE kind = ? ORDER BY 1, 2"  # noqa: S608
-    rows = connection.execute(query, (WEBHOOK_STATE,))
+def encoded(state: WebhookState) -> bytes:
+    """Serializes a state, with a mark at its start if `notable_states` can leave it out."""
+    is_routine = [field.name for field, _ in state.ListFields()] in ([], ["finished"])
+    return WebhookState(is_routine=is_routine).SerializeToString() + state.SerializeToString()
+
+
+def notable_states(connection: Connection) -> list[tuple[str, str, WebhookState]]:
+    """Returns path, id and state of the webhooks that may have more than finished deliveries."""
+    query = f"SELECT {_PATH}, name, record FROM {_WITH_PATHS} {NOTABLE_WEBHOOKS}"  # noqa: S608
+    rows = sorted(connection.execute(query))
     return [(path, name, WebhookState.FromString(record)) for path, name, record in rows]
 
 
@@ -93,7 +112,9 @@ def waiting_since(connection: Connection) -> list[int]:
     """The time of the oldest undelivered event of each webhook that has one."""
     if not has_format(connection, ACCESS_FORMAT):
         return []
-    return [state.waiting_since_ms for *_, state in states(connection) if state.waiting_since_ms]
+    return [
+        state.waiting_since_ms for *_, state in notable_states(connection) if state.waiting_since_ms
+    ]
 
 
 def stuck(connection: Connection, now_ms: int) -> list[str]:
@@ -101,7 +122,7 @@ def stuck(connection: Connection, now_ms: int) -> list[str]:
     skips = set(skipped(connection))
     return [
         f"{name} on {path or 'a deleted repository, with / as its PATH'} ({why})"
-        for path, name, state in states(connection)
+        for path, name, state in notable_states(connection)
         if (why := problem_of(state, skips, now_ms))
     ]
 

@@ -129,10 +129,8 @@ def test_users_take_turns_at_a_branch_even_when_its_line_is_full(api):
     assert "".join(served) == "abaaa"
 
 
-@pytest.mark.parametrize("limits", [{"calls_max": 3}, {"watchers_max": 3}], ids=min)
-def test_another_user_is_served_while_a_flood_holds_all_calls(tmp_path, limits):
-    [limit] = limits
-    with serving_api(tmp_path / "data", api=limits) as api:
+def test_another_user_is_served_while_a_flood_holds_all_watches(tmp_path):
+    with serving_api(tmp_path / "data", api={"calls_max": 1, "watchers_max": 3}) as api:
         flood, other = add_user(api, "read"), add_user(api, "read")
         create(api, "app")
 
@@ -146,11 +144,13 @@ def test_another_user_is_served_while_a_flood_holds_all_calls(tmp_path, limits):
         with pytest.raises(grpc.RpcError) as caught:
             watch(flood)
         refused = Refused(caught.value)
-        assert (refused.code, limit in refused.text) == ("RESOURCE_EXHAUSTED", True)
-        assert bool(refused.status.details) == (limit == "watchers_max")
+        assert refused.code == "RESOURCE_EXHAUSTED"
+        assert refused.info.metadata["limit"] == "api.watchers_max"
+        assert reading(api, "app", flood.token) == "OK"
         for call in [*calls, watch(other)]:
             call.cancel()
-        eventually(lambda: reading(api, "app", flood.token) == "OK")
+        eventually(lambda: not api.under_test.edge.guard.visits)
+        watch(flood).cancel()
 
 
 def test_another_user_imports_while_a_flood_runs_all_imports(tmp_path):

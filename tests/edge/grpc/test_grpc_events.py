@@ -159,17 +159,6 @@ def test_wrong_cursor_is_refused(api: Api, cursor: bytes, code: str) -> None:
     assert caught.value.code == code
 
 
-def test_watchers_are_limited_and_their_places_come_back(api: Api) -> None:
-    at_most = api.under_test.edge.config.api.watchers_max
-    with contextlib.ExitStack() as stack:
-        for _ in range(at_most):
-            next(stack.enter_context(watching(api)))
-        with pytest.raises(Refused) as caught, watching(api) as call:
-            next(call)
-        assert caught.value.code == "RESOURCE_EXHAUSTED"
-        assert caught.value.info.metadata["limit"] == "api.watchers_max"
-
-
 def test_watchers_are_counted_and_logged(
     api: Api, pushed: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import queue
 import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 
 import grpc
 import pytest
+from support.access import add_user
 from support.configured_keys import configured_keys
 from support.edge import TOKEN
 from support.git import WorkTree, refs_of
@@ -31,6 +33,7 @@ from quorepo.v1 import (
     ref_pb2,
     repository_pb2,
 )
+from quorepo.v1.transfer_pb2_grpc import TransferServiceStub
 
 PATH = "team/limits"
 PB = operation_pb2
@@ -197,13 +200,18 @@ def test_worker_that_takes_too_long_is_stopped_and_the_limit_is_named(hurried: A
 def test_a_node_serves_only_so_many_calls_at_a_time(tmp_path: Path) -> None:
     with serving_api(tmp_path / "data", api={"calls_max": 1}) as api:
         known = (("authorization", f"Bearer {TOKEN}"),)
-        watching = api.events.Watch(event_pb2.WatchRequest(), timeout=60, metadata=known)
-        next(watching)
+        other, requests = add_user(api, "read"), queue.SimpleQueue[None]()
+        fetch = TransferServiceStub(api.channel).UploadPack
+        held = fetch(iter(requests.get, None), timeout=60, metadata=known)
+        eventually(lambda: api.under_test.edge.guard.visits)
         request = repository_pb2.ListRepositoriesRequest()
         with pytest.raises(grpc.RpcError) as caught:
             api.repositories.ListRepositories(request, metadata=known)
         assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-        watching.cancel()
+        assert "api.calls_max" in caught.value.details()
+        api.call(api.repositories.ListRepositories, request, other.token)
+        held.cancel()
+        requests.put(None)
 
         def served() -> bool:
             try:

@@ -1,0 +1,75 @@
+"""Tells which idle watchers and webhooks need another check of their rights.
+
+It only decides when an idle one is stopped. Every event is authorized again before it is sent.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import Generic, TypeVar
+
+from quorepo.rpc.edge.access.users_file import UsersFile
+from quorepo.rpc.edge.key_index import KeyIndex
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.storage.errors import Unavailable
+
+_T = TypeVar("_T")
+_HARMLESS = ("webhook ", "token add", "key add")
+_GRANTS = ("grant", "revoke", "revoke below", "user add")
+
+
+class Rechecks(Generic[_T]):
+    """Holds checked items until something changes that their rights depend on."""
+
+    def __init__(self, directory: Directory, users_file: UsersFile, *ignored: str) -> None:
+        """`ignored` has further actions of the access history that affect no item."""
+        self._directory, self._users_file = directory, users_file
+        self._ignored = _HARMLESS + ignored
+        self.held = KeyIndex[_T]()
+        self._expiries: dict[_T, int] = {}
+        self._next_expiry_ms = math.inf
+        self._index = 0
+        self._local_facts: object = None
+
+    def hold(self, item: _T, subject: str, scopes: Iterable[str], expires_ms: int) -> None:
+        """Adds an item, with no `await` since its check. `subject` is a user or an issuer."""
+        if not self.held.keys_of:
+            self._local_facts = self._users_file.users, self._directory.is_stale
+        self.held.put(item, ("/", f"/{subject}", *scopes))
+        if expires_ms:
+            self._expiries[item] = expires_ms
+            self._next_expiry_ms = min(self._next_expiry_ms, expires_ms)
+
+    def discard(self, item: _T) -> None:
+        """Removes an item if it is present."""
+        self.held.discard(item)
+        self._expiries.pop(item, None)
+
+    def pop_due(self) -> set[_T]:
+        """Removes and returns the items whose rights may have changed."""
+        if not self.held.keys_of:
+            return set()
+        due = self._affected()
+        if (now_ms := self._directory.now_ms()) >= self._next_expiry_ms:
+            due.update(item for item, at_ms in self._expiries.items() if at_ms <= now_ms)
+            later = (at_ms for at_ms in self._expiries.values() if at_ms > now_ms)
+            self._next_expiry_ms = min(later, default=math.inf)
+        for item in due:
+            self.discard(item)
+        return due
+
+    def _affected(self) -> set[_T]:
+        try:
+            self._index, changes = self._directory.changes_after(self._index)
+        except Unavailable:  # each item's check reports it
+            changes = None
+        facts = self._users_file.users, self._directory.is_stale
+        if changes is None or facts != self._local_facts:
+            return set(self.held.keys_of)
+        found = set[_T]()
+        for action, subject, scope in set(changes):
+            if not action.startswith(self._ignored):
+                is_personal = (not scope or action in _GRANTS) and not subject.startswith("@")
+                found |= self.held.with_both(scope or "/", f"/{subject}" if is_personal else "/")
+        return found

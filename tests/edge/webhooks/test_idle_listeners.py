@@ -1,0 +1,237 @@
+"""Idle watchers and webhooks cost no work, miss no event, and stop when their rights end."""
+
+import contextlib
+import itertools
+
+import grpc
+import pytest
+from support.access import add_user, create, delete, grant, mint, rename, revoke, revoke_token
+from support.edge import TOKEN
+from support.grpc_api import serving_api
+from support.levels import raise_level
+from support.waiting import PATIENCE_S, eventually
+from support.webhook_receiver import SECRET, receiving
+
+from quorepo.cluster.state import history_lookups
+from quorepo.rpc.edge.access import guard
+from quorepo.rpc.edge.events.event_cursors import parsed
+from quorepo.rpc.edge.events.event_stream import EventStream
+from quorepo.rpc.edge.webhooks import checkpoints, dispatch, outbox, records, routing
+from quorepo.v1.audit_pb2 import ListAuditRecordsRequest
+from quorepo.v1.audit_pb2_grpc import AuditServiceStub
+from quorepo.v1.event_pb2 import WatchRequest
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(guard, "_REVIEW_INTERVAL_S", 0.02)
+        patch.setattr(routing, "_UNRELATED_POLL_S", 0.02)
+        patch.setattr(outbox, "_PAUSE_S", 0.05)
+        patch.setattr(dispatch, "_SAVE_S", 0.02)
+        with serving_api(
+            tmp_path_factory.mktemp("node") / "data",
+            callbacks={"allow_http": True, "allow_private": True},
+            api={"watch_heartbeat_s": 0.1},
+        ) as api:
+            raise_level(api.under_test)
+            states, confirm = api.under_test.edge.states, api.under_test.edge.states.confirm
+            patch.setattr(states, "confirm", lambda *_: confirm(PATIENCE_S))
+            yield api
+
+
+@pytest.fixture
+def watch(api):
+    with contextlib.ExitStack() as stack:
+
+        def start(token=TOKEN, **fields):
+            login = [("authorization", f"Bearer {token}")]
+            call = api.events.Watch(WatchRequest(**fields), timeout=PATIENCE_S, metadata=login)
+            stack.callback(call.cancel)
+            next(call)
+            return call
+
+        yield start
+    eventually(lambda: not api.under_test.edge.guard.visits)
+
+
+@pytest.fixture
+def spy(monkeypatch):
+    def start(owner, name):
+        calls, real = [], getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *given: calls.append(given) or real(*given))
+        return calls
+
+    return start
+
+
+@pytest.fixture
+def hooks(client):
+    with receiving() as receiver:
+        receiver.add = lambda path: client.webhooks.add(
+            path, receiver.url, secret=SECRET, events=["repository"]
+        )
+        yield receiver
+    for each in list(client.webhooks.list()):
+        client.webhooks.remove("/", each.id)
+
+
+def events(call, count=1):
+    return list(itertools.islice((each.event for each in call if each.HasField("event")), count))
+
+
+def head(api):
+    return api.under_test.do(api.under_test.edge.webhook_pages.stream()).cursor
+
+
+def pass_others(api, calls):
+    """Makes unrelated changes, and waits until the watchers' heartbeats have passed them."""
+    name = add_user(api, "read").user
+    create(api, name)
+    rename(api, name, f"{name}/moved")
+    end = head(api)
+    for call in calls:
+        while parsed((message := next(call)).cursor) != end:
+            assert not message.HasField("event")
+    eventually(lambda: len(api.under_test.edge.guard._rechecks.held.keys_of) == len(calls))
+
+
+def test_watchers_sleep_through_unrelated_changes_and_get_their_own(api, team, watch, spy):
+    create(api, path := f"{team}/app")
+    user = add_user(api, "read", f"{team}/")
+    calls = [watch(user.token, repository=path), watch(user.token), watch(mint(api, f"{team}/"))]
+    pass_others(api, calls)
+    reads, reviews = spy(EventStream, "next_page"), spy(guard.Guard, "_review")
+    grant(api, user.user, "read", "elsewhere/")
+    pass_others(api, calls)
+    assert not reads
+    assert not [visit for _, visit in reviews if visit in api.under_test.edge.guard.visits]
+    rename(api, path, f"{team}/new")
+    assert [events(call)[0].new_path for call in calls] == [f"{team}/new"] * 3
+    delete(api, f"{team}/new")
+    assert all((got := events(call)[0]).kind == got.KIND_REPOSITORY_DELETED for call in calls)
+
+
+def test_an_idle_watcher_gets_the_events_of_a_new_group(api, client, team, watch):
+    user = add_user(api)
+    grant(api, f"@{team}", "read", f"{team}/")
+    pass_others(api, [call := watch(user.token)])
+    client.users.add_to_group(group=f"@{team}", user=user.user)
+    create(api, f"{team}/app")
+    assert events(call)[0].path == f"{team}/app"
+
+
+def test_idle_watchers_end_with_their_rights(api, client, team, watch, monkeypatch):
+    create(api, path := f"{team}/app")
+    users = [add_user(api, "read", f"{team}/") for _ in range(4)]
+    tokens = [
+        users[0].token,
+        mint(api, path, users[1].token),
+        users[2].token,
+        mint(api, path),
+        users[3].token,
+    ]
+    pass_others(api, calls := [watch(token, repository=path) for token in tokens])
+    ends = [
+        lambda: revoke(api, users[0].user, f"{team}/"),
+        lambda: revoke_token(api, users[1]),
+        lambda: client.users.disable(users[2].user),
+        lambda: monkeypatch.setattr(api.under_test.edge.directory, "now_ms", lambda: 2**42),
+        lambda: rename(api, path, f"not-{path}"),
+    ]
+    for call, end in zip(calls, ends, strict=True):
+        assert call.is_active()
+        end()
+        with pytest.raises(grpc.RpcError) as caught:
+            list(call)
+        assert caught.value.code().name in ("NOT_FOUND", "UNAUTHENTICATED")
+        monkeypatch.undo()
+
+
+def test_a_path_narrows_the_audit_and_a_watch_from_the_beginning(
+    api, team, watch, spy, monkeypatch
+):
+    for name in ("app", "left", "gone"):
+        create(api, f"{team}/{name}")
+        create(api, f"{team}-other/{name}")
+    rename(api, f"{team}/left", f"{team}-other/came")
+    delete(api, f"{team}/gone")
+
+    def audits():
+        paths = [f"{team}/", f"{team}/left", f"{team}/gone", f"{team}-other/came"]
+        method = AuditServiceStub(api.channel).ListAuditRecords
+        return [
+            api.call(method, ListAuditRecordsRequest(path=path, kinds=["KIND_CHANGE"])).records
+            for path in paths
+        ]
+
+    reads = spy(history_lookups, "whole_entries")
+    narrowed = audits()
+    assert {count for *_, count in reads} == {1}
+    monkeypatch.setattr(history_lookups, "_REPOSITORIES_MAX", 0)
+    monkeypatch.setattr(history_lookups, "_ACCESS_ROWS_MAX", 0)
+    assert all(narrowed)
+    assert narrowed == audits()
+    reads.clear()
+    created, renamed = events(watch(repository=f"{team}-other/came", from_beginning=True), 2)
+    assert renamed.old_path == f"{team}/left"
+    end = head(api).transactions.log_index
+    assert [read[2:] for read in reads if read[2] <= end] == [(created.index, 1)]
+
+
+def test_idle_webhooks_are_neither_reloaded_nor_checked(api, client, team, hooks, spy):
+    edge = api.under_test.edge
+    idle = {hooks.add(f"{team}/{number}/").id for number in range(3)}
+    checks = spy(dispatch.Dispatch, "_check_owner")
+    with api.under_test.running(edge.dispatch.job()):
+        eventually(lambda: len(checks) >= 2 * len(idle))  # the first round knows no index
+        checks.clear()
+        loads = spy(records, "saved")
+        add_user(api, "read", f"{team}/")
+        mint(api, f"{team}/")
+        hooks.add(f"{team}/task/")
+        create(api, f"{team}/task/app")
+        eventually(lambda: client.webhooks.deliveries(f"{team}/task/"))
+        assert idle.isdisjoint(name for _, keys in loads for _, name in keys)
+        assert idle.isdisjoint(box.webhook.id for _, box, _ in checks)
+        assert not api.under_test.do(edge.directory.many_rows(records.notable_states))
+
+
+def test_a_checkpoint_spares_idle_cursors_and_skips_no_event(api, client, team, hooks, monkeypatch):
+    edge = api.under_test.edge
+    keys = [(path, hooks.add(path).id) for path in (f"{team}/{number}/" for number in range(6))]
+    monkeypatch.setattr(dispatch, "_IDLE_SAVED_MIN", 1)
+    plan = edge.dispatch._plan_idle_save
+
+    def plan_once(routing):
+        monkeypatch.setattr(dispatch, "_IDLE_SAVE_S", 1e6)
+        return plan(routing)
+
+    def read(function):
+        return api.under_test.do(edge.states.in_group(0, function))
+
+    monkeypatch.setattr(edge.dispatch, "_plan_idle_save", plan_once)
+    hooks.status, early = lambda _: 503, api.under_test.do(edge.webhook_pages.stream())
+    create(api, f"{team}/late/late")
+    create(api, f"{team}/5/waits")
+    with api.under_test.running(edge.dispatch.job()):
+        eventually(lambda: client.webhooks.deliveries(f"{team}/5/"))
+        monkeypatch.setattr(dispatch, "_IDLE_SAVE_S", 0)
+        eventually(lambda: read(checkpoints.newest).cursor)
+    point, end = read(checkpoints.newest), head(api)
+    idle = api.under_test.do(early.read(lambda *both: checkpoints.resumed(keys[:5], point, *both)))
+    assert 1 <= [saved for _, _, saved, _, _ in idle].count(end) <= 2
+    assert {cursor for *_, cursor, _ in idle} == {end}
+
+    async def slow_start():
+        return early
+
+    with monkeypatch.context() as patch:  # a call that began before the checkpoint, and ends now
+        patch.setattr(edge.webhook_pages, "stream", slow_start)
+        hooks.add(f"{team}/late/")
+    create(api, f"{team}/3/meanwhile")
+    hooks.settle()
+    hooks.status = lambda _: 202
+    with api.under_test.running(edge.dispatch.job()):
+        names = {each.body["repository"]["name"] for each in hooks.wait(3)}
+    assert names == {"late", "waits", "meanwhile"}
