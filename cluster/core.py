@@ -421,6 +421,7 @@ class _Core:
             feed = ArchiveFeed(settings.backup, host, GROUPS, self._space, identity.cluster_id)
             feed.has_tier = settings.tier_stores is not None
             self._service.feed, upkeep.archive_pin = feed, feed.pinned_index
+            upkeep.archive_bytes_max = settings.backup.journal_bytes_max
             self._background.spawn(feed.run(), "measure the backup")
         for name, work in upkeep.work(host).items():
             self._background.spawn(work, name)

@@ -109,6 +109,9 @@ class ClusterMetrics:
             "raft_first_index", "Where the local log begins.", "group")
         self.raft_log_bytes = new.gauge(
             "raft_log_bytes", "The group's log in the journal.", "group")
+        self.raft_catch_up_entries = new.gauge(
+            "raft_catch_up_entries", "Entries kept for the member that is furthest behind.",
+            "group")
         self.journal_bytes = new.gauge("journal_bytes", "All segments of the journal.")
         self.journal_segments = new.gauge("journal_segments", "Files of the journal.")
         self.compactions = new.counter("raft_compactions_total", "Cuts of the local log.", "group")

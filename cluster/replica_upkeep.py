@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
@@ -70,7 +71,8 @@ class ReplicaUpkeep:
         self._node, self._packs, self._sources = replica_id.partition("@")[0], packs, pack_sources
         self.scrub: Scrubber | None = None  # both: once `work` was called
         self.sweeper: Sweeper | None = None
-        self.archive_pin: ArchivePin | None = None  # set it before `work`
+        self.archive_pin: ArchivePin | None = None  # set both before `work`
+        self.archive_bytes_max = math.inf
         self.compare_now = Doubts()  # a pass was asked for: the states are compared too
         self._comparing: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
@@ -127,6 +129,8 @@ class ReplicaUpkeep:
             locks=self.locks,
             pinned_index=self.source.pinned_index,
             archive_pin=self.archive_pin,
+            archive_bytes_max=self.archive_bytes_max,
+            space=self._space,
             config=self._raft,
             metrics=self._metrics,
         )

@@ -4,12 +4,16 @@ Each replica cuts its own log by its own size, leader and followers alike. It al
 keeps the journal of all groups too long. This module decides when to cut; the engine decides how
 much (raft/snapshots.py). The state is synced on a thread of the pool; the cut itself is a short
 task on the Raft thread, and so is the removal of each segment that is no longer needed.
+
+Entries that a member lacks stay, within limits. They never hold back `cut_before`, which erases
+secrets and frees disk space.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Mapping
 
 from quorepo.cluster.core_metrics import ClusterMetrics
@@ -17,12 +21,17 @@ from quorepo.cluster.packs.inline_packs import sync_packs_now
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import LogExtent, RaftConfig
 from quorepo.cluster.state.store import StateStore
+from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
 
 _LOOK_INTERVAL_S = 1.0
+# Bounds the log's index in memory, and the Raft thread's passes over it.
+_CATCH_UP_ENTRIES_MAX = 300_000
+# Of the archive's limit. A longer journal would soon end the archive's pin, and risk a gap.
+_ARCHIVE_SHARE_MAX = 0.75
 
 # The oldest entry of a group that the backup still needs.
 ArchivePin = Callable[[int, LogExtent], int | None]
@@ -44,16 +53,20 @@ class Compactor:
         pinned_index: Callable[[int], int | None],
         config: RaftConfig,
         metrics: ClusterMetrics,
+        space: DiskReserve,
         archive_pin: ArchivePin | None = None,
+        archive_bytes_max: float = math.inf,
         interval_s: float = _LOOK_INTERVAL_S,
     ) -> None:
-        """`pinned_index(group)` is the oldest entry that another replica still needs here."""
+        """`pinned_index(group)` is the oldest entry that an outgoing snapshot still needs."""
         self._host = host
         self._layouts = layouts
         self._stores = stores
         self._locks = locks
         self._pinned_index = pinned_index
         self._archive_pin = archive_pin
+        self._archive_bytes_max = archive_bytes_max
+        self._space = space
         self._config = config
         self._metrics = metrics
         self._interval_s = interval_s
@@ -76,7 +89,10 @@ class Compactor:
         for group, extent in (await asyncio.wrap_future(self._host.extents())).items():
             self._metrics.observe_log(group, extent)
             kept = self._archive_pin(group, extent) if self._archive_pin else None
-            if kept is not None and kept <= extent.first_index:
+            needed = self._member_pin(extent)
+            lacked = max(0, extent.last_index - needed) if needed else 0
+            self._metrics.raft_catch_up_entries.labels(group).set(lacked)
+            if any(pin is not None and pin <= extent.first_index for pin in (kept, needed)):
                 continue  # a cut would sync the state every second and drop nothing
             if self._is_due(extent) or await self._holds_back(group, extent):
                 await self._cut(group, extent, kept)
@@ -114,6 +130,24 @@ class Compactor:
             for long_group, first_index in (await asyncio.wrap_future(wiped)).items():
                 await self.cut_before(long_group, first_index)
 
+    def _member_pin(self, extent: LogExtent, unwanted: int = 0) -> int | None:
+        """Returns the oldest entry to keep for members that are behind, if the limits allow it."""
+        if not extent.needed_index or self._exceeded_limit(extent):
+            return None
+        return max(extent.needed_index, extent.first_index, unwanted)
+
+    def _exceeded_limit(self, extent: LogExtent) -> str:
+        """Returns the limit that forbids keeping entries for members; empty if none does."""
+        space, size_bytes = self._space, extent.journal_bytes
+        if size_bytes > self._config.catch_up_bytes:
+            return "raft.catch_up_bytes_max"
+        if size_bytes > _ARCHIVE_SHARE_MAX * self._archive_bytes_max:
+            return "backup.journal_bytes_max"
+        if space.low() or size_bytes > space.free_bytes() - space.reserve_bytes:
+            return "low disk space"
+        entries = extent.last_index - max(extent.needed_index, extent.first_index)
+        return "too many entries" if entries > _CATCH_UP_ENTRIES_MAX else ""
+
     async def _holds_back(self, group: int, extent: LogExtent) -> bool:
         """Whether this log keeps the oldest segment of a journal that is too long."""
         left_bytes = self._config.compaction_bytes_min // 2
@@ -127,7 +161,7 @@ class Compactor:
         async with self._locks[group]:
             loop = asyncio.get_running_loop()
             durable = await loop.run_in_executor(None, self._stores[group].sync)
-            pins = (self._pinned_index(group), kept)
+            pins = (self._pinned_index(group), kept, self._member_pin(extent, unwanted))
             pinned = min((pin for pin in pins if pin is not None), default=None)
             first = await asyncio.wrap_future(
                 self._host.run_on(
@@ -139,6 +173,12 @@ class Compactor:
             log.info(
                 "log cut",
                 extra=fields(group=group, first_index=first, entries=first - extent.first_index),
+            )
+        if extent.first_index <= extent.needed_index < first:
+            reason = "removal of files" if first <= unwanted else self._exceeded_limit(extent)
+            log.info(
+                "log compacted past a member, which may need a snapshot",
+                extra=fields(group=group, needed_index=extent.needed_index, reason=reason),
             )
 
     def _is_due(self, extent: LogExtent) -> bool:

@@ -79,6 +79,7 @@ class Appending:
         ):
             return False
         self._elections.note_contact(node)
+        engine.needed_index = message["needed_index"]
         self.acknowledge_to(node, index)
         self.release_answers()
         return True
@@ -89,6 +90,7 @@ class Appending:
             engine.send(node, "term_notice")
             return
         self.follow(node, message["term"])
+        engine.needed_index = message["needed_index"]
         self._committed_somewhere = max(self._committed_somewhere, message["commit_index"])
         if engine.installing:
             self._answer(node, message, success=False, next_index=engine.log.last_index + 1)

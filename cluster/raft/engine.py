@@ -155,6 +155,8 @@ class Engine(SyncObj):  # type: ignore[misc]
             start.applied_index, start.applied_configuration or start.founding
         )
         self.applied_index = start.applied_index  # set by Commands, as the sink reports it
+        # The oldest entry that some member needs, as the last leader knew it; 0: none.
+        self.needed_index = self.log.first_index
         self.installing = False  # set by Snapshots while a snapshot replaces the state
         self.heartbeat_at = _PASSED  # leader: when the followers are due to hear from it
         self.heard_at: dict[Node, float] = {}  # leader: when each voter last confirmed it

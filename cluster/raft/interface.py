@@ -94,6 +94,7 @@ class LogExtent:
     record_bytes: int  # of this group in the journal
     journal_bytes: int
     journal_segments: int
+    needed_index: int = 0  # the oldest entry that some member needs to catch up; 0: none
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -285,6 +286,13 @@ class RaftConfig(BaseModel):
         ge=0,
         description="Newest entries kept by a cut: a replica that lacks fewer needs no snapshot.",
     )
+    catch_up_bytes_max: int | None = Field(
+        None,
+        ge=0,
+        description="Size up to which the journal grows, despite the three keys above, to keep the "
+        "entries that an absent or lagging member lacks. Default: 3 GiB, or 0 if one of those "
+        "keys is set.",
+    )
     replayed_entries_max: int = Field(
         16,
         ge=0,
@@ -300,6 +308,14 @@ class RaftConfig(BaseModel):
         le=64,
         description="Packs that a replica pulls at once for a snapshot; 16 small ones count as 1.",
     )
+
+    @property
+    def catch_up_bytes(self) -> int:
+        """`catch_up_bytes_max` or its default, which respects explicit limits of the log."""
+        if self.catch_up_bytes_max is not None:
+            return self.catch_up_bytes_max
+        limits = {"compaction_entries_min", "compaction_bytes_min", "trailing_entries"}
+        return 0 if limits & self.model_fields_set else 3 * 1024**3
 
     @model_validator(mode="after")
     def _timeouts_are_ordered(self) -> RaftConfig:

@@ -29,6 +29,7 @@ log = logging.getLogger(__name__)
 # Appends for one follower in one turn of the Raft thread: reading old entries back from the disk
 # must not hold up the heartbeats of the others. The answers bring the next turn.
 _APPENDS_PER_TURN_MAX = 16
+_APPEND_ENTRIES_MAX = 256  # small entries cost time by their number, not by their bytes
 # How long the leader may delay a new commit index for a follower where no request waits.
 _COMMIT_DELAY_S = 0.02
 
@@ -53,6 +54,7 @@ class Progress:
     sent_commit_index: int = 0
     awaited_index: int = 0  # a request on the follower waits until this entry is applied
     applied_index: int = 0
+    needed_index: int = 0  # the entry after which it will continue; an estimate until it answers
     disk_full: bool = False  # as the follower says
     disk_low: bool = False
     answer: Message | None = None  # the follower's last answer, if its log matched
@@ -109,7 +111,9 @@ class Replication:
     def _track_follower(self, node: Node) -> None:
         """Starts to track `node`, of whose log the leader knows nothing yet."""
         engine = self._engine
-        self.progress[node] = Progress()
+        self.progress[node] = Progress(
+            needed_index=max(engine.needed_index, engine.log.first_index)
+        )
         engine.match_index[node] = 0
         engine.next_index[node] = engine.log.last_index + 1
         engine.heard_at[node] = engine.now
@@ -141,8 +145,22 @@ class Replication:
         interval_s = engine.config.heartbeat_interval_s
         due = (math.floor(engine.now / interval_s) + 1) * interval_s
         engine.heartbeat_at = due if due > engine.now else due + interval_s  # floats may round down
+        self._update_needed_index()
         for node in self.peers:
             self._send_appends(node, heartbeat=True)
+
+    def _update_needed_index(self) -> None:
+        """Finds the oldest entry that a member needs. An absent member that the log no longer
+        reaches needs none; once it is back, it needs the entries that follow its snapshot."""
+        engine = self._engine
+        first_index, engine.needed_index = engine.log.first_index, engine.applied_index
+        for node, progress in self.progress.items():
+            if engine.match_index[node] >= first_index:
+                progress.needed_index = engine.match_index[node]
+            elif node in engine.connected:
+                progress.needed_index = max(progress.needed_index, first_index)
+            if progress.needed_index >= first_index:
+                engine.needed_index = min(engine.needed_index, progress.needed_index)
 
     def replicate(self) -> None:
         """Sends what is new since the last turn: entries, or the commit index."""
@@ -238,9 +256,8 @@ class Replication:
 
     def _batch(self, start: int) -> list[tuple[bytes, int, int]]:
         engine = self._engine
-        return engine.log.read(
-            start, engine.log.last_index + 1, engine.config.append_batch_bytes_max
-        )
+        stop = min(start + _APPEND_ENTRIES_MAX, engine.log.last_index + 1)
+        return engine.log.read(start, stop, engine.config.append_batch_bytes_max)
 
     def _send_append(
         self,
@@ -261,6 +278,7 @@ class Replication:
             prevLogTerm=engine.log.term_at(next_index - 1),
             entries=entries,
             quiet=quiet,
+            needed_index=engine.needed_index,
         )
 
     # ---- answers

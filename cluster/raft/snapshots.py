@@ -62,6 +62,7 @@ class Snapshots:
             last_index=engine.log.last_index,
             applied_index=engine.applied_index,
             record_bytes=engine.log.record_bytes,
+            needed_index=engine.needed_index if len(engine.history.current.replicas) > 1 else 0,
         )
 
     def compact(self, durable_index: int, keep_from: int | None, unwanted: int = 0) -> int:

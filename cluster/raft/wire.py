@@ -10,7 +10,7 @@ pysyncobj's own names where it has one:
     request_vote, pre_vote    last_log_index, last_log_term
     response_vote, pre_vote_granted, term_notice, timeout_now
     append_entries            commit_index, prevLogIdx, prevLogTerm,
-                              entries [(data, index, term)], quiet
+                              entries [(data, index, term)], quiet, needed_index
     next_node_idx             success, next_node_idx, prev, applied_index, waits_for_packs,
                               disk_full, disk_low
     apply_command             request_id, command
@@ -114,6 +114,7 @@ def _encode_append_entries(out: peer_pb2.GroupMessage, message: Message) -> None
     for data, index, term in message["entries"]:
         append.entries.add(index=index, term=term, data=data)
     append.quiet = message["quiet"]
+    append.needed_index = message["needed_index"]
     append.SetInParent()
 
 
@@ -237,6 +238,7 @@ def _decode_append_entries(message: peer_pb2.GroupMessage) -> Message:
         "prevLogTerm": append.prev_log_term,
         "entries": entries,
         "quiet": append.quiet,
+        "needed_index": append.needed_index,
     }
 
 

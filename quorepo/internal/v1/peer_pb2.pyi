@@ -384,11 +384,14 @@ class AppendEntries(_message.Message):
     PREV_LOG_TERM_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
     QUIET_FIELD_NUMBER: _builtins.int
+    NEEDED_INDEX_FIELD_NUMBER: _builtins.int
     commit_index: _builtins.int
     prev_log_index: _builtins.int
     prev_log_term: _builtins.int
     quiet: _builtins.bool
     """The message carries only the commit index. The receiver answers if it does not match the log."""
+    needed_index: _builtins.int
+    """The oldest entry that some member needs to catch up. Followers keep it too, because they may lead next. 0 up to 0.8.0."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogEntry]: ...
     def __init__(
@@ -399,10 +402,11 @@ class AppendEntries(_message.Message):
         prev_log_term: _builtins.int = ...,
         entries: _abc.Iterable[Global___LogEntry] | None = ...,
         quiet: _builtins.bool = ...,
+        needed_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_index", b"commit_index", "entries", b"entries", "prev_log_index", b"prev_log_index", "prev_log_term", b"prev_log_term", "quiet", b"quiet"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_index", b"commit_index", "entries", b"entries", "needed_index", b"needed_index", "prev_log_index", b"prev_log_index", "prev_log_term", b"prev_log_term", "quiet", b"quiet"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -28,6 +28,7 @@ from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.snapshot.receiver import SnapshotReceiver
 from quorepo.cluster.state.pack_table import PackLocation
 from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.objectformat import ObjectFormat
 
@@ -38,6 +39,7 @@ ELSEWHERE = {
     "append_batch_bytes_max": "unit/cluster/raft/test_group_replication.py",
     "append_inflight_max": "unit/cluster/raft/test_group_replication.py",
     "apply_backlog_max": "unit/cluster/raft/test_group_replication.py",
+    "catch_up_bytes_max": "unit/cluster/test_catch_up_log.py",
     "command_bytes_max": "unit/cluster/raft/test_group_proposals.py",
     "proposal_queue_max": "unit/cluster/raft/test_group_proposals.py",
     "proposal_queue_bytes_max": "unit/cluster/raft/test_group_proposals.py",
@@ -192,6 +194,7 @@ class OneReplica:
             stores=stores,
             locks={group: asyncio.Lock() for group in groups},
             pinned_index=self.pinned.get,
+            space=DiskReserve(folder, 0),
             config=config,
             metrics=ClusterMetrics(CollectorRegistry()),
         )

@@ -43,6 +43,7 @@ EVERY_MESSAGE: list[Message] = [
             (encode_entry(CONFIGURATION, 3, GROUP), 8, 3),
         ],
         "quiet": False,
+        "needed_index": 0,
     },
     {
         "type": "append_entries",
@@ -51,6 +52,7 @@ EVERY_MESSAGE: list[Message] = [
         "prevLogTerm": 0,
         "entries": [],
         "quiet": True,
+        "needed_index": 3,
     },
     {
         "type": "next_node_idx",

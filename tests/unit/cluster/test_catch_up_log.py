@@ -1,0 +1,210 @@
+"""Every replica keeps the entries that another member lacks, until a limit or an erasure."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import logging
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from prometheus_client import CollectorRegistry
+from support.edge import edge_config
+from support.raft import raft_cluster
+from support.raft.raft_cluster import Cluster, voter
+from support.raft.raft_disk import MemoryJournal
+
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.disk import compaction
+from quorepo.cluster.raft.interface import Outcome, RaftConfig
+from quorepo.cluster.raft.journal import Journal
+
+GROUPS = (0, 1)
+CONFIG = RaftConfig(
+    compaction_entries_min=8,
+    compaction_bytes_min=2000,
+    trailing_entries=2,
+    catch_up_bytes_max=100_000,
+)
+
+
+class WatchedJournal:
+    """A real journal. The cluster's rules check a copy of it, which is never compacted."""
+
+    def __init__(self, real, copy):
+        self.real, self.copy, self.log = real, copy, copy.log
+
+    def __getattr__(self, name):
+        if name in ("append", "truncate_from", "sync"):
+            return lambda *given: [getattr(one, name)(*given) for one in (self.real, self.copy)]
+        return getattr(self.real, name)
+
+
+class Site(Cluster):
+    """Three voters in virtual time, each with a real compactor."""
+
+    def __init__(self):
+        super().__init__(1, groups=GROUPS, config=CONFIG)
+        self.registry = CollectorRegistry()
+        self.metrics = ClusterMetrics(self.registry)
+        self.away, *self.others = self.alive()
+        self.write(3)
+
+    def write(self, count, text="x" * 400):
+        self.run(3.0)
+        for group in GROUPS:
+            leader = self.wait_for_leader(group)
+            names = [f"{len(self.proposed) + number} {text}" for number in range(count)]
+            proposed = [self.propose(leader, name, group) for name in names]
+            self.run(0.3)
+            assert {one.verdict.outcome for one in proposed} == {Outcome.APPLIED}
+
+    def compactor(self, node, free_bytes=10**9, is_low=False, config=CONFIG, **more):
+        def stepped(future):
+            self.step(node)
+            return future
+
+        return compaction.Compactor(
+            host=SimpleNamespace(
+                extents=lambda: stepped(node.host.extents()),
+                run_on=lambda *given: stepped(node.host.run_on(*given)),
+            ),
+            layouts={},
+            stores={g: SimpleNamespace(sync=node.disk.state[g].__len__) for g in GROUPS},
+            locks={group: asyncio.Lock() for group in GROUPS},
+            pinned_index=lambda group: None,
+            space=SimpleNamespace(
+                low=lambda: is_low, free_bytes=lambda: free_bytes, reserve_bytes=50_000
+            ),
+            config=config,
+            metrics=self.metrics,
+            **more,
+        )
+
+    def compact(self, **how):
+        """Compacts the logs of the nodes that stay, and returns their lengths."""
+        for node in self.others:
+            asyncio.run(self.compactor(node, **how).look())
+        logs = [node.group(group).log for node in self.others for group in GROUPS]
+        return [log.last_index - log.first_index for log in logs]
+
+    def miss(self, count):
+        self.partition(self.others)
+        self.write(count)
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    with contextlib.ExitStack() as stack:
+
+        @functools.cache
+        def journal(disk, rng):
+            real = Journal.open(tmp_path / str(id(disk)), segment_bytes_max=4096)
+            return WatchedJournal(stack.enter_context(real), MemoryJournal(disk, rng))
+
+        monkeypatch.setattr(raft_cluster, "MemoryJournal", journal)
+        yield Site()
+
+
+def test_an_absent_member_catches_up_from_the_logs_of_later_leaders(site):
+    site.miss(20)
+    assert min(site.compact()) >= 20
+    site.partition()  # the next leaders have never heard from the absent member
+    site.run(3.0)
+    site.miss(20)
+    assert min(site.compact()) >= 40
+    assert site.registry.get_sample_value("quorepo_raft_catch_up_entries", {"group": "1"}) >= 40
+    site.partition([node for node in site.alive() if node is not site.leader(1)])
+    site.write(1)
+    site.heal()
+    site.write(1)
+    for group in GROUPS:
+        site.check_at_rest(group)  # this cluster has no snapshots
+    assert max(site.compact()) <= 2
+
+
+@pytest.mark.parametrize(
+    ("how", "reason"),
+    [
+        ({"config": CONFIG.model_copy(update={"catch_up_bytes_max": 9000})}, "raft.catch_up"),
+        ({"archive_bytes_max": 24_000}, "backup.journal_bytes_max"),
+        ({"free_bytes": 60_000}, "low disk space"),
+        ({"is_low": True}, "low disk space"),
+        ({}, "too many entries"),
+    ],
+)
+def test_the_log_gives_way_at_each_limit(site, monkeypatch, caplog, how, reason):
+    caplog.set_level(logging.INFO, compaction.log.name)
+    site.miss(20)
+    if not how:
+        monkeypatch.setattr(compaction, "_CATCH_UP_ENTRIES_MAX", 19)
+    assert max(site.compact(**how)) <= 2
+    assert all(node.journal.extent()[0] < 9000 for node in site.others)
+    assert caplog.records[-1].fields["reason"].startswith(reason)
+
+
+def test_a_member_beyond_the_log_keeps_entries_only_once_it_fetches_a_snapshot(site):
+    site.miss(20)
+    site.compact(is_low=True)
+    site.write(20)
+    assert max(site.compact()) <= 2
+    site.heal()
+    site.write(20)
+    assert min(site.compact()) >= 20
+
+
+def test_all_replicas_keep_what_follows_the_snapshot_of_a_joiner_until_it_is_removed(site):
+    def change_members(*more):
+        for group in GROUPS:
+            site.result(site.change(site.leader(group), [*site.founding.replicas, *more], group))
+
+    site.write(20)
+    assert max(site.compact()) <= 2
+    site.add_node("n3@1")
+    change_members(voter("n3@1", votes=False))
+    site.write(20)
+    assert min(site.compact()) >= 20
+    change_members()
+    site.partition([site.away, *site.others])
+    site.write(1)
+    assert max(site.compact()) <= 2
+
+
+def test_an_absent_member_does_not_delay_an_erasure(site, tmp_path):
+    def has_secret():
+        return any(b"secret" in path.read_bytes() for path in tmp_path.rglob("*.segment"))
+
+    site.miss(10)
+    assert site.apply(site.leader(1), "secret").outcome is Outcome.APPLIED
+    index = site.apply(site.leader(1), "purge").index
+    site.write(10)
+    site.compact()
+    assert has_secret()
+    for node in site.others:
+        asyncio.run(site.compactor(node).cut_before(1, index))
+        asyncio.run(site.compactor(node).wipe_before(1, index))
+    site.compact()
+    assert not has_secret()
+
+
+def test_a_sweep_of_older_entries_spares_what_a_member_lacks(site):
+    site.miss(20)
+    for node in site.others:
+        asyncio.run(site.compactor(node).cut_before(1, 3))
+        assert 3 <= node.group(1).log.first_index <= site.away.group(1).log.last_index
+
+
+@pytest.mark.parametrize(
+    ("raft", "size_bytes"),
+    [
+        ({}, 3 * 1024**3),
+        ({"trailing_entries": 10_000}, 0),
+        ({"compaction_entries_min": 20_000}, 0),
+        ({"compaction_bytes_min": 1000}, 0),
+        ({"compaction_bytes_min": 1000, "catch_up_bytes_max": 5}, 5),
+    ],
+)
+def test_explicit_limits_of_the_log_keep_their_meaning(raft, size_bytes):
+    assert edge_config(Path("/nowhere/data"), raft=raft).raft.catch_up_bytes == size_bytes
