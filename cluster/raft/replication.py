@@ -30,6 +30,9 @@ log = logging.getLogger(__name__)
 # must not hold up the heartbeats of the others. The answers bring the next turn.
 _APPENDS_PER_TURN_MAX = 16
 _APPEND_ENTRIES_MAX = 256  # small entries cost time by their number, not by their bytes
+# Appends in flight after a follower waited for a pack; each answered append allows one more. It
+# discards all that follow the next missing pack, and full windows of those would overflow the link.
+_WINDOW_AFTER_WAIT = 4
 # How long the leader may delay a new commit index for a follower where no request waits.
 _COMMIT_DELAY_S = 0.02
 
@@ -51,6 +54,7 @@ class Progress:
     probe_due: bool = True  # PROBE: nothing was sent yet that the follower has to answer
     inflight: collections.deque[int] = dataclasses.field(default_factory=collections.deque)
     # last index of each append that was not answered yet (PIPELINE)
+    window: float = math.inf  # limits `inflight`, beside the configuration
     sent_commit_index: int = 0
     awaited_index: int = 0  # a request on the follower waits until this entry is applied
     applied_index: int = 0
@@ -75,6 +79,7 @@ class Progress:
         """Drops the appends in flight up to the acknowledged `match_index`."""
         while self.inflight and self.inflight[0] <= match_index:
             self.inflight.popleft()
+            self.window += 1
 
 
 class Replication:
@@ -242,7 +247,7 @@ class Replication:
         sent = 0
         last_index = engine.log.last_index
         while engine.next_index[node] <= last_index:
-            if len(progress.inflight) >= engine.config.append_inflight_max:
+            if len(progress.inflight) >= min(progress.window, engine.config.append_inflight_max):
                 break
             if sent == _APPENDS_PER_TURN_MAX:
                 self.has_more_to_send = True
@@ -331,6 +336,7 @@ class Replication:
         progress.answered(match_index)
         if message["waits_for_packs"]:
             progress.flow = Flow.WAIT
+            progress.window = _WINDOW_AFTER_WAIT
             progress.inflight.clear()
             engine.next_index[node] = match_index + 1
         elif progress.flow is not Flow.PIPELINE:

@@ -13,7 +13,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 from support.edge import edge_config
 from support.raft import raft_cluster
-from support.raft.raft_cluster import Cluster, voter
+from support.raft.raft_cluster import Cluster, Command, voter
 from support.raft.raft_disk import MemoryJournal
 
 from quorepo.cluster.core_metrics import ClusterMetrics
@@ -187,6 +187,21 @@ def test_an_absent_member_does_not_delay_an_erasure(site, tmp_path):
         asyncio.run(site.compactor(node).wipe_before(1, index))
     site.compact()
     assert not has_secret()
+
+
+def test_a_backlog_is_not_sent_again_for_each_missing_pack():
+    cluster = Cluster(1, config=RaftConfig(append_batch_bytes_max=5000, replayed_entries_max=999))
+    leader = cluster.wait_for_leader()
+    away = next(node for node in cluster.alive() if node is not leader)
+    cluster.crash(away)
+    for number in range(100):
+        packs = () if number % 5 else (b"pack%d" % number,)
+        leader.disk.packs.update(packs)
+        assert cluster.apply(leader, Command(f"{number:05000}", packs)).outcome is Outcome.APPLIED
+    before = cluster.bytes_sent
+    cluster.restart(away)
+    cluster.run_until(lambda: len(away.disk.state[1]) > 100, 60.0)
+    assert cluster.bytes_sent - before < 4 * 100 * 5000
 
 
 def test_a_sweep_of_older_entries_spares_what_a_member_lacks(site):
