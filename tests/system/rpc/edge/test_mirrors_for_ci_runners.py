@@ -44,7 +44,7 @@ class Team:
             self._create(owner, name).path.rename(self.work.path / name)
             self.work.git("submodule", "add", url, name)
         self.push("main")
-        eventually(lambda: demo.status()["level"] >= 13, what="level 13")
+        eventually(lambda: demo.status()["level"] >= 14, what="level 14")
         admin = {"QUOREPO_ENDPOINT": demo.nodes["n1"].grpc, "QUOREPO_TOKEN": demo.token}
         done = self._run(code_under("Add the cache"), **admin)
         assert done.returncode == 0, done.stderr

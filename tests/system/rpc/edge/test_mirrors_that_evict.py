@@ -78,7 +78,7 @@ def test_the_recipe_removes_a_secret(demo, tmp_path, with_backup):
         environment = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
         environment |= {"QUOREPO_ENDPOINT": demo.nodes["n1"].grpc, "QUOREPO_TOKEN": demo.token}
         environment |= {"HOME": str(tmp_path), "REPO": path}
-        block = code_under("Remove a leaked secret").splitlines()[with_backup]
+        block = code_under("With a backup" if with_backup else "Remove a leaked secret")
         # A job creates the repository again between the commands.
         block = block.replace("&&", f"&& git ls-remote {here} &&")
         subprocess.run(["bash", "-ec", block], env=environment, check=True)
