@@ -40,6 +40,8 @@ from quorepo.cluster.packs.pack_files import (
     PackWriter,
     check_header,
     is_on_disk,
+    read_small,
+    stage_small,
     writer_for,
 )
 from quorepo.cluster.packs.transfers import Progress, Watchdog
@@ -78,10 +80,11 @@ _LACKS_IT = (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.DATA_LOSS)
 _GROWN_WAIT_S = 5.0  # for a stream to say that no client holds it up any more
 _GROWN_POLL_S = 0.01
 _PULL_REPORT_S = 1.0
+FETCH_BATCH_BYTES_MAX = 512 * 1024
 _BATCHED_BYTES_MIN = 8 * 1024 * 1024  # by then a stream has shown whether its link is slow
 _UNARY_BYTES_PER_S_MIN = 16 * 1024  # a single message shows no progress
 # A pack with a smaller index has too few objects for any derived file: each takes 28 bytes there.
-_DERIVED_INDEX_BYTES_MIN = 28 * ROOTS_OBJECTS_MIN
+DERIVED_INDEX_BYTES_MIN = 28 * ROOTS_OBJECTS_MIN
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -204,6 +207,43 @@ class PackExchange:
             with _calling(peer, self._stub(peer).StageLfsFiles(request)) as call:
                 await self._watchdog(peer.node, timeout_s, progress).wait(call)
         self._metrics.pack_bytes.labels("stage_out").inc(request.ByteSize())
+
+    # ---- small packs, many in one call
+
+    async def serve_batch(self, request: peer_pb2.FetchPacksRequest) -> list[bytes]:
+        """Answers a FetchPacks call. Raises InvalidArgument, NotFound."""
+        layout, packs = self._layout(request.group), request.packs
+        if sum(one.pack_bytes + one.index_bytes for one in packs) > FETCH_BATCH_BYTES_MAX:
+            raise InvalidArgument(f"a batch of packs has at most {FETCH_BATCH_BYTES_MAX} bytes")
+        contents = await self._files.read(lambda: [read_small(layout, one) for one in packs])
+        self._metrics.packs.labels("fetch_out", "ok").inc(sum(map(bool, contents)))
+        self._metrics.pack_bytes.labels("fetch_out").inc(sum(map(len, contents)))
+        return contents
+
+    async def fetch_batch(
+        self, peer: PeerAddress, request: peer_pb2.FetchPacksRequest, pace: RateLimit
+    ) -> set[bytes] | None:
+        """Brings small packs durably into quarantine, and returns the digests of those that came;
+        None if the call failed. Raises StorageFull, Unavailable, FatalError."""
+        group, call = request.group, self._stub(peer).FetchPacks(request)
+        timeout_s = self._limits.silence_s + FETCH_BATCH_BYTES_MAX / _UNARY_BYTES_PER_S_MIN
+        try:
+            contents = list((await self._watchdog(peer.node, timeout_s).wait(call)).contents)
+        except aio.AioRpcError as error:  # an older peer, too
+            log.info("fetching packs one by one", extra=fields(why=error.details(), peer=peer.node))
+            return None
+        finally:
+            call.cancel()
+        self._fetched_at[group] = self._received_at[peer.node] = time.monotonic()
+        await pace(size := sum(map(len, contents)))
+        await self._await_room(functools.partial(self._check_room, group), size)
+        packs = zip(request.packs, contents, strict=False)
+        staged = await self._files.write(stage_small, self._layout(group), packs)
+        self._metrics.packs.labels("fetch_in", "ok").inc(len(staged))
+        for digest in staged:
+            self._held.add(group, digest)
+        self._metrics.pack_bytes.labels("fetch_in").inc(size)
+        return staged
 
     # ---- this node's own packs
 
@@ -353,7 +393,7 @@ class PackExchange:
                 await write(peer_pb2.FetchPackResponse(derived=derived))
 
     async def _derived(self, header: peer_pb2.PackHeader) -> AsyncIterator[peer_pb2.DerivedChunk]:
-        if header.index_bytes >= _DERIVED_INDEX_BYTES_MIN:
+        if header.index_bytes >= DERIVED_INDEX_BYTES_MIN:
             chunks = derived_chunks(self._layout(header.group), header, self._limits.chunk_bytes)
             while chunk := await self._files.read(lambda: next(chunks, None)):
                 yield chunk
@@ -653,18 +693,7 @@ class PackExchange:
         check_room: Callable[[int], None] = functools.partial(self._check_room, header.group)
         if header.growing:  # no entry waits for the file, so a refusal is not this replica's state
             check_room = self._check_space
-
-        def needed_bytes() -> int:
-            # What was promised room before has to fit as well, or both would end half way.
-            return size + sum(incoming.missing_bytes for incoming in self._coming)
-
-        try:
-            check_room(needed_bytes())
-        except StorageFull:
-            if self.make_room is None:
-                raise
-            await self.make_room(needed_bytes())
-            check_room(needed_bytes())
+        await self._await_room(check_room, size)
         writer = writer_for(layout, header)
         incoming = _IncomingPack(
             writer, self._files.write, self._limits.batch_bytes, size, check_room
@@ -682,6 +711,19 @@ class PackExchange:
             self._streams.pop(incoming, None)
             incoming.abandon()
             self._files.soon(writer.discard)  # harmless after `finish`
+
+    async def _await_room(self, check_room: Callable[[int], None], size: int) -> None:
+        def needed_bytes() -> int:
+            # What was promised room before has to fit as well, or both would end half way.
+            return size + sum(incoming.missing_bytes for incoming in self._coming)
+
+        try:
+            check_room(needed_bytes())
+        except StorageFull:
+            if self.make_room is None:
+                raise
+            await self.make_room(needed_bytes())
+            check_room(needed_bytes())
 
     def _check_room(self, group: int, size_bytes: int) -> None:
         self.lacks_room.add(group)

@@ -22,13 +22,10 @@ from quorepo.cluster.state.pack_table import pack_holders
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.tier_lookups import stored_among
 from quorepo.internal.v1 import peer_pb2
-from quorepo.storage.disk.layout import (
-    GroupLayout,
-    fsync_dir,
-    pack_copies,
-)
+from quorepo.storage.disk.inventory import pack_folder
+from quorepo.storage.disk.layout import GroupLayout, fsync_dir, pack_copies, write_new
 from quorepo.storage.disk.lfs_files import LfsWriter, described, is_lfs_file_there, lfs_oid
-from quorepo.storage.disk.syncing import fsync_together
+from quorepo.storage.disk.syncing import fsync_paths, fsync_together
 from quorepo.storage.errors import CorruptPack, InvalidArgument, NotFound, QuorepoError
 from quorepo.storage.failpoints import failpoint
 
@@ -227,6 +224,49 @@ class PackReader:
             for descriptor in self._descriptors:
                 os.close(descriptor)
             self._descriptors.clear()
+
+
+def read_small(layout: GroupLayout, header: peer_pb2.PackHeader) -> bytes:
+    """Returns a pack followed by its index; empty unless its repository's folder has them."""
+    for parent in (layout.repositories, layout.retired) if header.repository_id.isalnum() else ():
+        stem = f"{pack_folder(parent, header.repository_id)}/pack-{header.digest.hex()}"
+        with (
+            contextlib.suppress(OSError),  # a fetch of this pack alone reports the cause
+            open(f"{stem}.pack", "rb", buffering=0) as pack,
+            open(f"{stem}.idx", "rb", buffering=0) as index,
+        ):
+            return pack.read(header.pack_bytes) + index.read(header.index_bytes)
+    return b""
+
+
+def stage_small(
+    layout: GroupLayout, packs: Iterable[tuple[peer_pb2.PackHeader, bytes]]
+) -> set[bytes]:
+    """Writes those results of `read_small` that match their headers durably into quarantine, and
+    returns their digests. Raises OSError."""
+    stem, staged = f"{layout.quarantine}/stage-{uuid.uuid4().hex}", set()
+    names: dict[str, str] = {}
+    try:
+        for header, data in packs:
+            parts = data[: header.pack_bytes], data[header.pack_bytes :]
+            if [hashlib.sha256(p).digest() for p in parts] != [header.digest, header.index_digest]:
+                continue
+            staged.add(header.digest)
+            for ending, part in zip(("pack", "idx"), parts, strict=True):
+                temporary = f"{stem}-{len(names)}.tmp"
+                names[temporary] = f"{layout.quarantine}/{header.digest.hex()}.{ending}"
+                write_new(temporary, part, 0o600, sync=False)
+        failpoint("peer.stage.before_fsync")
+        fsync_paths(names)
+        for temporary, target in names.items():
+            failpoint("peer.stage.before_rename")
+            os.rename(temporary, target)
+    except OSError:
+        for temporary in names:
+            Path(temporary).unlink(missing_ok=True)
+        raise
+    fsync_dir(layout.quarantine)
+    return staged
 
 
 def is_on_disk(layout: GroupLayout, header: peer_pb2.PackHeader) -> bool:

@@ -29,6 +29,7 @@ from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.state.pack_table import (
     PackLocation,
     has_pack,
+    is_deleted,
     pack_holders,
 )
 from quorepo.cluster.state.reader import StateReader
@@ -206,7 +207,9 @@ class PackRepair:
             lambda connection: [
                 location
                 for location in outside_tier(connection, absent)
-                if not _there(layout, location, deleted=_is_deleted(connection, location))
+                if not _there(
+                    layout, location, deleted=is_deleted(connection, location.repository_id)
+                )
                 and must_hold(connection, location)
             ]
         )
@@ -244,7 +247,7 @@ class PackRepair:
             return _there(layout, location, deleted=False)
 
         def promote(connection: sqlite3.Connection) -> None:
-            deleted = _is_deleted(connection, location)
+            deleted = is_deleted(connection, location.repository_id)
             ensure_repository(
                 layout, location.repository_id, location.object_format, deleted=deleted
             )
@@ -273,12 +276,6 @@ class PackRepair:
 
     async def _in_thread(self, function: Callable[..., Any], *arguments: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(None, function, *arguments)
-
-
-def _is_deleted(connection: sqlite3.Connection, location: PackLocation) -> bool:
-    """Whether the pack's repository is deleted, so that its folder belongs in retired/."""
-    query = "SELECT 1 FROM repositories WHERE repository_id = ? AND deleted_ms IS NOT NULL"
-    return connection.execute(query, (location.repository_id,)).fetchone() is not None
 
 
 def _there(layout: GroupLayout, location: PackLocation, *, deleted: bool) -> bool:

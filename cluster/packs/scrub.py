@@ -32,7 +32,8 @@ from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.packs.gate import pack_header
 from quorepo.cluster.packs.pack_repair import PackRepair
-from quorepo.cluster.packs.rate_limit import RateLimit
+from quorepo.cluster.packs.rate_limit import RateLimit, ScanPace
+from quorepo.cluster.packs.transfers import SMALL_BYTES_MAX
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.state.pack_table import PackLocation
@@ -40,7 +41,7 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.stored_files import must_hold, outside_tier, stored_page
 from quorepo.cluster.state.tier_lookups import stored_among
 from quorepo.internal.v1 import core_pb2
-from quorepo.storage.disk.inventory import is_stored
+from quorepo.storage.disk.inventory import is_stored, pack_folder
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, write_durably
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.disk.links import CopyFailed, share
@@ -54,6 +55,7 @@ from quorepo.storage.objectformat import ObjectFormat
 log = logging.getLogger(__name__)
 
 _READ_BYTES = 4 * 1024 * 1024
+_BATCH_PACKS = 64  # in one call to a thread
 _FAULTS_MAX = 1000  # in a report
 _SUSPECTS_INTERVAL_S = 5.0  # between two looks for packs that could not be read
 _SUSPECT_AGAIN_S = 600.0  # before a pack is checked again
@@ -101,6 +103,8 @@ class Scrubber:
         self._suspected_s: dict[bytes, float] = {}
         # By inode and time of change. A pass reads a file that forks share only once.
         self._shared_digests: dict[tuple[int, int], bytes] = {}
+        self._sound: set[PackLocation] = set()  # of the batch that was read ahead
+        self._is_awaited = False  # somebody has asked for the running pass
         self._report = core_pb2.CoreNodeVerification(node=node)
         # Fetches a stored file from a store as from a peer. False: the file is not stored.
         self.from_store: Callable[[bytes], Awaitable[bool]] | None = None
@@ -110,6 +114,7 @@ class Scrubber:
 
         Returns a copy, so that the caller's additions do not appear in the next answer.
         """
+        self._is_awaited |= request.start
         if request.start and (self._is_resumed or not self._report.running):
             self._begin()
             self._asked.set()
@@ -181,7 +186,7 @@ class Scrubber:
         self._metrics.scrub_finished.set(time.time())
         report.passes += 1
         report.finished_ms = time.time_ns() // 1_000_000
-        report.running = False
+        report.running = self._is_awaited = False
         level = logging.WARNING if report.faults else logging.INFO
         log.log(
             level,
@@ -245,7 +250,7 @@ class Scrubber:
     async def _repair_missing(self, report: core_pb2.CoreNodeVerification) -> int:
         """Fetches the missing packs after a check; returns how many faults are left."""
         for group in self._layouts:
-            await self._repair.look(group)
+            await self._repair.look(group, is_urgent=self._is_awaited or bool(report.faults))
         for fault in report.faults:
             if fault.kind == "missing":
                 layout = self._layouts[fault.group]
@@ -264,9 +269,11 @@ class Scrubber:
     async def _check(
         self, group: int, location: PackLocation, report: core_pb2.CoreNodeVerification
     ) -> None:
+        self._metrics.scrubbed_bytes.inc(location.pack_bytes + location.index_bytes)
+        if location in self._sound:
+            return
         paths = _paths(self._layouts[group], location.repository_id, location.digest)
         kind = await self._fault_of(paths, location)
-        self._metrics.scrubbed_bytes.inc(location.pack_bytes + location.index_bytes)
         read = self._readers[group].read
         if not kind or not await self._in_thread(
             read, functools.partial(must_hold, location=location)
@@ -384,14 +391,49 @@ class Scrubber:
 
         It reads page by page, and keeps no transaction open in between.
         """
-        read = self._readers[group].read
-        while page := await self._in_thread(
+        read, scan = self._readers[group].read, ScanPace()
+        while page := await scan.run(
             read, functools.partial(stored_page, after=after, digest=digest)
         ):
             not_evicted = functools.partial(_not_evicted, self._layouts[group], page)
-            for location in await self._in_thread(read, not_evicted):
-                yield location
+            left = iter(await scan.run(read, not_evicted))
+            while batch := list(itertools.islice(left, _BATCH_PACKS)):
+                if digest is None and not self._is_awaited:
+                    await scan.rest()
+                self._sound, size = await scan.run(self._read_ahead, self._layouts[group], batch)
+                await self._pace(size)
+                for location in batch:
+                    yield location
             after = page[-1]
+
+    def _read_ahead(
+        self, layout: GroupLayout, batch: Sequence[PackLocation]
+    ) -> tuple[set[PackLocation], int]:
+        """Returns the sound packs among those that are small or already hashed, and the bytes read.
+        Blocks. `_check` handles all others, and reports their faults."""
+        sound, sizes = set(), []
+
+        def digest_of(path: str) -> bytes | None:
+            status = os.stat(path)
+            known = self._shared_digests.get(key := (status.st_ino, status.st_mtime_ns))
+            if known is None and status.st_size <= SMALL_BYTES_MAX:
+                with open(path, "rb", buffering=0) as file:
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                    known = hashlib.sha256(file.read()).digest()
+                sizes.append(status.st_size)
+                if status.st_nlink > 1:
+                    self._shared_digests[key] = known
+            return known
+
+        for one in batch:
+            is_living = os.path.isdir(f"{layout.repositories}/{one.repository_id}.git")
+            parent = layout.repositories if is_living else layout.retired
+            stem = f"{pack_folder(parent, one.repository_id)}/pack-{one.digest.hex()}"
+            files = (f"{stem}.pack", one.digest), (f"{stem}.idx", one.index_digest)
+            with contextlib.suppress(OSError):
+                if all(digest_of(path) == digest for path, digest in files):
+                    sound.add(one)
+        return sound, sum(sizes)
 
     async def _in_thread(self, function: Callable[..., Any], *arguments: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(None, function, *arguments)

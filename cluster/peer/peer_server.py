@@ -79,6 +79,8 @@ class PackHandler(Protocol):
         self, request: peer_pb2.StageLfsFilesRequest, *, from_peer: bool
     ) -> None: ...
 
+    async def serve_batch(self, request: peer_pb2.FetchPacksRequest) -> list[bytes]: ...
+
     async def serve_fetch(
         self,
         request: peer_pb2.FetchPackRequest,
@@ -288,6 +290,16 @@ class _PeerService(peer_pb2_grpc.PeerServicer):
             await _not_formed(context)
         try:
             await self.packs.serve_fetch(request, context.write)
+        except (QuorepoError, FatalError) as error:
+            await _abort(context, error)
+
+    async def FetchPacks(
+        self, request: peer_pb2.FetchPacksRequest, context: Context
+    ) -> peer_pb2.FetchPacksResponse:
+        if self.packs is None:
+            await _not_formed(context)
+        try:
+            return peer_pb2.FetchPacksResponse(contents=await self.packs.serve_batch(request))
         except (QuorepoError, FatalError) as error:
             await _abort(context, error)
 

@@ -23,7 +23,16 @@ import contextlib
 import dataclasses
 import logging
 import time
-from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
+from collections.abc import (
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Mapping,
+    MutableMapping,
+    Sequence,
+)
 from typing import Any
 
 from grpc import aio
@@ -31,7 +40,11 @@ from grpc import aio
 from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs.durable_packs import DurablePacks, PackLost
-from quorepo.cluster.packs.exchange import PackExchange
+from quorepo.cluster.packs.exchange import (
+    DERIVED_INDEX_BYTES_MIN,
+    FETCH_BATCH_BYTES_MAX,
+    PackExchange,
+)
 from quorepo.cluster.packs.gate import pack_header
 from quorepo.cluster.packs.pack_files import is_on_disk
 from quorepo.cluster.packs.rate_limit import RateLimit
@@ -306,7 +319,7 @@ class SnapshotReceiver:
         progress.bytes_done += sum(map(_pack_size, packs)) - size
         await self._check_room(size)
         log.info("packs of a snapshot", extra=fields(group=group, missing=len(missing), bytes=size))
-        waiting = collections.deque(missing)
+        waiting = collections.deque(await self._fetch_batches(group, sources, missing, pace))
         lost: set[bytes] = set()
 
         async def work(takes_large: bool) -> None:
@@ -324,14 +337,29 @@ class SnapshotReceiver:
                 progress.bytes_done += _pack_size(pack)
 
         count = self._config.snapshot_fetches_max
-        workers = [asyncio.create_task(work(n < count)) for n in range(count * _SMALL_PER_FETCH)]
-        try:
-            await asyncio.gather(*workers)
-        finally:
-            for worker in workers:
-                worker.cancel()
-            await asyncio.gather(*workers, return_exceptions=True)
+        await _run_all(work(n < count) for n in range(count * _SMALL_PER_FETCH))
         return frozenset(lost)
+
+    async def _fetch_batches(
+        self, group: int, sources: Sequence[PeerAddress], packs: list[PackLocation], pace: RateLimit
+    ) -> list[PackLocation]:
+        """Fetches small packs, many in a call. Returns the files that are left."""
+        progress, batches = self._progress[group], _batches(packs)
+        fetched: set[bytes] = set()
+
+        async def work() -> None:
+            for source in sources:
+                for batch in batches:
+                    headers = [pack_header(group, pack) for pack in batch]
+                    request = peer_pb2.FetchPacksRequest(group=group, packs=headers)
+                    if (came := await self._packs.fetch_batch(source, request, pace)) is None:
+                        break
+                    progress.packs_done += len(came)
+                    progress.bytes_done += sum(_pack_size(p) for p in batch if p.digest in came)
+                    fetched.update(came)
+
+        await _run_all(work() for _ in range(self._config.snapshot_fetches_max))
+        return await asyncio.to_thread(lambda: [p for p in packs if p.digest not in fetched])
 
     def _missing(self, group: int, packs: Sequence[PackLocation]) -> list[PackLocation]:
         """Returns the files that this disk lacks, the smallest first. Blocks."""
@@ -435,6 +463,31 @@ class SnapshotReceiver:
 
     async def _in_thread(self, function: Callable[..., Any], *arguments: Any) -> Any:
         return await self._loop.run_in_executor(None, function, *arguments)
+
+
+async def _run_all(work: Iterable[Coroutine[Any, Any, None]]) -> None:
+    """Runs coroutines side by side. The first error cancels the others."""
+    workers = [asyncio.create_task(one) for one in work]
+    try:
+        await asyncio.gather(*workers)
+    finally:
+        for worker in workers:
+            worker.cancel()
+        await asyncio.gather(*workers, return_exceptions=True)
+
+
+def _batches(packs: Iterable[PackLocation]) -> Iterator[list[PackLocation]]:
+    """Groups the small packs that have no derived files. An LFS file has no index."""
+    batch, size = [], 0
+    for pack in packs:
+        if 0 < pack.index_bytes < DERIVED_INDEX_BYTES_MIN and _pack_size(pack) <= SMALL_BYTES_MAX:
+            batch.append(pack)
+            size += _pack_size(pack)
+        if size > FETCH_BATCH_BYTES_MAX - SMALL_BYTES_MAX:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
 
 
 def _pack_size(pack: PackLocation) -> int:

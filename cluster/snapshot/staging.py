@@ -20,10 +20,11 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
 import os
 import shutil
 import sqlite3
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
@@ -32,18 +33,17 @@ from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.database import check_format, connect_reader
 from quorepo.cluster.state.generations import install
 from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.pack_table import PackLocation, live_packs
+from quorepo.cluster.state.pack_table import PackLocation, is_deleted, live_packs
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.stored_files import outside_tier, stored_files
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.layout import (
     GroupLayout,
-    ensure_repositories,
     fsync_dir,
     fsync_file,
-    promote_packs,
     write_durably,
 )
+from quorepo.storage.disk.placing import RepositoryPacks, place_packs
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import CorruptPack, FatalError, InvalidArgument
 from quorepo.storage.failpoints import failpoint
@@ -162,12 +162,12 @@ class StagedSnapshot:
             position = load_position(connection)
         return position.applied_index, position.applied_term
 
-    def packs(self) -> list[PackLocation]:
-        """Returns the packs needed to install the snapshot: the live packs that no tier has.
+    def packs(self) -> Iterator[PackLocation]:
+        """Yields the packs needed to install the snapshot: the live packs that no tier has.
 
         Raises CorruptPack, and InvalidArgument for a state that this program doesn't know.
         """
-        return list(self._read(live_packs))
+        return self._read(live_packs)
 
     def distinct_packs(self) -> list[PackLocation]:
         """Returns the packs, then the LFS files, that the snapshot needs on this disk, each once.
@@ -198,12 +198,17 @@ class StagedSnapshot:
         install(self._layout, self._layout.group, self._database)
         failpoint("snapshot.switch.after_install")
 
-    def _promote(self, packs: Sequence[PackLocation], lost: Container[bytes]) -> None:
-        ensure_repositories(self._layout, {p.repository_id: p.object_format for p in packs})
+    def _promote(self, packs: Iterable[PackLocation], lost: Container[bytes]) -> None:
+        def repositories(state: sqlite3.Connection) -> Iterator[RepositoryPacks]:
+            grouped = itertools.groupby(packs, lambda p: (p.repository_id, p.object_format))
+            for (key, object_format), own in grouped:
+                digests = {pack.digest for pack in own if pack.digest not in lost}
+                yield RepositoryPacks(key, object_format, digests, is_deleted(state, key))
+
         failpoint("snapshot.switch.before_promote")
-        promote_packs(
-            self._layout, [(p.repository_id, p.digest) for p in packs if p.digest not in lost]
-        )
+        with self._reading() as connection:
+            connection.execute("BEGIN")  # or each query would lock the file again
+            place_packs(self._layout, repositories(connection))
 
     def discard(self) -> None:
         """Removes everything that is staged here; packs stay in quarantine for their time."""

@@ -77,6 +77,12 @@ def has_pack(connection: sqlite3.Connection, repository_id: str, digest: bytes) 
     return connection.execute(query, (repository_id, digest)).fetchone() is not None
 
 
+def is_deleted(connection: sqlite3.Connection, repository_id: str) -> bool:
+    """Whether the repository is deleted, so that its folder belongs in retired/."""
+    query = "SELECT 1 FROM repositories WHERE repository_id = ? AND deleted_ms IS NOT NULL"
+    return connection.execute(query, (repository_id,)).fetchone() is not None
+
+
 def is_needed(connection: sqlite3.Connection, digest: bytes, horizon_ms: int) -> bool:
     """Whether the pack belongs to a repository that is live, can be undeleted, or was deleted after
     log time `horizon_ms`."""

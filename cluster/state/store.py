@@ -49,7 +49,7 @@ from quorepo.cluster.state.generations import (
     state_path,
 )
 from quorepo.cluster.state.machine import Position, apply_entries, load_position
-from quorepo.cluster.state.pack_table import has_pack, pack_holders
+from quorepo.cluster.state.pack_table import has_pack, is_deleted, pack_holders
 from quorepo.cluster.state.recovery_schema import repository_cut
 from quorepo.cluster.state.tier_lookups import stored_among
 from quorepo.internal.v1 import log_pb2
@@ -294,14 +294,7 @@ class StateStore:
 
     def _still_deleted(self, repository_ids: Iterable[str]) -> list[str]:
         """Returns the deleted repositories that no later entry of the same batch has undeleted."""
-        return [
-            repository_id
-            for repository_id in repository_ids
-            if self._connection.execute(
-                "SELECT 1 FROM repositories WHERE repository_id = ? AND deleted_ms IS NOT NULL",
-                (repository_id,),
-            ).fetchone()
-        ]
+        return [key for key in repository_ids if is_deleted(self._connection, key)]
 
     def sync(self) -> int:
         """Makes all committed batches durable; the journal may be cut up to the index returned."""
@@ -393,14 +386,7 @@ class StateStore:
     def deleted_among(self, repository_ids: Iterable[str]) -> list[str]:
         """Returns which of these repositories are deleted, so that a start can `retire` them."""
         with self._reading("looking for deleted repositories in") as connection:
-            return [
-                repository_id
-                for repository_id in repository_ids
-                if connection.execute(
-                    "SELECT 1 FROM repositories WHERE repository_id = ? AND deleted_ms IS NOT NULL",
-                    (repository_id,),
-                ).fetchone()
-            ]
+            return [key for key in repository_ids if is_deleted(connection, key)]
 
     def removed_among(self, packs: Iterable[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
         """Returns which (repository id, digest) were removed, for `retire_packs` at a start.

@@ -67,8 +67,8 @@ def _named_packs(folder: Path | str) -> set[bytes]:
 
 def unplaced_packs(layout: GroupLayout) -> set[bytes]:
     """Returns the digests of the complete packs in quarantine and in retired/packs."""
-    staged = _complete_pairs(layout.quarantine, "")
-    return staged | _complete_pairs(layout.retired_pack_folder, "pack-")
+    staged = packs_in(layout.quarantine, "")
+    return staged | packs_in(layout.retired_pack_folder)
 
 
 def placed_packs(*parents: Path) -> Iterator[tuple[bytes, str]]:
@@ -76,7 +76,7 @@ def placed_packs(*parents: Path) -> Iterator[tuple[bytes, str]]:
     for parent in parents:
         for repository_id in names_in(parent, ".git"):
             folder = pack_folder(parent, repository_id)
-            yield from ((digest, folder) for digest in _complete_pairs(folder, "pack-"))
+            yield from ((digest, folder) for digest in packs_in(folder))
 
 
 def packs_anywhere(layout: GroupLayout) -> set[bytes]:
@@ -85,8 +85,8 @@ def packs_anywhere(layout: GroupLayout) -> set[bytes]:
     return unplaced_packs(layout) | {digest for digest, _ in placed}
 
 
-def _complete_pairs(folder: Path | str, prefix: str) -> set[bytes]:
-    """Digests that have both a .pack and an .idx in `folder`."""
+def packs_in(folder: Path | str, prefix: str = "pack-") -> set[bytes]:
+    """Returns the digests that have both a .pack and an .idx in `folder`."""
     packs, indexes = _digests(folder, prefix)
     return packs & indexes
 

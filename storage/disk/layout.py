@@ -45,6 +45,7 @@ DIGEST_BYTES = 32  # packs are named by SHA-256, whatever the object format
 # The folders of a new repository. Each takes a block, and git does without refs/heads.
 _FOLDERS = ("", "refs", "objects", "objects/pack", "objects/info")
 SYNCED_FOLDERS = ("objects/pack", "objects", ".")  # the others are empty, or hold derived files
+_HEAD = b"ref: refs/heads/main\n"
 _SYNCED_IN_NEW = ("HEAD", "config", *SYNCED_FOLDERS)
 
 Sync = Callable[[Iterable[Path]], None]
@@ -183,7 +184,7 @@ def write_durably(path: Path, data: bytes, mode: int = 0o600) -> None:
     """Replaces the file at `path` with `data`: write, fsync, rename, fsync of the folder."""
     temporary = path.with_name(f"{path.name}.{uuid.uuid4().hex}.tmp")
     try:
-        _write(temporary, data, mode, sync=True)
+        write_new(temporary, data, mode, sync=True)
         failpoint("layout.write.before_rename")
         temporary.replace(path)
     except BaseException:
@@ -217,7 +218,7 @@ def ensure_repository(
         fsync_dir(layout.repositories)
         fsync_dir(layout.retired)
         return
-    _create_repositories({retired if deleted else repository: object_format})
+    create_repositories(layout, {retired if deleted else repository: object_format})
 
 
 def ensure_repositories(
@@ -233,15 +234,24 @@ def ensure_repositories(
             ensure_repository(layout, repository_id, object_format)
         else:
             new[repository] = object_format
-    _create_repositories(new, sync)
+    create_repositories(layout, new, sync)
     fsync_dir(layout.repositories)  # a process may have died between its rename and its fsync
 
 
-def _create_repositories(homes: Mapping[Path, ObjectFormat], sync: Sync = fsync_paths) -> None:
+def create_repositories(
+    layout: GroupLayout, homes: Mapping[Path, ObjectFormat], sync: Sync = fsync_paths
+) -> None:
+    """Creates empty repositories at these paths, durably, with one call of `sync`."""
+    first: dict[ObjectFormat, Path] = {}
     for home, object_format in homes.items():
         building = begin_repository(home)
-        _write(building / "HEAD", b"ref: refs/heads/main\n", 0o600, sync=False)
-        _write(building / "config", _git_config(object_format), 0o600, sync=False)
+        model = first.setdefault(object_format, building)
+        for name, data in (("HEAD", _HEAD), ("config", _git_config(object_format))):
+            if model is building:
+                write_new(building / name, data, 0o600, sync=False)
+            else:  # as in a fork: a link takes no block and no inode
+                copy = f"{name}-{object_format.name}"
+                share(f"{model}/{name}", f"{building}/{name}", layout.copies, copy)
     sync(home.with_suffix(".tmp") / name for home in homes for name in _SYNCED_IN_NEW)
     finish_repositories(homes)
 
@@ -261,7 +271,7 @@ def finish_repositories(homes: Collection[Path]) -> None:
     """Gives the folders their final names, durably. Their contents must be durable."""
     for home in homes:
         failpoint("layout.repository.before_rename")
-        home.with_suffix(".tmp").rename(home)
+        os.rename(f"{str(home).removesuffix('.git')}.tmp", home)  # a Path costs as much again
     failpoint("layout.repository.before_dir_fsync")
     fsync_paths({home.parent for home in homes})
 
@@ -286,32 +296,6 @@ def promote_pack(
     failpoint("layout.promote.before_dir_fsync")
     # Also when nothing moved: an earlier attempt may have died before its fsync.
     fsync_dirs(targets[0].parent, layout.quarantine)
-
-
-def promote_packs(layout: GroupLayout, packs: Iterable[tuple[str, bytes]]) -> None:
-    """Moves staged packs (repository id, digest) into place, then syncs each folder once.
-
-    All packs that `store_pack` wrote must be synced before. Raises PackNowhere, CopyFailed.
-    """
-    folders: dict[Path, None] = {}
-    holders: dict[bytes, str] = {}
-    for repository_id, digest in packs:
-        targets = layout.pack_paths(repository_id, digest)
-        folders[targets[0].parent] = None
-        holder = holders.setdefault(digest, repository_id)
-        if all(target.exists() for target in targets):
-            continue
-        if holder == repository_id:
-            _move_pack(layout, digest, targets, ())
-            continue
-        sources = layout.pack_paths(holder, digest)
-        for source, target in zip(sources, targets, strict=True):
-            if not target.exists():
-                share(source, target, layout.copies)
-        _link_derived(layout, sources[0].parent, targets[0], digest)
-    failpoint("layout.promote.before_dir_fsync")
-    for folder in (*folders, layout.quarantine):
-        fsync_dir(folder)
 
 
 def _move_pack(
@@ -478,7 +462,7 @@ def _git_config(object_format: ObjectFormat) -> bytes:
     )
 
 
-def _write(path: Path, data: bytes, mode: int, *, sync: bool) -> None:
+def write_new(path: Path | str, data: bytes, mode: int, *, sync: bool) -> None:
     """Creates a file with `data`. `sync` makes its bytes durable, not its name."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
     descriptor = os.open(path, flags, mode)

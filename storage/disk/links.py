@@ -35,21 +35,21 @@ class CopyFailed(OSError):
     """
 
 
-def share(source: Path, target: Path, copies: Path, name: str = "") -> None:
+def share(source: Path | str, target: Path | str, copies: Path, name: str = "") -> None:
     """Links `target` to `source`, or to a copy of it. The caller syncs the target's folder.
 
     `name` is the file's name in a repository, if the target has another one. Raises CopyFailed.
     """
     if _linked(source, target):
         return
-    kept = copies / (name or target.name)
+    kept = copies / (name or Path(target).name)
     with contextlib.suppress(FileNotFoundError):  # there is no copy yet
         if _linked(kept, target):
             return
     copies.mkdir(mode=0o700, exist_ok=True)
     temporary = copies / f"{uuid.uuid4().hex}.tmp"
     try:
-        _copy(source, temporary, kept)
+        _copy(Path(source), temporary, kept)
         os.link(temporary, target)  # first, because the sweep takes a copy that has only one name
         temporary.rename(kept)
     finally:
@@ -87,7 +87,7 @@ def sweep_copies(copies: Path) -> int:
     return removed
 
 
-def _linked(source: Path, target: Path) -> bool:
+def _linked(source: Path | str, target: Path | str) -> bool:
     """Creates a hard link; returns False if the source has too many links."""
     try:
         os.link(source, target)

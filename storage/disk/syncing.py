@@ -53,7 +53,7 @@ def _fsync_many(descriptors: Sequence[int]) -> None:
         os.fsync(descriptor)
 
 
-def fsync_paths(paths: Iterable[Path], *, missing_ok: bool = False) -> None:
+def fsync_paths(paths: Iterable[Path | str], *, missing_ok: bool = False) -> None:
     """Makes any number of files and folders durable, with a bounded number of descriptors."""
     left = iter(paths)
     while batch := list(islice(left, _OPEN_MAX)):

@@ -333,6 +333,10 @@ class VirtualDisk:
             self._replay(change)
         self._done(crash)
 
+    def sync_folders_in(self, parent: str) -> None:
+        for name in [one for one in self._unsynced if one.startswith(parent)]:
+            self.sync_folder(name)
+
     # ---- files
 
     def write(self, name: str, inode: Inode, data: bytes | memoryview, offset: int) -> int:

@@ -14,7 +14,7 @@ import contextlib
 import dataclasses
 import functools
 import math
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, cast
 
@@ -44,7 +44,7 @@ class _Staged(StagedSnapshot):
 
     node: Node
 
-    def _promote(self, packs: Sequence[PackLocation], lost: Container[bytes]) -> None:
+    def _promote(self, packs: Iterable[PackLocation], lost: Container[bytes]) -> None:
         here, self._layout = self._layout, self.node.packs.layouts[self._layout.group]
         try:
             super()._promote(packs, lost)

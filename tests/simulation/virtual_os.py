@@ -19,7 +19,15 @@ from typing import Any
 from quorepo.cluster.backup.archive import blob_copies
 from quorepo.cluster.raft import durable, journal, recovery
 from quorepo.cluster.tier import loading
-from quorepo.storage.disk import cold_folders, inventory, layout, links, syncing, unsynced_packs
+from quorepo.storage.disk import (
+    cold_folders,
+    inventory,
+    layout,
+    links,
+    placing,
+    syncing,
+    unsynced_packs,
+)
 from simulation.disk import Inode, OpenFile, VirtualDisk, VirtualPath
 
 _MOUNTS = "/simulated/"
@@ -32,7 +40,7 @@ class VirtualOs:
         self._open: dict[int, tuple[VirtualDisk, str, Inode | None]] = {}
         self._descriptors = itertools.count(1 << 20)
         self.mounts: dict[str, VirtualDisk] = {}
-        self.path = types.SimpleNamespace(exists=self._exists)
+        self.path = types.SimpleNamespace(exists=self._exists, isdir=self._isdir)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(os, name)
@@ -46,6 +54,9 @@ class VirtualOs:
     def _exists(self, path: Any) -> bool:
         path = self._mounted(path)
         return path.exists() if isinstance(path, VirtualPath) else os.path.exists(path)
+
+    def _isdir(self, path: Any) -> bool:
+        return isinstance(self._mounted(path), VirtualPath) or os.path.isdir(path)
 
     def walk(self, folder: Any) -> Any:
         """A virtual folder never looks empty, because it cannot be moved."""
@@ -136,7 +147,7 @@ class VirtualOs:
             os.unlink(path)
 
     def link(self, path: Any, new: Any) -> None:
-        if isinstance(path, VirtualPath):
+        if isinstance(path := self._mounted(path), VirtualPath):
             path.disk.link(str(path), str(new))
         else:
             os.link(path, new)
@@ -220,6 +231,13 @@ _os = VirtualOs()
 _secrets = _CountedSecrets()
 
 
+def _sync_file_system(folder: Any) -> None:
+    if isinstance(folder, VirtualPath):
+        folder.disk.sync_folders_in(str(folder))
+    else:
+        syncing.sync_file_system(folder)
+
+
 def mount(disk: VirtualDisk, name: str) -> str:
     """A folder on the disk whose paths may also be given as text."""
     _os.mounts[name] = disk
@@ -231,11 +249,12 @@ def install(seed: int) -> None:
     _os.forget_all()
     _secrets.rng.seed(seed)
     files = (layout, unsynced_packs, blob_copies)
-    for module in (durable, journal, syncing, inventory, links, cold_folders, *files):
+    for module in (durable, journal, syncing, inventory, links, cold_folders, placing, *files):
         vars(module)["os"] = _os
     for module in files:
         vars(module)["open"] = _os.file
         vars(module)["uuid"] = _secrets
+    vars(placing)["sync_file_system"] = _sync_file_system
     vars(loading).update(uuid=_secrets, shutil=_os)
     vars(syncing)["_threads"] = _AtOnce()
     vars(recovery)["secrets"] = _secrets

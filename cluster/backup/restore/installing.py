@@ -26,10 +26,10 @@ from quorepo.storage.disk.layout import (
     GroupLayout,
     ensure_repositories,
     fsync_dir,
-    promote_packs,
 )
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.disk.links import share
+from quorepo.storage.disk.placing import RepositoryPacks, place_packs
 from quorepo.storage.disk.syncing import sync_file_system
 from quorepo.storage.failpoints import failpoint
 
@@ -81,10 +81,13 @@ def install_packs(
                 share(source, target, layout.copies)
             except (FileNotFoundError, FileExistsError):
                 if not target.exists():
-                    held.append((place.repository_id, place.digest))
+                    held.append(
+                        RepositoryPacks(place.repository_id, place.object_format, {place.digest})
+                    )
+                    break
         if place.digest.hex() in with_derived:
             link_derived(fetched, targets[0], place.digest, layout.copies)
-    promote_packs(layout, held)
+    place_packs(layout, held)
     sync_file_system(layout.state_dir)
 
 

@@ -935,6 +935,51 @@ class FetchPackResponse(_message.Message):
 Global___FetchPackResponse: _TypeAlias = FetchPackResponse  # noqa: Y015
 
 @_typing.final
+class FetchPacksRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    PACKS_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    @_builtins.property
+    def packs(self) -> _containers.RepeatedCompositeFieldContainer[Global___PackHeader]: ...
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        packs: _abc.Iterable[Global___PackHeader] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "packs", b"packs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FetchPacksRequest: _TypeAlias = FetchPacksRequest  # noqa: Y015
+
+@_typing.final
+class FetchPacksResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTENTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def contents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Each pack followed by its index, in the request's order. Empty for a pack that needs FetchPack."""
+
+    def __init__(
+        self,
+        *,
+        contents: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["contents", b"contents"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FetchPacksResponse: _TypeAlias = FetchPacksResponse  # noqa: Y015
+
+@_typing.final
 class OpenSnapshotRequest(_message.Message):
     """---- snapshots"""
 

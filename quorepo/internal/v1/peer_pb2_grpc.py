@@ -55,6 +55,11 @@ class PeerStub:
                 request_serializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.FetchPackRequest.SerializeToString,
                 response_deserializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.FetchPackResponse.FromString,
                 _registered_method=True)
+        self.FetchPacks = channel.unary_unary(
+                '/quorepo.internal.v1.Peer/FetchPacks',
+                request_serializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.FetchPacksRequest.SerializeToString,
+                response_deserializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.FetchPacksResponse.FromString,
+                _registered_method=True)
         self.PullPack = channel.unary_stream(
                 '/quorepo.internal.v1.Peer/PullPack',
                 request_serializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.PullPackRequest.SerializeToString,
@@ -129,6 +134,13 @@ class PeerServicer:
 
     def FetchPack(self, request, context):
         """Reads a pack and its index by digest, from quarantine or from a repository.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FetchPacks(self, request, context):
+        """Reads many small packs from their repositories. Nodes before 0.9.0 lack this call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -221,6 +233,11 @@ def add_PeerServicer_to_server(servicer, server):
                     servicer.FetchPack,
                     request_deserializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.FetchPackRequest.FromString,
                     response_serializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.FetchPackResponse.SerializeToString,
+            ),
+            'FetchPacks': grpc.unary_unary_rpc_method_handler(
+                    servicer.FetchPacks,
+                    request_deserializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.FetchPacksRequest.FromString,
+                    response_serializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.FetchPacksResponse.SerializeToString,
             ),
             'PullPack': grpc.unary_stream_rpc_method_handler(
                     servicer.PullPack,
@@ -376,6 +393,33 @@ class Peer:
             '/quorepo.internal.v1.Peer/FetchPack',
             quorepo_dot_internal_dot_v1_dot_peer__pb2.FetchPackRequest.SerializeToString,
             quorepo_dot_internal_dot_v1_dot_peer__pb2.FetchPackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FetchPacks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.internal.v1.Peer/FetchPacks',
+            quorepo_dot_internal_dot_v1_dot_peer__pb2.FetchPacksRequest.SerializeToString,
+            quorepo_dot_internal_dot_v1_dot_peer__pb2.FetchPacksResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -42,6 +42,8 @@ class PeerStub:
     """Stores small LFS files on the receiver; answered once all are durable."""
     FetchPack: _grpc.UnaryStreamMultiCallable[_peer_pb2.FetchPackRequest, _peer_pb2.FetchPackResponse]
     """Reads a pack and its index by digest, from quarantine or from a repository."""
+    FetchPacks: _grpc.UnaryUnaryMultiCallable[_peer_pb2.FetchPacksRequest, _peer_pb2.FetchPacksResponse]
+    """Reads many small packs from their repositories. Nodes before 0.9.0 lack this call."""
     PullPack: _grpc.UnaryStreamMultiCallable[_peer_pb2.PullPackRequest, _peer_pb2.PullPackResponse]
     """Makes the receiver fetch a pack from a third node. It answers at once and as bytes arrive, and
     ends the call with OK once the pack is durable.
@@ -78,6 +80,8 @@ class PeerAsyncStub(PeerStub):
     """Stores small LFS files on the receiver; answered once all are durable."""
     FetchPack: _aio.UnaryStreamMultiCallable[_peer_pb2.FetchPackRequest, _peer_pb2.FetchPackResponse]  # type: ignore[assignment]
     """Reads a pack and its index by digest, from quarantine or from a repository."""
+    FetchPacks: _aio.UnaryUnaryMultiCallable[_peer_pb2.FetchPacksRequest, _peer_pb2.FetchPacksResponse]  # type: ignore[assignment]
+    """Reads many small packs from their repositories. Nodes before 0.9.0 lack this call."""
     PullPack: _aio.UnaryStreamMultiCallable[_peer_pb2.PullPackRequest, _peer_pb2.PullPackResponse]  # type: ignore[assignment]
     """Makes the receiver fetch a pack from a third node. It answers at once and as bytes arrive, and
     ends the call with OK once the pack is durable.
@@ -135,6 +139,14 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_peer_pb2.FetchPackResponse], _abc.AsyncIterator[_peer_pb2.FetchPackResponse]]:
         """Reads a pack and its index by digest, from quarantine or from a repository."""
+
+    @_abc_1.abstractmethod
+    def FetchPacks(
+        self,
+        request: _peer_pb2.FetchPacksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.FetchPacksResponse, _abc.Awaitable[_peer_pb2.FetchPacksResponse]]:
+        """Reads many small packs from their repositories. Nodes before 0.9.0 lack this call."""
 
     @_abc_1.abstractmethod
     def PullPack(

@@ -288,7 +288,9 @@ async def test_scrub_bytes_per_s_is_how_fast_a_pass_reads(
         nonlocal clock
         clock += delay_s
 
-    monkeypatch.setattr(rate_limit, "asyncio", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(
+        rate_limit, "asyncio", SimpleNamespace(sleep=sleep, to_thread=asyncio.to_thread)
+    )
     monkeypatch.setattr(
         scrub,
         "RateLimit",

@@ -26,6 +26,7 @@ from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.snapshot.staging import FORMAT_VERSION, StagedSnapshot, finish_interrupted
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2, peer_pb2
+from quorepo.storage.disk import placing
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository, promote_pack
 from quorepo.storage.errors import CorruptPack, InvalidArgument
 from quorepo.storage.failpoints import ENVIRONMENT_VARIABLE
@@ -108,7 +109,7 @@ def test_database_is_resumed_where_it_stopped(tmp_path: Path) -> None:
 def test_a_pack_that_forks_share_is_fetched_and_counted_once(tmp_path: Path) -> None:
     copy, manifest, _ = source_state(tmp_path, forks=4)
     staged = take(receiver(tmp_path), manifest, copy)
-    assert len(staged.packs()) == 5 * len(PACKS)
+    assert len(list(staged.packs())) == 5 * len(PACKS)
     assert [place.digest for place in sorted(staged.distinct_packs())] == sorted(
         pack.digest for pack in PACKS
     )
@@ -157,7 +158,7 @@ def test_state_that_this_program_does_not_know_never_comes_into_force(
     again = StagedSnapshot.begin(layout, manifest)
     assert again.complete
     with pytest.raises(InvalidArgument, match=words):
-        again.packs()
+        again.distinct_packs()
     with pytest.raises(InvalidArgument, match=words):
         again.put_into_force()
     assert start_again(layout) == before
@@ -207,13 +208,12 @@ def test_packs_that_were_there_are_made_durable_before_the_snapshot_is_in_force(
     ensure_repository(layout, REPOSITORY, ObjectFormat.SHA1)
     for pack in PACKS:
         promote_pack(layout, REPOSITORY, pack.digest)
-    folder = layout.pack_paths(REPOSITORY, PACKS[0].digest)[0].parent
-    synced = synced_before_install(staged, monkeypatch)
-    assert synced[-3:] == [layout.repositories, folder, layout.quarantine]
+    assert synced_before_install(staged, monkeypatch)[-1] == "everything"
 
 
 def synced_before_install(staged, monkeypatch):
     did = []
+    monkeypatch.setattr(placing, "sync_file_system", lambda _: did.append("everything"))
     monkeypatch.setattr(os, "fsync", lambda fd: did.append(Path(f"/proc/self/fd/{fd}").readlink()))
     monkeypatch.setattr(quorepo.cluster.snapshot.staging, "install", lambda *_: did.append(None))
     staged.put_into_force()
@@ -225,7 +225,7 @@ def test_syncs_do_not_grow_with_the_number_of_packs(tmp_path, monkeypatch):
     copy, manifest, _ = source_state(tmp_path)
     layout = receiver(tmp_path)
     staged = take(layout, manifest, copy)
-    one = staged.packs()[0]
+    one = next(staged.packs())
     places = [
         one._replace(repository_id=repository, digest=number.to_bytes(32))
         for repository in ("source", "fork")
@@ -240,8 +240,37 @@ def test_syncs_do_not_grow_with_the_number_of_packs(tmp_path, monkeypatch):
     for place in places:
         for path in layout.pack_paths(place.repository_id, place.digest):
             assert path.read_bytes() == place.digest
-            assert path.parent in synced
-        assert layout.repositories / f"{place.repository_id}.tmp/config" in synced
+
+
+def test_only_complete_folders_get_their_names_and_the_last_sync_follows_all_moves(
+    tmp_path, monkeypatch
+):
+    copy, manifest, _ = source_state(tmp_path, forks=2)
+    layout, seen = receiver(tmp_path), []
+
+    def sync(_):
+        seen.append([len(list(layout.repositories.glob(p))) for p in ("*.tmp/config", "**/*.idx")])
+
+    monkeypatch.setattr(placing, "sync_file_system", sync)
+    monkeypatch.setattr(placing, "_PAGE_REPOSITORIES", 2)
+    take(layout, manifest, copy).put_into_force()
+    assert seen == [[2, 0], [0, 6], [1, 6], [0, 9]]
+
+
+def test_a_returning_node_changes_only_the_folders_that_differ(tmp_path, monkeypatch):
+    layout, every = receiver(tmp_path), {pack.digest for pack in PACKS}
+
+    def wanted(key, is_deleted, digests=every):
+        return placing.RepositoryPacks(key, ObjectFormat.SHA1, digests, is_deleted)
+
+    placing.place_packs(layout, [wanted(key, True) for key in ("same", "undeleted", "pruned")])
+    moved, rename = [], os.rename
+    monkeypatch.setattr(os, "rename", lambda a, b: rename(a, b) or moved.append(Path(b).stem))
+    pruned = wanted("pruned", True, {PACKS[0].digest})
+    later = [wanted("fork", False), wanted("same", True), wanted("undeleted", False), pruned]
+    placing.place_packs(layout, later)
+    assert sorted(moved) == ["fork", "pruned", "undeleted"]
+    assert len(list(layout.repositories.glob("*/objects/pack/*"))) == 3 * 2 * len(PACKS)
 
 
 def test_a_pack_that_repositories_share_is_linked_without_a_search_for_it(
@@ -251,7 +280,7 @@ def test_a_pack_that_repositories_share_is_linked_without_a_search_for_it(
     copy, manifest, _ = source_state(tmp_path)
     layout = receiver(tmp_path)
     staged = take(layout, manifest, copy)
-    places = staged.packs()
+    places = list(staged.packs())
     forks = [place._replace(repository_id="b" * 32) for place in places]
     monkeypatch.setattr(staged, "packs", lambda: [*places, *forks])
     monkeypatch.setattr(quorepo.storage.disk.layout, "_all_folders", lambda _: iter(()))

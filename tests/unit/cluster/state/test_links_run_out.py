@@ -18,10 +18,9 @@ from quorepo.storage.disk.layout import (
     ROOTS_KIND,
     GroupLayout,
     derived_path,
-    ensure_repository,
-    promote_packs,
 )
 from quorepo.storage.disk.links import sweep_copies
+from quorepo.storage.disk.placing import RepositoryPacks, place_packs
 from quorepo.storage.objectformat import ObjectFormat
 
 PACK, INDEX = b"a pack" * 1000, b"an index" + hashlib.sha1(b"an index").digest()
@@ -84,9 +83,10 @@ def test_forks_of_different_old_forks_share_one_copy(replica):
 
 
 def test_a_snapshot_puts_more_forks_into_place_than_a_file_has_links(replica):
-    for name in FORKS:
-        ensure_repository(replica.layout, name, ObjectFormat.SHA1)
-    promote_packs(replica.layout, [(name, DIGEST) for name in (REPOSITORY, *FORKS)])
+    place_packs(
+        replica.layout, [RepositoryPacks(key, ObjectFormat.SHA1, {DIGEST}) for key in FORKS]
+    )
+    assert all(b"bare" in (replica.layout.repository(key) / "config").read_bytes() for key in FORKS)
     assert files_of(replica.layout, FORKS) == [3, 3, 3]
 
 
