@@ -1,6 +1,8 @@
 """Idle watchers and webhooks on real nodes: their cost at full size, and a snapshot under them."""
 
+import contextlib
 import itertools
+import sqlite3
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -38,11 +40,12 @@ def events(call):
 
 
 @pytest.fixture
-def sites(tmp_path):
+def sites(tmp_path, request):
     """Two nodes that are measured in turns, so that the machine's load affects both alike."""
+    heartbeat = f"--set=api.watch_heartbeat_s={getattr(request, 'param', 10)}"
     with (
         Demo(tmp_path / "plain", *ALLOWED, nodes=1) as plain,
-        Demo(tmp_path / "full", *ALLOWED, nodes=1) as full,
+        Demo(tmp_path / "full", *ALLOWED, heartbeat, nodes=1) as full,
     ):
         yield plain, full
 
@@ -69,6 +72,7 @@ def compare(sites, action, period_s):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
+@pytest.mark.parametrize("sites", [3600, 10], indirect=True, ids="heartbeat_{}s".format)
 def test_5000_idle_watchers_add_little_to_a_push(sites, work):
     def push(site, path="busy"):
         work.git("commit", "--quiet", "--allow-empty", "--message", "next")
@@ -97,8 +101,18 @@ def test_10000_idle_webhooks_add_little_to_a_creation(sites):
         def add(number):
             full.webhooks.add(f"team{number}/", receiver.url, secret=SECRET, events=["repository"])
 
-        with ThreadPoolExecutor(48) as pool:
-            list(pool.map(add, range(10_000)))
+        add(0)
+        sites[1].kill("n1")
+        [file] = sites[1].directory.glob("**/groups/0/**/*.sqlite3")
+        with contextlib.closing(sqlite3.connect(file)) as state, state:
+            state.executemany(
+                "INSERT INTO policies SELECT kind, ?, ?, record FROM policies"
+                " WHERE kind = 'webhook' AND scope = 'team0/'",
+                [(f"team{number}/", f"{number:012}") for number in range(1, 10_000)],
+            )
+        sites[1].restart("n1")
+        sites[1].wait_until_serving("n1")
+        add(10_000)
         ratio, idle = compare(
             sites, lambda site: clients[site].repositories.create(f"other/{next(numbers)}"), 30
         )
