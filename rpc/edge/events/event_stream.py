@@ -164,9 +164,11 @@ class EventStream:
         rows, reached, self._time_ms = await self._in_thread(self._transactions)
         if rows and needs_paths():
             await self._reads.states.confirm()  # renames, paths and grants must be as new
-        renames, self.directory_index = self._reads.states.right_now(
-            GROUP_DIRECTORY, self._renames
-        ) or await self._in_thread(lambda: self._directory.read(self._renames))
+        found = self._reads.states.right_now(GROUP_DIRECTORY, self._renames)
+        if found is None:
+            found = await self._in_thread(lambda: self._directory.read(self._renames))
+        assert found is not None
+        renames, self.directory_index = found
         changes, reached = in_order(rows, reached, renames, self.cursor.transactions)
         self.has_more = len(changes) >= PAGE
         return changes, reached

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections.abc import Container
 from sqlite3 import Connection
 
+from quorepo.cluster.state.access_lookups import scopes_below
 from quorepo.cluster.state.access_schema import (
     WEBHOOK,
     WEBHOOK_CURSOR,
@@ -13,7 +15,6 @@ from quorepo.cluster.state.access_schema import (
     WEBHOOK_STATE,
 )
 from quorepo.cluster.state.formats import ACCESS_FORMAT, has_format
-from quorepo.cluster.state.key_ranges import starting_with
 from quorepo.cluster.state.local_indexes import NOTABLE_WEBHOOKS
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook, WebhookState
 
@@ -56,18 +57,14 @@ def listed(
     connection: Connection, path: str, after: tuple[str, str], limit: int
 ) -> list[tuple[str, str, str]]:
     """Path, scope and id of the webhooks on a path and below it, in the order of paths and ids."""
-    first, end = starting_with(path)
-    within = "BETWEEN CAST(:first AS TEXT) AND CAST(:end AS TEXT)"
-    scopes = (
-        f"AND scope IN (SELECT repository_id FROM paths WHERE path {within} UNION ALL"  # noqa: S608
-        f" SELECT scope FROM policies WHERE kind = :kind AND scope {within} AND scope LIKE '%/')"
-    )
+    start = path.removeprefix("/") if path.endswith("/") else None
+    scopes = scopes_below(connection, path, WEBHOOK)
+    narrowed = "" if scopes is None else "AND scope IN (SELECT value FROM json_each(?1))"
     return connection.execute(
-        f"SELECT {_PATH} AS shown, scope, name FROM {_WITH_PATHS} WHERE kind = :kind"  # noqa: S608
-        f" AND (shown, name) > (:path, :name) {'' if path == '/' else scopes}"
-        " ORDER BY shown, name LIMIT :limit",
-        {"kind": WEBHOOK, "path": after[0], "name": after[1], "limit": limit}
-        | {"first": first, "end": end if path.endswith("/") else first},
+        f"SELECT {_PATH} AS shown, scope, name FROM {_WITH_PATHS}"  # noqa: S608
+        f" WHERE kind = ?2 {narrowed} AND (shown, name) > (?3, ?4)"
+        " AND (shown = ?5 OR substr(shown, 1, length(?6)) = ?6) ORDER BY shown, name LIMIT ?7",
+        (json.dumps(scopes), WEBHOOK, *after, path, start, limit),
     ).fetchall()
 
 

@@ -40,12 +40,11 @@ def events(call):
 
 
 @pytest.fixture
-def sites(tmp_path, request):
+def sites(tmp_path):
     """Two nodes that are measured in turns, so that the machine's load affects both alike."""
-    heartbeat = f"--set=api.watch_heartbeat_s={getattr(request, 'param', 10)}"
     with (
         Demo(tmp_path / "plain", *ALLOWED, nodes=1) as plain,
-        Demo(tmp_path / "full", *ALLOWED, heartbeat, nodes=1) as full,
+        Demo(tmp_path / "full", *ALLOWED, nodes=1) as full,
     ):
         yield plain, full
 
@@ -57,13 +56,16 @@ def compare(sites, action, period_s):
         before, began, count = [cpu_s(site.nodes["n1"].pid) for site in sites], time.monotonic(), 0
         while (took := time.monotonic() - began) < period_s or count < count_min:
             for site in sites:
-                step(site)
+                if step is None:
+                    time.sleep(0.1)
+                else:
+                    step(site)
             count += 1
         used = [cpu_s(site.nodes["n1"].pid) - at for site, at in zip(sites, before, strict=True)]
         return [each / took for each in used], count / took
 
     spent(action)  # warms up, and lets the first checks of rights pass
-    (busy, rate), (idle, _) = spent(action, 60), spent(lambda _: time.sleep(0.1))
+    (busy, rate), (idle, _) = spent(action, 60), spent(None)
     costs = [1000 * (one - other) / rate for one, other in zip(busy, idle, strict=True)]
     for name, cost, share in zip(("without", "with"), costs, idle, strict=True):
         print(f"{name}: {cost:.1f} ms each at {rate:.0f}/s; idle {share:.1%} of a core")
@@ -72,12 +74,15 @@ def compare(sites, action, period_s):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("sites", [3600, 10], indirect=True, ids="heartbeat_{}s".format)
-def test_5000_idle_watchers_add_little_to_a_push(sites, work):
+@pytest.mark.parametrize("heartbeat_s", [3600, 10])
+def test_5000_idle_watchers_add_little_to_a_push(sites, work, heartbeat_s):
     def push(site, path="busy"):
         work.git("commit", "--quiet", "--allow-empty", "--message", "next")
         work.git("push", "--quiet", site.url("n1", path), "HEAD:refs/heads/main")
 
+    sites[1].kill("n1")
+    sites[1].restart("n1", QUOREPO_API__WATCH_HEARTBEAT_S=str(heartbeat_s))
+    sites[1].wait_until_serving("n1")
     for site in sites:
         push(site, "team/quiet")
         with client_of(site) as client:
