@@ -29,7 +29,6 @@ from support.waiting import PATIENCE_S, eventually
 
 import quorepo
 from quorepo import errors
-from quorepo.cluster.state.mirror_lookups import resting
 from quorepo.rpc.edge.access.users_file import FileUsers, TokenDigest
 from quorepo.rpc.edge.mirrors import forge_sessions, refusal_budget
 from quorepo.rpc.edge.mirrors.cache_filling import CacheFills
@@ -229,9 +228,12 @@ def test_our_readers_never_see_a_sealed_repository(api, forge, client, team, end
     client.repositories.rename(forge.path, moved := f"{team}/moved")
     client.mirrors.remove(f"{team}/")
     check(moved)
+    catalog = forge.node.edge.mirror_runner._catalog
+    eventually(lambda: sealed in catalog.mirrors)
     client.repositories.delete(moved)
     check(moved)
-    assert sealed not in dict(forge.node.do(forge.node.edge.directory.many_rows(resting)))
+    eventually(lambda: sealed not in catalog.mirrors)
+    assert sealed not in catalog.resting
     client.repositories.undelete(sealed)
     assert [reading(api, moved, token) for token in (tokens[0], TOKEN)] == ["NOT_FOUND", "OK"]
 
