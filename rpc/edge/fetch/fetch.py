@@ -310,7 +310,8 @@ class Fetches:
             if cache:
                 view, _ = await cache.prepare(FetchRequest(2, request.oids))
             job = ObjectSizes(request.oids, await in_thread(lambda: view.git_view().tips()))
-            return object_info_answer(request, await self.builds.run(job, view.describe()))
+            sizes = await self.builds.run(job, view.describe())
+            return object_info_answer(request, sizes)
         if isinstance(request, BundleUriRequest):
             if not self.git.bundle_uri:
                 raise InvalidArgument("invalid command 'bundle-uri'")
