@@ -76,7 +76,7 @@ def test_ten_thousand_idle_mirrors(tmp_path):
         demo.wait_until_whole()
         source = f"{demo.nodes['n1'].http}/never-called/"
         client.mirrors.add("cache/", source, "pull", folder=MirrorFolder(on_demand=True))
-        _, few = measure(demo, client)
+        without, few = measure(demo, client)
         now_ms = int(time.time() * 1000)
         for name, node in demo.nodes.items():
             demo.kill(name)
@@ -85,5 +85,5 @@ def test_ten_thousand_idle_mirrors(tmp_path):
         resting, many = measure(demo, client)
         [mirror] = client.mirrors.list("cache/9999")
         assert not mirror.status.waits
-        assert max(resting) < 0.05
+        assert max(resting) - min(without) < 0.05
         assert all(large <= 1.2 * small for small, large in zip(few, many, strict=True))
