@@ -130,7 +130,7 @@ class VisibleRepositories:
         if identity.reads_all:
             return Selection(wanted, wanted)
         roles = [role for role, actions in ALLOWED.items() if action in actions]
-        granted = partial(self._directory.many_rows, listing_lookups.granted_ranges)
+        read, granted = self._directory.many_rows, listing_lookups.granted_ranges
         subjects: tuple[str, ...] = (ANYONE,) if self._directory.is_in_use else ()
         ranges, named = wanted, []
         for limit in identity.limits:
@@ -139,9 +139,9 @@ class VisibleRepositories:
             named += [at_or_below(path.encode())[0] for path in limit.paths - folders]
         if ranges and identity.role not in roles:
             subjects = subjects and subjects_of(self._directory, identity.account)
-            ranges = intersection(await granted(subjects, roles), ranges)
+            ranges = intersection(await read(granted, subjects, roles), ranges)
         if identity.limits:
-            named += await granted((ANYONE,), roles)
+            named += await read(granted, (ANYONE,), roles)
         ids = [each for limit in identity.limits for each in limit.repository_ids]
         return Selection(wanted, intersection([*ranges, *named], wanted), ids, subjects)
 
