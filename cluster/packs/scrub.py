@@ -170,7 +170,8 @@ class Scrubber:
         for group in sorted(one for one in self._layouts if one >= first_group):
             with _skipping("the scrub could not verify a group's packs", group):
                 count = size = 0
-                async for one in self._locations(group):
+                async for one in self._locations(group, reads_ahead=False):
+                    await self._check_suspects()
                     count, size = count + 1, size + one.pack_bytes + one.index_bytes
                 totals[group] = count, size
                 report.packs_total += count
@@ -385,23 +386,29 @@ class Scrubber:
                 raise
 
     async def _locations(
-        self, group: int, digest: bytes | None = None, after: PackLocation | None = None
+        self,
+        group: int,
+        digest: bytes | None = None,
+        after: PackLocation | None = None,
+        *,
+        reads_ahead: bool = True,
     ) -> AsyncIterator[PackLocation]:
         """Yields the live packs that are not evicted; with `digest`, only that pack's locations.
 
         It reads page by page, and keeps no transaction open in between.
         """
-        read, scan = self._readers[group].read, ScanPace()
+        read, layout, scan = self._readers[group].read, self._layouts[group], ScanPace()
         while page := await scan.run(
             read, functools.partial(stored_page, after=after, digest=digest)
         ):
-            not_evicted = functools.partial(_not_evicted, self._layouts[group], page)
+            not_evicted = functools.partial(_not_evicted, layout, page)
             left = iter(await scan.run(read, not_evicted))
             while batch := list(itertools.islice(left, _BATCH_PACKS)):
                 if digest is None and not self._is_awaited:
                     await scan.rest()
-                self._sound, size = await scan.run(self._read_ahead, self._layouts[group], batch)
-                await self._pace(size)
+                if reads_ahead:
+                    self._sound, size = await scan.run(self._read_ahead, layout, batch)
+                    await self._pace(size)
                 for location in batch:
                     yield location
             after = page[-1]
