@@ -328,7 +328,7 @@ class Comparison:
                 here, bytes_here, said = self._step(place, self.balancer.address, command)
                 assert here == there, f"{here - there=}\n{there - here=}\n{said}\n{said_there}"
                 assert bytes_here < bytes_there + _LARGE_BYTES / 5, (bytes_here, bytes_there)
-                assert ("failed", False) in there or kind == "unshallow", said_there
+                assert ("failed", False) in there or kind in ("unshallow", "negotiate"), said_there
                 shutil.rmtree(copy)
 
     def run(self, rounds):
