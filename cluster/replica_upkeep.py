@@ -157,6 +157,7 @@ class ReplicaUpkeep:
             cut_log=compactor.cut_before,
             wipe_log=wipe_log,
             settled_index=compactor.settled_index,
+            member_pin=compactor.member_pin,
             retention=self._retention,
             metrics=self._metrics,
         )

@@ -89,7 +89,7 @@ class Compactor:
         for group, extent in (await asyncio.wrap_future(self._host.extents())).items():
             self._metrics.observe_log(group, extent)
             kept = self._archive_pin(group, extent) if self._archive_pin else None
-            needed = self._member_pin(extent)
+            needed = self.member_pin(extent)
             lacked = max(0, extent.last_index - needed) if needed else 0
             self._metrics.raft_catch_up_entries.labels(group).set(lacked)
             if any(pin is not None and pin <= extent.first_index for pin in (kept, needed)):
@@ -130,7 +130,7 @@ class Compactor:
             for long_group, first_index in (await asyncio.wrap_future(wiped)).items():
                 await self.cut_before(long_group, first_index)
 
-    def _member_pin(self, extent: LogExtent, unwanted: int = 0) -> int | None:
+    def member_pin(self, extent: LogExtent, unwanted: int = 0) -> int | None:
         """Returns the oldest entry to keep for members that are behind, if the limits allow it."""
         if not extent.needed_index or self._exceeded_limit(extent):
             return None
@@ -161,7 +161,7 @@ class Compactor:
         async with self._locks[group]:
             loop = asyncio.get_running_loop()
             durable = await loop.run_in_executor(None, self._stores[group].sync)
-            pins = (self._pinned_index(group), kept, self._member_pin(extent, unwanted))
+            pins = (self._pinned_index(group), kept, self.member_pin(extent, unwanted))
             pinned = min((pin for pin in pins if pin is not None), default=None)
             first = await asyncio.wrap_future(
                 self._host.run_on(

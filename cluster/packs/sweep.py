@@ -46,6 +46,7 @@ from quorepo.cluster.packs.gate import pack_needs, packs_inside
 from quorepo.cluster.raft.entries import decode_entry, is_command, payload_of
 from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.host import RaftHost
+from quorepo.cluster.raft.interface import LogExtent
 from quorepo.cluster.raft.journal import LogEntry
 from quorepo.cluster.state.commands import decode_command
 from quorepo.cluster.state.eviction_lookups import evicted, unshared_files
@@ -125,12 +126,14 @@ class Sweeper:
         sent: Callable[[int], frozenset[bytes]] = lambda group: frozenset(),
         wipe_log: Callable[[int, int], Awaitable[None]] | None = None,
         settled_index: Callable[[int], Awaitable[int]] | None = None,
+        member_pin: Callable[[LogExtent], int | None] = lambda extent: None,
     ) -> None:
         """`wanted(group)`: packs that a snapshot on its way waits for. `cut_log(group, index)`
         drops the entries before an index, as far as no snapshot or backup needs them.
         `sent(group)`: packs that other replicas still fetch for a snapshot of this node.
         `wipe_log(group, index)` takes the dropped entries before an index off the disk.
-        `settled_index` is that of `Compactor`."""
+        `settled_index` and `member_pin` are those of `Compactor`."""
+        self._member_pin = member_pin
         self._settled_index = settled_index
         self._swept_evictions: dict[int, set[tuple[str, int, int]]] = {}  # by group
         self._wipe_log = wipe_log
@@ -229,7 +232,9 @@ class Sweeper:
         if not found:
             return 0
         # Only up to the entries that brought the files, which have mostly left the log already.
-        await self.cut_behind(group, {digest for item in found for digest in item.digests})
+        # An eviction must not cost an absent member a snapshot.
+        pin = self._member_pin((await asyncio.wrap_future(self._host.extents()))[group])
+        await self.cut_behind(group, {digest for item in found for digest in item.digests}, pin)
         async with self._locks[group]:
             found = await asyncio.to_thread(store.read, "reading evicted files of", look)
             return await self._sweep_found(group, found)
@@ -300,11 +305,11 @@ class Sweeper:
             )
         return removed, True
 
-    async def cut_behind(self, group: int, digests: set[bytes]) -> None:
+    async def cut_behind(self, group: int, digests: set[bytes], pin: int | None = None) -> None:
         """Cuts the log behind the last entry that names one of the packs, as far as it may."""
         named, _ = await self.named_by_log(group)
         if last := max((named.get(digest, 0) for digest in digests), default=0):
-            await self._cut_log(group, last + 1)
+            await self._cut_log(group, min(last + 1, pin or last + 1))
 
     async def let_go(
         self, group: int, digests: set[bytes], named: Mapping[bytes, int], scanned: int

@@ -54,6 +54,7 @@ class SweptReplica:
         self.wanted: frozenset[bytes] = frozenset()
         self.pause = None
         self.later_s = 0.0
+        self.member_needs: int | None = None
         self.is_pinned = False  # a snapshot or the backup needs the whole log
         self.before_last_look: Callable[[], None] = lambda: None
         VoteFile(folder / "vote").store(1, None)
@@ -119,6 +120,7 @@ class SweptReplica:
                 metrics=ClusterMetrics(CollectorRegistry()),
                 cut_log=self._cut_log,
                 settled_index=self._settled_index,
+                member_pin=lambda extent: self.member_needs,
                 clock=lambda: time.time() + self.later_s,
             )
             sweeper.pause, sweeper._tombstones = self.pause, {GROUP: self.tombstones}

@@ -526,6 +526,8 @@ def test_an_eviction_has_no_retention_and_keeps_the_later_log(replica: Replica) 
     file, _ = replica.layout.deleted_pack_paths(REPOSITORY, digest)
     replica.is_pinned = True
     assert (replica.sweep(), file.exists()) == (0, True)
-    replica.is_pinned = False
+    replica.is_pinned, replica.member_needs = False, later.index - 1
+    assert (replica.sweep(), file.exists()) == (0, True)
+    replica.member_needs = later.index
     assert (replica.sweep(), file.exists()) == (1, False)
     assert replica.replica_log.first_index == later.index
