@@ -5,20 +5,16 @@ import gc
 import re
 import time
 from collections import Counter
-from datetime import UTC, datetime
-from itertools import islice
-from pathlib import Path
 from threading import get_ident
 
 import pytest
-from dulwich.protocol import pkt_seq
+from support.api.repository_calls import all_pages, reads, steps
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import serving_api
 from support.levels import raise_level
 from support.pages import Browser
 from support.repositories.large_shapes import (
-    FILE,
     HELD_S_MAX,
     SHAPES,
     SIZES,
@@ -26,21 +22,9 @@ from support.repositories.large_shapes import (
     build,
     cpu_s,
 )
-from support.repositories.packing import PackWriter
 
 from quorepo.cluster.state.store import StateStore
 from quorepo.rpc.common.methods import all_services
-from quorepo.rpc.edge import web
-from quorepo.types import DiffOptions, FileAction, RefTransaction, RefUpdate, Signature
-
-PAGES = (
-    "tree/main", "tree/main/new", f"blob/main/{FILE}", f"blame/main/{FILE}", f"raw/main/{FILE}",
-    "commits/main", f"commits/main/{FILE}", "commit/main", "compare/main~1...main", "tags",
-    "branches", "ref-log", "lfs", "search?q=7", "", "archive/main.zip", "commit/main.patch",
-    "compare/main~1...main.diff",
-)  # fmt: skip
-ADA = Signature("Ada", "ada@example.org")
-PATCH = b"--- /dev/null\n+++ b/new/patched\n@@ -0,0 +1 @@\n+text\n"
 
 # Services, calls and pages whose cost does not depend on a repository's trees or refs.
 INDEPENDENT = {
@@ -59,156 +43,12 @@ INDEPENDENT = {
 MEASURED_ON_NODES = {"AddNode", "ReplaceNode", "Verify", "BackupNow", "EvictRepository"}
 
 
-def reads(client, browser, path):
-    """Returns the reads by name. A name starts with the page or the call."""
-
-    def page(url):
-        status = browser.get(f"/{path}.git/{url}").status
-        is_bounded = url.endswith((".patch", ".diff")) and path.endswith(f"-{SIZES[1]}")
-        assert status == 200 or (is_bounded and status == 413), url
-
-    ends, renames = (path, "main~1", "main"), DiffOptions(renames=True)
-    return {f"/{url}": lambda url=url: page(url) for url in PAGES} | {
-        "ListChangedPaths": lambda: next(client.diffs.changes(*ends, options=renames).pages()),
-        "Diff": lambda: list(islice(client.diffs.patches(*ends, options=renames), 3000)),
-        "GetCommitStats": lambda: client.commits.stats(path, "main"),
-        "ListTree": lambda: list(client.commits.tree(path, "main", "new")),
-        "ListTree with last commits": lambda: next(
-            client.commits.tree(path, "main", "new", with_last_commit=True).pages()
-        ),
-        "ListFiles": lambda: list(client.commits.files(path, "main")),
-        "ListBlobs": lambda: list(client.blobs.list(path, "main")),
-        "Blame": lambda: list(client.commits.blame(path, FILE, "main")),
-        "SearchContent": lambda: client.commits.search(path, "absent", "main"),
-        "ListRefs": lambda: list(client.refs.list(path)),
-        "ListRefsContaining": lambda: list(client.refs.containing(path, "main~1")),
-        "ListRefLog": lambda: next(client.refs.log(path).pages()),
-        "GetRepositoryChecksum": lambda: client.repositories.checksum(path),
-        "GetArchive": lambda: list(client.repositories.archive(path, "main")),
-        "MergeCheck": lambda: client.operations.merge_check(*ends),
-        "GetDiffStats": lambda: client.diffs.stats(*ends, options=renames),
-        "GetBlob": lambda: client.blobs.file(path, FILE),
-        "ReadBlob": lambda: list(client.blobs.read(path, client.commits.entry(path, FILE).oid)),
-        "BatchGetBlobs": lambda: list(client.blobs.batch(path, [FILE.encode()], "main")),
-        "GetCommit": lambda: client.commits.get(path, "main"),
-        "GetSignedBytes": lambda: client.commits.signed_bytes(path, "main"),
-        "GetTreeEntry": lambda: client.commits.entry(path, FILE),
-        "ListCommits": lambda: list(client.commits.list(path, "main", paths=[FILE], follow=True)),
-        "CountCommits": lambda: client.commits.count(path, "main", paths=[FILE]),
-        "CountDivergingCommits": lambda: client.commits.count_diverging(*ends),
-        "IsAncestor": lambda: client.commits.is_ancestor(*ends),
-        "GetLastCommitForPath": lambda: client.commits.last_for_path(path, FILE),
-        "CheckObjectsExist": lambda: client.commits.check_objects(path, ["main"]),
-        "ListRefs by date": lambda: list(client.refs.list(path, order="date")),
-        "GetRef": lambda: client.refs.get(path, "refs/heads/main"),
-        "CheckRefExists": lambda: client.refs.exists(path, "refs/heads/main"),
-        "GetDefaultBranch": lambda: client.refs.default_branch(path),
-        "FindMergeBase": lambda: client.refs.merge_bases(path, ["main", "main~1"]),
-        "ListLfsFiles": lambda: list(client.lfs.files(path)),
-        "GetRepository": lambda: client.repositories.get(path),
-        "GetRepositorySize": lambda: client.repositories.size(path),
-        "UploadPack": lambda: list(client.transfers.upload_pack_refs(path)),
-        "ReceivePack": lambda: list(client.transfers.receive_pack_refs(path)),
-    }
-
-
-def push_copies_of_refs(client, path):
-    """Does without git, whose own time grows with the square of the refs that it pushes."""
-    refs = list(client.refs.list(path))
-    commands = [f"{'0' * 40} {ref.oid} refs/tags/copy{n}".encode() for n, ref in enumerate(refs)]
-    commands[0] += b"\0report-status"
-    list(client.transfers.receive_pack(path, pkt_seq(*commands) + PackWriter().finish()))
-    client.refs.get(path, f"refs/tags/copy{len(refs) - 1}")
-
-
-def steps(client, work, url, path, done):
-    """Returns the calls that run once and in order. `done` has the results of the earlier ones."""
-    do, refs, repositories = client.operations, client.refs, client.repositories
-    fork, by = f"{path}-fork", {"message": "m", "author": ADA}
-
-    def side(name):
-        """Creates a branch that has diverged from main, and returns the path and its name."""
-        do.commit_files(path, name, [FileAction("create", name, b"a")], start="main~1", **by)
-        return path, name
-
-    source, mirror = re.sub("//.*@", "//", url), f"{path}-mirror"
-    login = {"authorization": f"Bearer {TOKEN}"}
-
-    def imported():
-        client.imports.wait(client.imports.start(f"{path}-import", source, **login).name)
-        refs.get(f"{path}-import", "refs/heads/main")
-
-    def synced(path):
-        assert not client.mirrors.sync(path)[0].status.is_failing
-
-    def mirrored(path, url, direction, target):
-        repositories.create(target)
-        client.mirrors.add(path, url, direction, **login)
-        synced(path)
-        refs.get(target, "refs/heads/main")
-
-    def creation(name):
-        return [RefUpdate(f"refs/heads/{name}", done["CreateBranch"].oid, "")]
-
-    return {
-        "git clone": lambda: work.git("clone", "--bare", url, "clone.git"),
-        "git push of a branch": lambda: work.git("push", url, "main:pushed"),
-        "CreateBranch": lambda: do.create_branch(path, "topic", "main"),
-        "CommitFiles": lambda: do.commit_files(
-            path, "topic", [FileAction("write", FILE, b"a")], **by
-        ),
-        "CommitFiles with a patch": lambda: do.apply_patch(path, "topic", PATCH, **by),
-        "Merge": lambda: do.merge(*side("merged"), "main", **by),
-        "CherryPick": lambda: do.cherry_pick(*side("picked"), "main", committer=ADA),
-        "Revert": lambda: do.revert(path, "merged", "main", author=ADA),
-        "Rebase": lambda: do.rebase(path, "pushed", side("base")[1], committer=ADA),
-        "git push that lands": lambda: work.git("push", url, "main:refs/land/base"),
-        "CreateTag": lambda: do.create_tag(path, "tag", "main", message="m", tagger=ADA),
-        "GetTag": lambda: client.tags.get(path, "tag"),
-        "DeleteTag": lambda: do.delete_tag(path, "tag"),
-        "UpdateRefs": lambda: refs.update(path, creation("one")),
-        "BatchUpdateRefs": lambda: refs.update_many([RefTransaction(path, creation("two"))]),
-        "SetDefaultBranch": lambda: refs.set_default_branch(path, "two"),
-        "SetHead": lambda: refs.set_head(path, branch="main"),
-        "DeleteRefs": lambda: refs.delete(path, ["refs/heads/one"]),
-        "DeleteBranch": lambda: do.delete_branch(path, "two"),
-        "RestoreRefs": lambda: refs.restore(path, before=done["DeleteBranch"].revision),
-        "ForkRepository": lambda: repositories.fork(path, fork),
-        "FetchRef": lambda: do.fetch_ref(fork, "late", side("late")[1], source_repository=path),
-        "CreateBundle": lambda: b"".join(repositories.bundle(path)),
-        "CreateRepositoryFromBundle": lambda: client.imports.from_bundle(
-            f"{path}-copy", done["CreateBundle"]
-        ),
-        "ImportRepository": imported,
-        "AddMirror": lambda: mirrored(mirror, source, "pull", mirror),
-        "ResumeMirror": lambda: client.mirrors.resume(mirror),
-        "SyncMirrors": lambda: synced(mirror),
-        "AddMirror push": lambda: mirrored(
-            f"{path}-copy", f"{source}-sent", "push", f"{path}-sent"
-        ),
-        "ReceivePack of many refs": lambda: push_copies_of_refs(client, f"{path}-sent"),
-        "Watch": lambda: next(client.events.watch(f"{path}-import", from_beginning=True)),
-        "PurgeRepository": lambda: repositories.purge(
-            repositories.delete(f"{path}-import").repository_id
-        ),
-        "FsckRepository": lambda: repositories.fsck(path),
-        "OptimizeRepository": lambda: repositories.optimize(path),
-        "PruneRepository": lambda: repositories.prune(path),
-        "RenameRepository": lambda: repositories.rename(fork, f"{fork}-renamed"),
-        "DeleteRepository": lambda: repositories.delete(path),
-        "UndeleteRepository": lambda: repositories.undelete(done["GetRepository"].repository_id),
-        "CutHistory": lambda: client.cluster.cut_history(datetime.now(UTC)),
-    }
-
-
 def test_every_call_and_page_is_measured_or_listed(client):
     names = reads(client, None, "") | steps(client, None, "", "", {})
     known = {re.match(r"/?[\w-]*", name)[0] for name in names} | INDEPENDENT | MEASURED_ON_NODES
     services = all_services()
     calls = {call.name for s in services if s.name not in known for call in s.methods}
-    source = "".join(file.read_text() for file in Path(web.__file__).parent.glob("*.py"))
-    pages = {f"/{name}" for name in re.findall(r'Route\(\s*"(.*?)"', source)}
-    assert calls | pages == known - {"git", *(service.name for service in services)}
+    assert calls | all_pages() == known - {"git", *(service.name for service in services)}
 
 
 @pytest.fixture(scope="module")
