@@ -71,14 +71,6 @@ def last_purge_index(connection: Connection) -> int:
     return connection.execute("SELECT max(log_index) FROM purged").fetchone()[0] or 0
 
 
-def purged_up_to(connection: Connection, log_index: int) -> set[str]:
-    """The repositories that an entry at or before this index purged."""
-    if not has_format(connection, RECOVERY_FORMAT):
-        return set()
-    rows = connection.execute("SELECT repository_id FROM purged WHERE log_index <= ?", (log_index,))
-    return {row[0] for row in rows}
-
-
 def purged_after(connection: Connection, log_index: int) -> dict[str, int]:
     """Returns the log indexes of the purges after `log_index`, by repository id."""
     if not has_format(connection, RECOVERY_FORMAT):

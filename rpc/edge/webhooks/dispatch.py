@@ -131,7 +131,7 @@ class Dispatch:
 
     async def _keep_saving(self, routing: Routing, on_saved: Callable[[], None]) -> None:
         idle_saved = time.monotonic()
-        rechecks = Rechecks[Outbox](self._directory, self._users_file, "token ", "key ")
+        rechecks = Rechecks[Outbox](self._directory, self._users_file, "token ", "key ", "binding ")
         purge_index = await self._states.in_group(GROUP_STORAGE, last_purge_index)
         while True:
             await asyncio.sleep(_SAVE_S)

@@ -206,7 +206,8 @@ class Quotas:
 
         while True:  # writes to other folders get the lock between two pages of a first count
             # A cancelled caller must not free the lock while the thread runs.
-            if done := await asyncio.shield(self._tasks.spawn(locked(), "count for quotas")):
+            done: list[_T] = await asyncio.shield(self._tasks.spawn(locked(), "count for quotas"))
+            if done:
                 return done[0]
 
     def _stored(self, path: str) -> list[Quota]:
