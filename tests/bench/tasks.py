@@ -150,9 +150,10 @@ def _start(demo: Demo, **environment: str) -> float:
     return time.monotonic() - began_s
 
 
-def _longest_stalls(address: str, core_socket: Path, seconds: float) -> list[float]:
-    """Returns the slowest answers of the edge and the core to probes that need only their loops."""
-    end_s, link = time.monotonic() + seconds, http.client.HTTPConnection(address)
+def _longest_stalls(address: str, core_socket: Path, flag: Path) -> list[float]:
+    """Returns the slowest answers of the edge and the core to probes that need only their loops.
+    Probes as long as the file `flag` exists."""
+    link = http.client.HTTPConnection(address)
 
     def ask_edge() -> None:
         link.request("GET", "/healthz")
@@ -160,7 +161,8 @@ def _longest_stalls(address: str, core_socket: Path, seconds: float) -> list[flo
 
     async def longest(probe) -> float:
         worst_s = 0.0
-        while (began_s := time.monotonic()) < end_s:
+        while flag.exists():
+            began_s = time.monotonic()
             await probe()
             worst_s = max(worst_s, time.monotonic() - began_s)
             await asyncio.sleep(0.025)
@@ -185,9 +187,11 @@ def _round(demo: Demo, seconds: float) -> dict[str, float]:
         hook = client.webhooks.add("tasks/", receiver.url, secret=SECRET, events=["push"])
         stack.callback(client.webhooks.remove, "tasks/", hook.id)
         prober = stack.enter_context(ProcessPoolExecutor(1, multiprocessing.get_context("spawn")))
-        prober.submit(_longest_stalls, "unused", demo.core_socket("n1"), 0).result()  # its imports
-        targets = urlsplit(node.http).netloc, demo.core_socket("n1")
-        stalls = prober.submit(_longest_stalls, *targets, 5 + seconds)
+        flag = demo.directory.parent / "probing"
+        probe = _longest_stalls, urlsplit(node.http).netloc, demo.core_socket("n1"), flag
+        flag.touch()
+        stack.callback(flag.unlink, missing_ok=True)
+        stalls = prober.submit(*probe)
         platform, began_s = Platform(demo, client), time.monotonic()
         platform.begin(f"tasks/t0/{uuid.uuid4()}", 1)
         first_s, warming = time.monotonic() - began_s, platform.run(5)
@@ -195,6 +199,7 @@ def _round(demo: Demo, seconds: float) -> dict[str, float]:
         done = platform.run(seconds)
         took_s, cpu_s = time.monotonic() - began_s, cpu_seconds(family(node.pid)) - cpu_s
         receiver.wait(1 + 2 * (warming + done))  # each push and each merge
+        flag.unlink()
         figures = {
             "tasks a second": done / took_s,
             "the node's CPU for a task, ms": 1000 * cpu_s / done,
