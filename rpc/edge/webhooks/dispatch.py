@@ -50,6 +50,7 @@ _IDLE_ROUNDS, _IDLE_SAVED_MIN = 240, 50
 _EXCEPTIONS_MAX = 5000
 _NOTED_AT_ONCE = 100
 _STUCK_NAMED = 10
+_NOT_OF_OWNERS = "token ", "key ", "binding ", "signing key "  # an owner is a user, not a login
 
 
 class Dispatch:
@@ -131,7 +132,7 @@ class Dispatch:
 
     async def _keep_saving(self, routing: Routing, on_saved: Callable[[], None]) -> None:
         idle_saved = time.monotonic()
-        rechecks = Rechecks[Outbox](self._directory, self._users_file, "token ", "key ", "binding ")
+        rechecks = Rechecks[Outbox](self._directory, self._users_file, *_NOT_OF_OWNERS)
         purge_index = await self._states.in_group(GROUP_STORAGE, last_purge_index)
         while True:
             await asyncio.sleep(_SAVE_S)

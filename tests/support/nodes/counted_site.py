@@ -100,9 +100,10 @@ class Site:
         build(self.work, *SHAPES["flat"](3))
 
         async def has_level():
+            await self.stepped.edge.health_watch.look()
             return self.stepped.edge.directory.level == LEVEL
 
-        eventually(lambda: self.stepped.run_round("edge: health") or self.stepped.do(has_level))
+        eventually(lambda: self.stepped.do(has_level))
 
     def url(self, path, token=TOKEN):
         return f"http://admin:{token}@{self.node.http}/{path}"
