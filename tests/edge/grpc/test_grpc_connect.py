@@ -386,7 +386,7 @@ def test_a_timeout_ends_a_call_and_a_cut_answer_fails_in_curl(api: Api) -> None:
 
 
 def test_a_call_holds_its_place_until_its_client_goes(api: Api, caplog: Any) -> None:
-    places = api.under_test.edge._methods._calls
+    methods = api.under_test.edge._methods
     header = json_format.MessageToDict(good_writes("a/b", "")["CommitFiles"])
     start = envelope(0, json.dumps({"header": header}).encode())
     for name, body, headers in [
@@ -394,10 +394,11 @@ def test_a_call_holds_its_place_until_its_client_goes(api: Api, caplog: Any) -> 
         ("GetRef", b"{", {"Content-Length": "2"}),
         ("CommitFiles", start, FRAMED | {"Content-Length": str(MIB)}),
     ]:
+        places = methods._watches if name == "Watch" else methods._calls
         own = [(SERVED[name].action, "http", "127.0.0.1")]
         with begun(api.under_test.address, name, body, headers):
             eventually(lambda: places.taken == 1 and running(api) == own, what="its place")  # noqa: B023
-        eventually(lambda: not running(api) and not places.taken, what="the call has ended")
+        eventually(lambda: not running(api) and not places.taken, what="the call has ended")  # noqa: B023
     eventually(lambda: not api.under_test.uploads(), what="the upload is gone")
     assert [one for one in caplog.records if one.levelno >= logging.WARNING] == []
 
