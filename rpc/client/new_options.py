@@ -41,7 +41,8 @@ def explaining_refusal(header: Message) -> Iterator[None]:
     except ApiError as error:
         level, name = newest_option(header)
         if level and error.reason == "NODE_TOO_OLD":
-            what = f"the option {name} needs a node of level {level}"
+            option = "changing a folder's options" if name == "folder" else f"the option {name}"
+            what = f"{option} needs a node of level {level}"
             raise node_too_old(what, error.conclusion, error.request_id) from error
         if _MOMENT_AS_PATH.search(str(error)):
             what = "the node cannot read a repository as of a moment"

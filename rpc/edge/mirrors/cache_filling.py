@@ -10,6 +10,7 @@ import contextlib
 import contextvars
 import dataclasses
 import functools
+import hashlib
 import logging
 import re
 import time
@@ -225,6 +226,8 @@ class Fill:
             if known and known[0] == terms and time.monotonic() < known[1]:
                 await self._session.confirm([oid])  # the reason may quote the object
                 raise NotTaken(known[2], next_step=_WITHOUT, oid=oid.hex())
+        names = {name.decode(errors="backslashreplace") for each in wants.values() for name in each}
+        is_wanted = names.union(map(bytes.hex, wants)).__contains__
         try:
             if not (view := await self._view()).refs:  # before the lease, which costs two entries
                 await self._check_space(view)
@@ -232,14 +235,15 @@ class Fill:
                 await self._bisect(wants)
         except (QuotaExceeded, StorageFull) as error:
             if self._fills.space.may_pass(mirror):
+                if isinstance(error, QuotaExceeded):  # a full disk takes no writes
+                    await self._forget(is_wanted)
                 raise NoRoom(error.message) from error
             if isinstance(error, StorageFull):
                 raise
             raise await self._refusal(wants, dict.fromkeys(wants, error.why), _RETRY_S) from error
         for listing in self._session.listings()[:1]:
             await self._follow_head(listing)
-        names = {name.decode(errors="backslashreplace") for each in wants.values() for name in each}
-        await self._forget(names.union(map(bytes.hex, wants)).__contains__)
+        await self._forget(is_wanted)
 
     async def _check_space(self, view: RepositoryView) -> tuple[QuotaExceeded, int] | None:
         """Raises QuotaExceeded before a download that would hardly fit, as the last one did not.
@@ -261,10 +265,10 @@ class Fill:
             await self.note(lambda state: replace(state, full_ms=0))
         return None
 
-    async def _admit(self, packs: dict[bytes, int]) -> None:
+    async def _admit(self, packs: dict[bytes, int], *, reserve: bool = True) -> None:
         """Finds quota for a download. If there is none, all nodes learn its size."""
         try:
-            await self._fills.space.admit(self._mirror, packs)
+            await self._fills.space.admit(self._mirror, packs, reserve=reserve)
         except QuotaExceeded:
             size, now_ms = sum(packs.values()), self._now_ms()
             await self.note(lambda state: replace(state, unfit_bytes=size, full_ms=now_ms))
@@ -386,8 +390,12 @@ class Fill:
                 await self._download(view, {oid: wants[oid] for oid in missing}, upload)
                 view = await self._view()  # another node may have stored the same meanwhile
             target = Target(view.path, view, view.object_format)
+            if missing := missing - await fills.stored(view, missing):
+                # A pack that is refused after its verification stays in quarantine for an hour.
+                # A thin one gets another digest there, so only a first download can reserve now.
+                await self._admit(await asyncio.to_thread(_sized, upload), reserve=not view.refs)
             async with pulls.push_slots.take():
-                if missing - await fills.stored(view, missing):
+                if missing:
                     verified = await verification.verify_upload(target, upload.path)
                 else:
                     verified = await verification.verify(target)
@@ -478,6 +486,12 @@ class Fill:
         async with self._fills.lfs_slots.slot(user_served()), self._files_in_turn(files):
             with pulls.permits.pauses.obeying(mirror):
                 reasons |= await download.bring(await self._view(), files, pulls.spares)
+
+
+def _sized(upload: Upload) -> dict[bytes, int]:
+    """Returns a download's size by its digest. Blocks."""
+    with upload.path.open("rb") as file:
+        return {hashlib.file_digest(file, "sha256").digest(): file.tell()}
 
 
 def _haves(view: RepositoryView, wants: Wants) -> list[bytes]:

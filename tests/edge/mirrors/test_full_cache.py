@@ -215,9 +215,27 @@ def test_without_eviction_a_full_cache_serves_and_warns(cache, old, a_minute_pas
 
 
 def test_chosen_refs_are_not_passed_and_inherited_rules_are_named(cache):
-    [warning] = cache.add(refs=["main"], max_total_bytes=1, no_force=True).warnings
+    warning, narrowed = cache.add(refs=["main"], max_total_bytes=1, no_force=True).warnings
     assert "--no-force" in warning
+    assert "matches main will look empty" in narrowed
     assert not cache.fetch("a")
+
+
+def test_a_passed_fetch_leaves_neither_a_pack_nor_an_earlier_refusal(cache):
+    def refused():
+        return [
+            mirror.status.left_alone_count for mirror in cache.client.mirrors.list(cache.folder)
+        ]
+
+    cache.add(max_total_bytes=5000, max_file_bytes=10**6)
+    cache.commit(200_000)
+    assert not cache.fetch("a")
+    assert any(refused())
+    cache.client.rules.set(cache.folder, "*", max_total_bytes=5000)
+    assert cache.fetch("a")
+    assert not any(refused())
+    files = cache.node.edge.states.layout(1).quarantine.iterdir()
+    assert sum(file.stat().st_size for file in files) < 200_000
 
 
 @pytest.mark.parametrize(
