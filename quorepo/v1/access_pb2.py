@@ -26,7 +26,7 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorepo/v1/access.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorepo/v1/options.proto\"\xe7\x01\n\x0c\x41\x63\x63\x65ssChange\x12\x14\n\x0cnodes_behind\x18\x01 \x03(\t\x12$\n\tremaining\x18\x02 \x03(\x0b\x32\x11.quorepo.v1.Grant\x12\x17\n\x0fremaining_count\x18\x03 \x01(\r\x12\x15\n\rin_users_file\x18\x04 \x01(\x08\x12\x15\n\rrevoked_count\x18\x05 \x01(\r\x12\x10\n\x08warnings\x18\x06 \x03(\t\x12\x19\n\x0cmatched_refs\x18\x07 \x01(\x04H\x00\x88\x01\x01\x12\x16\n\x0emay_match_more\x18\x08 \x01(\x08\x42\x0f\n\r_matched_refs\"F\n\x05Grant\x12\x0f\n\x07subject\x18\x01 \x01(\t\x12\x1e\n\x04role\x18\x02 \x01(\x0e\x32\x10.quorepo.v1.Role\x12\x0c\n\x04path\x18\x03 \x01(\t\"d\n\x0fSetGrantRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12\x1e\n\x04role\x18\x03 \x01(\x0e\x32\x10.quorepo.v1.Role\x12\x0c\n\x04path\x18\x04 \x01(\t\"G\n\x12RevokeGrantRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12\x0c\n\x04path\x18\x03 \x01(\t\"M\n\x18RevokeGrantsBelowRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12\x0c\n\x04path\x18\x03 \x01(\t\"Y\n\x11ListGrantsRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\"P\n\x12ListGrantsResponse\x12!\n\x06grants\x18\x01 \x03(\x0b\x32\x11.quorepo.v1.Grant\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"0\n\x12\x43heckAccessRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\"\x8f\x01\n\x13\x43heckAccessResponse\x12\x1e\n\x04role\x18\x01 \x01(\x0e\x32\x10.quorepo.v1.Role\x12!\n\x06grants\x18\x02 \x03(\x0b\x32\x11.quorepo.v1.Grant\x12\x10\n\x08\x64isabled\x18\x03 \x01(\x08\x12#\n\tfile_role\x18\x04 \x01(\x0e\x32\x10.quorepo.v1.Role\"O\n\x0bMintOptions\x12\r\n\x05write\x18\x01 \x01(\x08\x12\x0f\n\x07\x61s_name\x18\x02 \x01(\t\x12\r\n\x05ttl_s\x18\x03 \x01(\x01\x12\x11\n\talso_read\x18\x04 \x03(\t\"s\n\x10MintTokenRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12(\n\x07options\x18\x02 \x01(\x0b\x32\x17.quorepo.v1.MintOptions\x12\'\n\x07limited\x18\x32 \x01(\x0b\x32\x16.quorepo.v1.RefsOfPath\"(\n\nRefsOfPath\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0c\n\x04refs\x18\x02 \x03(\t\"m\n\x0bMintedToken\x12\r\n\x05token\x18\x01 \x01(\t\x12/\n\x0b\x65xpire_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0b\n\x03url\x18\x03 \x01(\t\x12\x11\n\talso_read\x18\x04 \x03(\t\"\xbb\x01\n\x06Issuer\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0bpublic_keys\x18\x02 \x03(\t\x12\r\n\x05\x62\x65low\x18\x03 \x03(\t\x12\x12\n\noperations\x18\x04 \x03(\t\x12\x10\n\x08\x61udience\x18\x05 \x01(\t\x12\x12\n\nlife_max_s\x18\x06 \x01(\x01\x12\x0b\n\x03url\x18x \x01(\t\x12\x11\n\tdiscovers\x18y \x01(\x08\x12%\n\x08\x62indings\x18z \x03(\x0b\x32\x13.quorepo.v1.Binding\"\x7f\n\x07\x42inding\x12\x0c\n\x04name\x18\x01 \x01(\t\x12.\n\nconditions\x18\x02 \x03(\x0b\x32\x1a.quorepo.v1.ClaimCondition\x12\x14\n\x0crepositories\x18\x03 \x03(\t\x12\x12\n\noperations\x18\x04 \x03(\t\x12\x0c\n\x04refs\x18\x05 \x03(\t\">\n\x0e\x43laimCondition\x12\r\n\x05\x63laim\x18\x01 \x01(\t\x12\x0e\n\x06values\x18\x02 \x03(\t\x12\r\n\x05globs\x18\x03 \x03(\t\"b\n\x11SetBindingRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x13\n\x0bissuer_name\x18\x02 \x01(\t\x12$\n\x07\x62inding\x18\x03 \x01(\x0b\x32\x13.quorepo.v1.Binding\"U\n\x14RemoveBindingRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x13\n\x0bissuer_name\x18\x02 \x01(\t\x12\x14\n\x0c\x62inding_name\x18\x03 \x01(\t\"i\n\x10\x41\x64\x64IssuerRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\"\n\x06issuer\x18\x02 \x01(\x0b\x32\x12.quorepo.v1.Issuer\x12\x0f\n\x07replace\x18\x03 \x01(\x08\x12\x0c\n\x04jwks\x18x \x01(\t\"a\n\x11\x41\x64\x64IssuerResponse\x12\"\n\x06issuer\x18\x01 \x01(\x0b\x32\x12.quorepo.v1.Issuer\x12(\n\x06\x63hange\x18\x02 \x01(\x0b\x32\x18.quorepo.v1.AccessChange\"\x14\n\x12ListIssuersRequest\":\n\x13ListIssuersResponse\x12#\n\x07issuers\x18\x01 \x03(\x0b\x32\x12.quorepo.v1.Issuer\"K\n\x13RevokeIssuedRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x13\n\x0bissuer_name\x18\x02 \x01(\t\x12\x0b\n\x03sub\x18\x03 \x01(\t\">\n\x13RemoveIssuerRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x13\n\x0bissuer_name\x18\x02 \x01(\t\"-\n\x17RotateSigningKeyRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t*Z\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\r\n\tROLE_NONE\x10\x01\x12\r\n\tROLE_READ\x10\x02\x12\x0e\n\nROLE_WRITE\x10\x03\x12\x0e\n\nROLE_ADMIN\x10\x04\x32\x93\t\n\rAccessService\x12N\n\x08SetGrant\x12\x1b.quorepo.v1.SetGrantRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12T\n\x0bRevokeGrant\x12\x1e.quorepo.v1.RevokeGrantRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12`\n\x11RevokeGrantsBelow\x12$.quorepo.v1.RevokeGrantsBelowRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12X\n\nListGrants\x12\x1d.quorepo.v1.ListGrantsRequest\x1a\x1e.quorepo.v1.ListGrantsResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12[\n\x0b\x43heckAccess\x12\x1e.quorepo.v1.CheckAccessRequest\x1a\x1f.quorepo.v1.CheckAccessResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12Q\n\tMintToken\x12\x1c.quorepo.v1.MintTokenRequest\x1a\x17.quorepo.v1.MintedToken\"\r\x90\x02\x02\xe2\x84\x1c\x06\x08\x03\x10\x01\x30\x01\x12U\n\tAddIssuer\x12\x1c.quorepo.v1.AddIssuerRequest\x1a\x1d.quorepo.v1.AddIssuerResponse\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12[\n\x0bListIssuers\x12\x1e.quorepo.v1.ListIssuersRequest\x1a\x1f.quorepo.v1.ListIssuersResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12V\n\x0cRevokeIssued\x12\x1f.quorepo.v1.RevokeIssuedRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12V\n\x0cRemoveIssuer\x12\x1f.quorepo.v1.RemoveIssuerRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12R\n\nSetBinding\x12\x1d.quorepo.v1.SetBindingRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12X\n\rRemoveBinding\x12 .quorepo.v1.RemoveBindingRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12^\n\x10RotateSigningKey\x12#.quorepo.v1.RotateSigningKeyRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorepo/v1/access.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorepo/v1/options.proto\"\xe7\x01\n\x0c\x41\x63\x63\x65ssChange\x12\x14\n\x0cnodes_behind\x18\x01 \x03(\t\x12$\n\tremaining\x18\x02 \x03(\x0b\x32\x11.quorepo.v1.Grant\x12\x17\n\x0fremaining_count\x18\x03 \x01(\r\x12\x15\n\rin_users_file\x18\x04 \x01(\x08\x12\x15\n\rrevoked_count\x18\x05 \x01(\r\x12\x10\n\x08warnings\x18\x06 \x03(\t\x12\x19\n\x0cmatched_refs\x18\x07 \x01(\x04H\x00\x88\x01\x01\x12\x16\n\x0emay_match_more\x18\x08 \x01(\x08\x42\x0f\n\r_matched_refs\"F\n\x05Grant\x12\x0f\n\x07subject\x18\x01 \x01(\t\x12\x1e\n\x04role\x18\x02 \x01(\x0e\x32\x10.quorepo.v1.Role\x12\x0c\n\x04path\x18\x03 \x01(\t\"d\n\x0fSetGrantRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12\x1e\n\x04role\x18\x03 \x01(\x0e\x32\x10.quorepo.v1.Role\x12\x0c\n\x04path\x18\x04 \x01(\t\"G\n\x12RevokeGrantRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12\x0c\n\x04path\x18\x03 \x01(\t\"M\n\x18RevokeGrantsBelowRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12\x0c\n\x04path\x18\x03 \x01(\t\"Y\n\x11ListGrantsRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\"P\n\x12ListGrantsResponse\x12!\n\x06grants\x18\x01 \x03(\x0b\x32\x11.quorepo.v1.Grant\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"0\n\x12\x43heckAccessRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\"\x8f\x01\n\x13\x43heckAccessResponse\x12\x1e\n\x04role\x18\x01 \x01(\x0e\x32\x10.quorepo.v1.Role\x12!\n\x06grants\x18\x02 \x03(\x0b\x32\x11.quorepo.v1.Grant\x12\x10\n\x08\x64isabled\x18\x03 \x01(\x08\x12#\n\tfile_role\x18\x04 \x01(\x0e\x32\x10.quorepo.v1.Role\"\x12\n\x10GetCallerRequest\"x\n\x06\x43\x61ller\x12\r\n\x05\x61\x63tor\x18\x01 \x01(\t\x12\r\n\x05label\x18\x02 \x01(\t\x12\x0e\n\x06groups\x18\x03 \x03(\t\x12/\n\x0b\x65xpire_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07git_url\x18\x05 \x01(\t\"O\n\x0bMintOptions\x12\r\n\x05write\x18\x01 \x01(\x08\x12\x0f\n\x07\x61s_name\x18\x02 \x01(\t\x12\r\n\x05ttl_s\x18\x03 \x01(\x01\x12\x11\n\talso_read\x18\x04 \x03(\t\"s\n\x10MintTokenRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12(\n\x07options\x18\x02 \x01(\x0b\x32\x17.quorepo.v1.MintOptions\x12\'\n\x07limited\x18\x32 \x01(\x0b\x32\x16.quorepo.v1.RefsOfPath\"(\n\nRefsOfPath\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0c\n\x04refs\x18\x02 \x03(\t\"m\n\x0bMintedToken\x12\r\n\x05token\x18\x01 \x01(\t\x12/\n\x0b\x65xpire_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0b\n\x03url\x18\x03 \x01(\t\x12\x11\n\talso_read\x18\x04 \x03(\t\"\xbb\x02\n\x06Issuer\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0bpublic_keys\x18\x02 \x03(\t\x12\r\n\x05\x62\x65low\x18\x03 \x03(\t\x12\x12\n\noperations\x18\x04 \x03(\t\x12\x10\n\x08\x61udience\x18\x05 \x01(\t\x12\x12\n\nlife_max_s\x18\x06 \x01(\x01\x12\x0b\n\x03url\x18x \x01(\t\x12\x11\n\tdiscovers\x18y \x01(\x08\x12%\n\x08\x62indings\x18z \x03(\x0b\x32\x13.quorepo.v1.Binding\x12\x1c\n\tclient_id\x18{ \x01(\tB\x04\xe8\x84\x1c\x0eH\x00\x88\x01\x01\x12\x19\n\x06scopes\x18| \x01(\tB\x04\xe8\x84\x1c\x0eH\x01\x88\x01\x01\x12\x1d\n\nname_claim\x18} \x01(\tB\x04\xe8\x84\x1c\x0eH\x02\x88\x01\x01\x42\x0c\n\n_client_idB\t\n\x07_scopesB\r\n\x0b_name_claim\"\x7f\n\x07\x42inding\x12\x0c\n\x04name\x18\x01 \x01(\t\x12.\n\nconditions\x18\x02 \x03(\x0b\x32\x1a.quorepo.v1.ClaimCondition\x12\x14\n\x0crepositories\x18\x03 \x03(\t\x12\x12\n\noperations\x18\x04 \x03(\t\x12\x0c\n\x04refs\x18\x05 \x03(\t\">\n\x0e\x43laimCondition\x12\r\n\x05\x63laim\x18\x01 \x01(\t\x12\x0e\n\x06values\x18\x02 \x03(\t\x12\r\n\x05globs\x18\x03 \x03(\t\"b\n\x11SetBindingRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x13\n\x0bissuer_name\x18\x02 \x01(\t\x12$\n\x07\x62inding\x18\x03 \x01(\x0b\x32\x13.quorepo.v1.Binding\"U\n\x14RemoveBindingRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x13\n\x0bissuer_name\x18\x02 \x01(\t\x12\x14\n\x0c\x62inding_name\x18\x03 \x01(\t\"i\n\x10\x41\x64\x64IssuerRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\"\n\x06issuer\x18\x02 \x01(\x0b\x32\x12.quorepo.v1.Issuer\x12\x0f\n\x07replace\x18\x03 \x01(\x08\x12\x0c\n\x04jwks\x18x \x01(\t\"a\n\x11\x41\x64\x64IssuerResponse\x12\"\n\x06issuer\x18\x01 \x01(\x0b\x32\x12.quorepo.v1.Issuer\x12(\n\x06\x63hange\x18\x02 \x01(\x0b\x32\x18.quorepo.v1.AccessChange\"\x14\n\x12ListIssuersRequest\":\n\x13ListIssuersResponse\x12#\n\x07issuers\x18\x01 \x03(\x0b\x32\x12.quorepo.v1.Issuer\"K\n\x13RevokeIssuedRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x13\n\x0bissuer_name\x18\x02 \x01(\t\x12\x0b\n\x03sub\x18\x03 \x01(\t\">\n\x13RemoveIssuerRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x13\n\x0bissuer_name\x18\x02 \x01(\t\"-\n\x17RotateSigningKeyRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t*Z\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\r\n\tROLE_NONE\x10\x01\x12\r\n\tROLE_READ\x10\x02\x12\x0e\n\nROLE_WRITE\x10\x03\x12\x0e\n\nROLE_ADMIN\x10\x04\x32\xdf\t\n\rAccessService\x12N\n\x08SetGrant\x12\x1b.quorepo.v1.SetGrantRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12T\n\x0bRevokeGrant\x12\x1e.quorepo.v1.RevokeGrantRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12`\n\x11RevokeGrantsBelow\x12$.quorepo.v1.RevokeGrantsBelowRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12X\n\nListGrants\x12\x1d.quorepo.v1.ListGrantsRequest\x1a\x1e.quorepo.v1.ListGrantsResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12[\n\x0b\x43heckAccess\x12\x1e.quorepo.v1.CheckAccessRequest\x1a\x1f.quorepo.v1.CheckAccessResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12J\n\tGetCaller\x12\x1c.quorepo.v1.GetCallerRequest\x1a\x12.quorepo.v1.Caller\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12Q\n\tMintToken\x12\x1c.quorepo.v1.MintTokenRequest\x1a\x17.quorepo.v1.MintedToken\"\r\x90\x02\x02\xe2\x84\x1c\x06\x08\x03\x10\x01\x30\x01\x12U\n\tAddIssuer\x12\x1c.quorepo.v1.AddIssuerRequest\x1a\x1d.quorepo.v1.AddIssuerResponse\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12[\n\x0bListIssuers\x12\x1e.quorepo.v1.ListIssuersRequest\x1a\x1f.quorepo.v1.ListIssuersResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12V\n\x0cRevokeIssued\x12\x1f.quorepo.v1.RevokeIssuedRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12V\n\x0cRemoveIssuer\x12\x1f.quorepo.v1.RemoveIssuerRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12R\n\nSetBinding\x12\x1d.quorepo.v1.SetBindingRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12X\n\rRemoveBinding\x12 .quorepo.v1.RemoveBindingRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12^\n\x10RotateSigningKey\x12#.quorepo.v1.RotateSigningKeyRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,6 +34,12 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorepo.v1.access_pb2', _gl
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\024quorepo/v1;quorepov1'
+  _globals['_ISSUER'].fields_by_name['client_id']._loaded_options = None
+  _globals['_ISSUER'].fields_by_name['client_id']._serialized_options = b'\350\204\034\016'
+  _globals['_ISSUER'].fields_by_name['scopes']._loaded_options = None
+  _globals['_ISSUER'].fields_by_name['scopes']._serialized_options = b'\350\204\034\016'
+  _globals['_ISSUER'].fields_by_name['name_claim']._loaded_options = None
+  _globals['_ISSUER'].fields_by_name['name_claim']._serialized_options = b'\350\204\034\016'
   _globals['_ACCESSSERVICE'].methods_by_name['SetGrant']._loaded_options = None
   _globals['_ACCESSSERVICE'].methods_by_name['SetGrant']._serialized_options = b'\220\002\002\342\204\034\004\010\003\020\001'
   _globals['_ACCESSSERVICE'].methods_by_name['RevokeGrant']._loaded_options = None
@@ -44,6 +50,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ACCESSSERVICE'].methods_by_name['ListGrants']._serialized_options = b'\220\002\001\342\204\034\004\010\001\020\001'
   _globals['_ACCESSSERVICE'].methods_by_name['CheckAccess']._loaded_options = None
   _globals['_ACCESSSERVICE'].methods_by_name['CheckAccess']._serialized_options = b'\220\002\001\342\204\034\004\010\001\020\001'
+  _globals['_ACCESSSERVICE'].methods_by_name['GetCaller']._loaded_options = None
+  _globals['_ACCESSSERVICE'].methods_by_name['GetCaller']._serialized_options = b'\220\002\001\342\204\034\004\010\001\020\001'
   _globals['_ACCESSSERVICE'].methods_by_name['MintToken']._loaded_options = None
   _globals['_ACCESSSERVICE'].methods_by_name['MintToken']._serialized_options = b'\220\002\002\342\204\034\006\010\003\020\0010\001'
   _globals['_ACCESSSERVICE'].methods_by_name['AddIssuer']._loaded_options = None
@@ -60,8 +68,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ACCESSSERVICE'].methods_by_name['RemoveBinding']._serialized_options = b'\220\002\002\342\204\034\004\010\003\020\001'
   _globals['_ACCESSSERVICE'].methods_by_name['RotateSigningKey']._loaded_options = None
   _globals['_ACCESSSERVICE'].methods_by_name['RotateSigningKey']._serialized_options = b'\220\002\002\342\204\034\004\010\003\020\001'
-  _globals['_ROLE']._serialized_start=2424
-  _globals['_ROLE']._serialized_end=2514
+  _globals['_ROLE']._serialized_start=2694
+  _globals['_ROLE']._serialized_end=2784
   _globals['_ACCESSCHANGE']._serialized_start=99
   _globals['_ACCESSCHANGE']._serialized_end=330
   _globals['_GRANT']._serialized_start=332
@@ -80,38 +88,42 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CHECKACCESSREQUEST']._serialized_end=879
   _globals['_CHECKACCESSRESPONSE']._serialized_start=882
   _globals['_CHECKACCESSRESPONSE']._serialized_end=1025
-  _globals['_MINTOPTIONS']._serialized_start=1027
-  _globals['_MINTOPTIONS']._serialized_end=1106
-  _globals['_MINTTOKENREQUEST']._serialized_start=1108
-  _globals['_MINTTOKENREQUEST']._serialized_end=1223
-  _globals['_REFSOFPATH']._serialized_start=1225
-  _globals['_REFSOFPATH']._serialized_end=1265
-  _globals['_MINTEDTOKEN']._serialized_start=1267
-  _globals['_MINTEDTOKEN']._serialized_end=1376
-  _globals['_ISSUER']._serialized_start=1379
-  _globals['_ISSUER']._serialized_end=1566
-  _globals['_BINDING']._serialized_start=1568
-  _globals['_BINDING']._serialized_end=1695
-  _globals['_CLAIMCONDITION']._serialized_start=1697
-  _globals['_CLAIMCONDITION']._serialized_end=1759
-  _globals['_SETBINDINGREQUEST']._serialized_start=1761
-  _globals['_SETBINDINGREQUEST']._serialized_end=1859
-  _globals['_REMOVEBINDINGREQUEST']._serialized_start=1861
-  _globals['_REMOVEBINDINGREQUEST']._serialized_end=1946
-  _globals['_ADDISSUERREQUEST']._serialized_start=1948
-  _globals['_ADDISSUERREQUEST']._serialized_end=2053
-  _globals['_ADDISSUERRESPONSE']._serialized_start=2055
-  _globals['_ADDISSUERRESPONSE']._serialized_end=2152
-  _globals['_LISTISSUERSREQUEST']._serialized_start=2154
-  _globals['_LISTISSUERSREQUEST']._serialized_end=2174
-  _globals['_LISTISSUERSRESPONSE']._serialized_start=2176
-  _globals['_LISTISSUERSRESPONSE']._serialized_end=2234
-  _globals['_REVOKEISSUEDREQUEST']._serialized_start=2236
-  _globals['_REVOKEISSUEDREQUEST']._serialized_end=2311
-  _globals['_REMOVEISSUERREQUEST']._serialized_start=2313
-  _globals['_REMOVEISSUERREQUEST']._serialized_end=2375
-  _globals['_ROTATESIGNINGKEYREQUEST']._serialized_start=2377
-  _globals['_ROTATESIGNINGKEYREQUEST']._serialized_end=2422
-  _globals['_ACCESSSERVICE']._serialized_start=2517
-  _globals['_ACCESSSERVICE']._serialized_end=3688
+  _globals['_GETCALLERREQUEST']._serialized_start=1027
+  _globals['_GETCALLERREQUEST']._serialized_end=1045
+  _globals['_CALLER']._serialized_start=1047
+  _globals['_CALLER']._serialized_end=1167
+  _globals['_MINTOPTIONS']._serialized_start=1169
+  _globals['_MINTOPTIONS']._serialized_end=1248
+  _globals['_MINTTOKENREQUEST']._serialized_start=1250
+  _globals['_MINTTOKENREQUEST']._serialized_end=1365
+  _globals['_REFSOFPATH']._serialized_start=1367
+  _globals['_REFSOFPATH']._serialized_end=1407
+  _globals['_MINTEDTOKEN']._serialized_start=1409
+  _globals['_MINTEDTOKEN']._serialized_end=1518
+  _globals['_ISSUER']._serialized_start=1521
+  _globals['_ISSUER']._serialized_end=1836
+  _globals['_BINDING']._serialized_start=1838
+  _globals['_BINDING']._serialized_end=1965
+  _globals['_CLAIMCONDITION']._serialized_start=1967
+  _globals['_CLAIMCONDITION']._serialized_end=2029
+  _globals['_SETBINDINGREQUEST']._serialized_start=2031
+  _globals['_SETBINDINGREQUEST']._serialized_end=2129
+  _globals['_REMOVEBINDINGREQUEST']._serialized_start=2131
+  _globals['_REMOVEBINDINGREQUEST']._serialized_end=2216
+  _globals['_ADDISSUERREQUEST']._serialized_start=2218
+  _globals['_ADDISSUERREQUEST']._serialized_end=2323
+  _globals['_ADDISSUERRESPONSE']._serialized_start=2325
+  _globals['_ADDISSUERRESPONSE']._serialized_end=2422
+  _globals['_LISTISSUERSREQUEST']._serialized_start=2424
+  _globals['_LISTISSUERSREQUEST']._serialized_end=2444
+  _globals['_LISTISSUERSRESPONSE']._serialized_start=2446
+  _globals['_LISTISSUERSRESPONSE']._serialized_end=2504
+  _globals['_REVOKEISSUEDREQUEST']._serialized_start=2506
+  _globals['_REVOKEISSUEDREQUEST']._serialized_end=2581
+  _globals['_REMOVEISSUERREQUEST']._serialized_start=2583
+  _globals['_REMOVEISSUERREQUEST']._serialized_end=2645
+  _globals['_ROTATESIGNINGKEYREQUEST']._serialized_start=2647
+  _globals['_ROTATESIGNINGKEYREQUEST']._serialized_end=2692
+  _globals['_ACCESSSERVICE']._serialized_start=2787
+  _globals['_ACCESSSERVICE']._serialized_end=4034
 # @@protoc_insertion_point(module_scope)

@@ -324,6 +324,61 @@ class CheckAccessResponse(_message.Message):
 Global___CheckAccessResponse: _TypeAlias = CheckAccessResponse  # noqa: Y015
 
 @_typing.final
+class GetCallerRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetCallerRequest: _TypeAlias = GetCallerRequest  # noqa: Y015
+
+@_typing.final
+class Caller(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACTOR_FIELD_NUMBER: _builtins.int
+    LABEL_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    EXPIRE_TIME_FIELD_NUMBER: _builtins.int
+    GIT_URL_FIELD_NUMBER: _builtins.int
+    actor: _builtins.str
+    """the name in the ref log and the audit"""
+    label: _builtins.str
+    """a readable name, from the issuer's `name_claim`; it gives no rights"""
+    git_url: _builtins.str
+    """`advertise.public_url`, or else the HTTP URL of the answering node"""
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the cluster's own groups, not those of an issuer"""
+
+    @_builtins.property
+    def expire_time(self) -> _timestamp_pb2.Timestamp:
+        """of the credential; not set: never"""
+
+    def __init__(
+        self,
+        *,
+        actor: _builtins.str = ...,
+        label: _builtins.str = ...,
+        groups: _abc.Iterable[_builtins.str] | None = ...,
+        expire_time: _timestamp_pb2.Timestamp | None = ...,
+        git_url: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "expire_time", b"expire_time", "git_url", b"git_url", "groups", b"groups", "label", b"label"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Caller: _TypeAlias = Caller  # noqa: Y015
+
+@_typing.final
 class MintOptions(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -459,6 +514,9 @@ class Issuer(_message.Message):
     URL_FIELD_NUMBER: _builtins.int
     DISCOVERS_FIELD_NUMBER: _builtins.int
     BINDINGS_FIELD_NUMBER: _builtins.int
+    CLIENT_ID_FIELD_NUMBER: _builtins.int
+    SCOPES_FIELD_NUMBER: _builtins.int
+    NAME_CLAIM_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """the claim `iss`, unless the issuer has a `url`"""
     audience: _builtins.str
@@ -471,6 +529,16 @@ class Issuer(_message.Message):
     """
     discovers: _builtins.bool
     """the nodes keep `public_keys` as `url` publishes them; set if a request gives no key"""
+    client_id: _builtins.str
+    """The next three need a `url`. A replacement keeps those that are not set, and clears those that are empty.
+
+    Offers the issuer to `quorepo login`, as this public OAuth client. It is also the `audience`. Anybody can then read
+    `name`, `url`, `client_id` and `scopes`.
+    """
+    scopes: _builtins.str
+    """that `login` asks for; default: `openid profile email offline_access`"""
+    name_claim: _builtins.str
+    """the claim that is recorded as a label beside the actor"""
     @_builtins.property
     def public_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """PEM: Ed25519 (EdDSA), P-256 (ES256), or RSA of 2048 bits or more (RS256)"""
@@ -499,12 +567,26 @@ class Issuer(_message.Message):
         url: _builtins.str = ...,
         discovers: _builtins.bool = ...,
         bindings: _abc.Iterable[Global___Binding] | None = ...,
+        client_id: _builtins.str | None = ...,
+        scopes: _builtins.str | None = ...,
+        name_claim: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_client_id", b"_client_id", "_name_claim", b"_name_claim", "_scopes", b"_scopes", "client_id", b"client_id", "name_claim", b"name_claim", "scopes", b"scopes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["audience", b"audience", "below", b"below", "bindings", b"bindings", "discovers", b"discovers", "life_max_s", b"life_max_s", "name", b"name", "operations", b"operations", "public_keys", b"public_keys", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_client_id", b"_client_id", "_name_claim", b"_name_claim", "_scopes", b"_scopes", "audience", b"audience", "below", b"below", "bindings", b"bindings", "client_id", b"client_id", "discovers", b"discovers", "life_max_s", b"life_max_s", "name", b"name", "name_claim", b"name_claim", "operations", b"operations", "public_keys", b"public_keys", "scopes", b"scopes", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__client_id: _TypeAlias = _typing.Literal["client_id"]  # noqa: Y015
+    _WhichOneofArgType__client_id: _TypeAlias = _typing.Literal["_client_id", b"_client_id"]  # noqa: Y015
+    _WhichOneofReturnType__name_claim: _TypeAlias = _typing.Literal["name_claim"]  # noqa: Y015
+    _WhichOneofArgType__name_claim: _TypeAlias = _typing.Literal["_name_claim", b"_name_claim"]  # noqa: Y015
+    _WhichOneofReturnType__scopes: _TypeAlias = _typing.Literal["scopes"]  # noqa: Y015
+    _WhichOneofArgType__scopes: _TypeAlias = _typing.Literal["_scopes", b"_scopes"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__client_id) -> _WhichOneofReturnType__client_id | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__name_claim) -> _WhichOneofReturnType__name_claim | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__scopes) -> _WhichOneofReturnType__scopes | None: ...
 
 Global___Issuer: _TypeAlias = Issuer  # noqa: Y015
 

@@ -59,6 +59,11 @@ class AccessServiceStub:
                 request_serializer=quorepo_dot_v1_dot_access__pb2.CheckAccessRequest.SerializeToString,
                 response_deserializer=quorepo_dot_v1_dot_access__pb2.CheckAccessResponse.FromString,
                 _registered_method=True)
+        self.GetCaller = channel.unary_unary(
+                '/quorepo.v1.AccessService/GetCaller',
+                request_serializer=quorepo_dot_v1_dot_access__pb2.GetCallerRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_access__pb2.Caller.FromString,
+                _registered_method=True)
         self.MintToken = channel.unary_unary(
                 '/quorepo.v1.AccessService/MintToken',
                 request_serializer=quorepo_dot_v1_dot_access__pb2.MintTokenRequest.SerializeToString,
@@ -136,6 +141,13 @@ class AccessServiceServicer:
 
     def CheckAccess(self, request, context):
         """The role of a user on a path, and the grants that decide it. For that user, and for admins of the path or above.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetCaller(self, request, context):
+        """Who the caller is. Any valid credential may ask.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -225,6 +237,11 @@ def add_AccessServiceServicer_to_server(servicer, server):
                     servicer.CheckAccess,
                     request_deserializer=quorepo_dot_v1_dot_access__pb2.CheckAccessRequest.FromString,
                     response_serializer=quorepo_dot_v1_dot_access__pb2.CheckAccessResponse.SerializeToString,
+            ),
+            'GetCaller': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetCaller,
+                    request_deserializer=quorepo_dot_v1_dot_access__pb2.GetCallerRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_access__pb2.Caller.SerializeToString,
             ),
             'MintToken': grpc.unary_unary_rpc_method_handler(
                     servicer.MintToken,
@@ -402,6 +419,33 @@ class AccessService:
             '/quorepo.v1.AccessService/CheckAccess',
             quorepo_dot_v1_dot_access__pb2.CheckAccessRequest.SerializeToString,
             quorepo_dot_v1_dot_access__pb2.CheckAccessResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetCaller(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.AccessService/GetCaller',
+            quorepo_dot_v1_dot_access__pb2.GetCallerRequest.SerializeToString,
+            quorepo_dot_v1_dot_access__pb2.Caller.FromString,
             options,
             channel_credentials,
             insecure,

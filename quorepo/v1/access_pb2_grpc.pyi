@@ -48,6 +48,8 @@ class AccessServiceStub:
     """The grants on a path and below it. Needs an admin of the path or above."""
     CheckAccess: _grpc.UnaryUnaryMultiCallable[_access_pb2.CheckAccessRequest, _access_pb2.CheckAccessResponse]
     """The role of a user on a path, and the grants that decide it. For that user, and for admins of the path or above."""
+    GetCaller: _grpc.UnaryUnaryMultiCallable[_access_pb2.GetCallerRequest, _access_pb2.Caller]
+    """Who the caller is. Any valid credential may ask."""
     MintToken: _grpc.UnaryUnaryMultiCallable[_access_pb2.MintTokenRequest, _access_pb2.MintedToken]
     """Signs a token for a path. It opens no more than the caller may at the moment of its use, and ends with the
     caller's own token at the latest. The cluster stores nothing for it.
@@ -84,6 +86,8 @@ class AccessServiceAsyncStub(AccessServiceStub):
     """The grants on a path and below it. Needs an admin of the path or above."""
     CheckAccess: _aio.UnaryUnaryMultiCallable[_access_pb2.CheckAccessRequest, _access_pb2.CheckAccessResponse]  # type: ignore[assignment]
     """The role of a user on a path, and the grants that decide it. For that user, and for admins of the path or above."""
+    GetCaller: _aio.UnaryUnaryMultiCallable[_access_pb2.GetCallerRequest, _access_pb2.Caller]  # type: ignore[assignment]
+    """Who the caller is. Any valid credential may ask."""
     MintToken: _aio.UnaryUnaryMultiCallable[_access_pb2.MintTokenRequest, _access_pb2.MintedToken]  # type: ignore[assignment]
     """Signs a token for a path. It opens no more than the caller may at the moment of its use, and ends with the
     caller's own token at the latest. The cluster stores nothing for it.
@@ -147,6 +151,14 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.CheckAccessResponse, _abc.Awaitable[_access_pb2.CheckAccessResponse]]:
         """The role of a user on a path, and the grants that decide it. For that user, and for admins of the path or above."""
+
+    @_abc_1.abstractmethod
+    def GetCaller(
+        self,
+        request: _access_pb2.GetCallerRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_access_pb2.Caller, _abc.Awaitable[_access_pb2.Caller]]:
+        """Who the caller is. Any valid credential may ask."""
 
     @_abc_1.abstractmethod
     def MintToken(

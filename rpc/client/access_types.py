@@ -18,6 +18,7 @@ __all__ = [
     "AddedIssuer",
     "Binding",
     "Callback",
+    "Caller",
     "ClaimCondition",
     "Credential",
     "Grant",
@@ -233,6 +234,20 @@ class Issuer:
     url: str = added("")
     discovers: bool = added(False)  # the nodes keep the keys as `url` publishes them
     bindings: tuple[Binding, ...] = added(())
+    client_id: str | None = added(None)  # set if `quorepo login` offers this issuer
+    scopes: str | None = added(None)
+    name_claim: str | None = added(None)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Caller:
+    """The identity behind a client's credential."""
+
+    actor: str
+    label: str  # a readable name, or empty
+    groups: tuple[str, ...]
+    expire_time: datetime | None
+    git_url: str
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import secrets
 
+LOGIN_PATH = "/quorepo.v1:login.json"  # on the HTTP port; says where people get a token
 TOKEN_PREFIX = "quorepo_"  # noqa: S105 - lets scanners for leaked secrets find a token
 
 

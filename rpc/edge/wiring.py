@@ -97,6 +97,7 @@ from quorepo.rpc.edge.health.profiler import Profiler
 from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.http.http_server import metrics_application
 from quorepo.rpc.edge.http.lfs_locking import LfsLocking
+from quorepo.rpc.edge.http.login_route import login_route
 from quorepo.rpc.edge.imports.lfs_import import LfsImports
 from quorepo.rpc.edge.imports.running import Imports
 from quorepo.rpc.edge.imports.separate_forks import SeparateForks
@@ -584,7 +585,7 @@ class Edge(ReadPath):
         return [
             AccessService(
                 access_calls, self.core, self.directory, self.guard, self.issuer_keys, self.minter,
-                self.states, self.users_file,
+                self.states, self.users_file, self.config.advertise,
             ),
             UserService(
                 access_calls, self.access_changes, self.directory, self.guard, integrations,
@@ -670,7 +671,8 @@ class Edge(ReadPath):
         """Creates the HTTP application that serves git, /healthz and /readyz."""
         site = self._site(self.config) if self.config.web.enabled else None
         calls = connect_routes(self._methods if self.config.api.over_http else None)
-        routes = self._smart_http(site).routes([*self._lfs_routes(), *calls])
+        login = login_route(self.auditor, self.directory, self.config)
+        routes = self._smart_http(site).routes([*self._lfs_routes(), *calls, login])
         application = self._application(routes)
         if site is not None:
             application.on_response_prepare.append(site.on_prepare)

@@ -46,6 +46,13 @@ issuer.add_command(unbind)
     help="With --url: its keys, if the nodes cannot get them from the URL.",
 )
 @click.option(
+    "--client-id", help="With --url: offer it to `quorepo login`, as this public OAuth client."
+)
+@click.option(
+    "--scopes", help="What `login` asks for.  [default: openid profile email offline_access]"
+)
+@click.option("--name-claim", help="With --url: the claim with a readable name, such as email.")
+@click.option(
     "--key",
     "keys",
     metavar="FILE",
@@ -84,6 +91,9 @@ def add(
     name: str,
     url: str | None,
     jwks: str | None,
+    client_id: str | None,
+    scopes: str | None,
+    name_claim: str | None,
     keys: tuple[str, ...],
     below: tuple[str, ...],
     operations: tuple[TokenOperation, ...],
@@ -107,8 +117,9 @@ def add(
     """
     if url is not None and (keys or below or operations):
         raise click.UsageError("--url takes no --key, --below or --operation: bindings give rights")
-    if url is None and (jwks or not (keys and below)):
-        missing = "--url" if jwks else "--below" if keys else "--key"
+    needs_url = jwks or client_id or scopes or name_claim
+    if url is None and (needs_url or not (keys and below)):
+        missing = "--url" if needs_url else "--below" if keys else "--key"
         raise click.UsageError(f"Missing option '{missing}'.")
     with api_client(settings) as client:
         common: dict[str, Any] = {
@@ -124,6 +135,7 @@ def add(
             )
         else:
             text = None if jwks is None else read_key(jwks).decode(errors="replace")
+            common.update(client_id=client_id, scopes=scopes, name_claim=name_claim)
             added = client.access.add_oidc_issuer(name, url, jwks=text, **common)
     sentence = f"registered issuer {name}; its tokens need the claim aud {added.issuer.audience}"
     if url and not replace:
@@ -143,8 +155,7 @@ def list_(settings: Settings) -> None:
     with api_client(settings) as client:
         documents = [_document(found) for found in client.access.issuers()]
     columns = ["name", "below", "operations", "audience", "life_max_s"]
-    if any(document["url"] for document in documents):
-        columns.append("url")
+    columns += [name for name in ("url", "client_id") if any(each[name] for each in documents)]
     emit_rows(documents, settings.output, columns)
 
 
@@ -195,4 +206,7 @@ def _document(found: Issuer) -> dict[str, Any]:
         "public_keys": list(found.public_keys),
         "url": found.url or None,
         "discovers": found.discovers,
+        "client_id": found.client_id,
+        "scopes": found.scopes,
+        "name_claim": found.name_claim,
     }

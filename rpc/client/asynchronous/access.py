@@ -19,6 +19,7 @@ from quorepo.rpc.client.access_types import (
     AccessChange,
     AccessCheck,
     AddedIssuer,
+    Caller,
     Grant,
     Issuer,
     MintedToken,
@@ -94,6 +95,10 @@ class Access:
         answer: pb.CheckAccessResponse = await self._calls.unary(request)
         found = taken(AccessCheck, answer)
         return found if answer.file_role else dataclasses.replace(found, file_role="")
+
+    async def caller(self) -> Caller:
+        """Returns the identity behind this client's credential."""
+        return taken(Caller, await self._calls.unary(pb.GetCallerRequest()))
 
     async def mint_token(
         self,
@@ -179,6 +184,9 @@ class Access:
         url: str,
         *,
         jwks: str | None = None,
+        client_id: str | None = None,
+        scopes: str | None = None,
+        name_claim: str | None = None,
         audience: str = "",
         life_max_s: float | None = None,
         replace: bool = False,
@@ -189,13 +197,24 @@ class Access:
         Args:
             url: the claim `iss` of its tokens.
             jwks: its keys; None: the nodes get them from `url`, and follow a rotation.
+            client_id: offers the issuer to `quorepo login`, as this public OAuth client.
+            scopes: the scopes that `login` asks for, separated by spaces.
+            name_claim: the claim that is recorded as a readable name beside the actor.
 
-        The other arguments are those of `add_issuer`, but `replace` keeps an `audience` or a
-        `life_max_s` that you leave out.
+        The other arguments are those of `add_issuer`, but `replace` keeps the settings that you
+        leave out. An empty string clears `client_id`, `scopes` or `name_claim`.
         """
         if not url or jwks == "":
             raise InvalidArgument.unsent("the issuer's URL or its JWKS is empty")
-        issuer = pb.Issuer(name=name, url=url, audience=audience, life_max_s=lifetime_s(life_max_s))
+        issuer = pb.Issuer(
+            name=name,
+            url=url,
+            audience=audience,
+            life_max_s=lifetime_s(life_max_s),
+            client_id=client_id,
+            scopes=scopes,
+            name_claim=name_claim,
+        )
         request = pb.AddIssuerRequest(
             request_id=codecs.request_uuid(request_id),
             issuer=issuer,

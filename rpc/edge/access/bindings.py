@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_schema import BINDING
+from quorepo.rpc.common.labels import safe_label
 from quorepo.rpc.edge.access.owner_claims import is_known, names_an_owner, owner_examples
 from quorepo.rpc.edge.access.ref_patterns import checked_patterns
 from quorepo.rpc.edge.access.signed_tokens import Reach, checked_operations
@@ -74,6 +75,11 @@ def bound_limit(directory: Directory, issuer: str, claims: Mapping[str, Any]) ->
         # A hint needs only the nearest bindings, and each token's limit is remembered.
         missed=tuple((_in_words(unmatched), bound.limit) for unmatched, bound in missed[:20]),
     )
+
+
+def claimed_label(claims: Mapping[str, Any], name_claim: str) -> str:
+    """Returns the readable name in a token's claims; empty if it has none."""
+    return safe_label(next(_texts(claims, name_claim), "")) if name_claim else ""
 
 
 def checked_binding(given: access_pb2.Binding, issuer_url: str) -> access_pb2.Binding:

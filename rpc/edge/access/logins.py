@@ -19,7 +19,7 @@ from typing import NamedTuple
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_schema import ID_BYTES
 from quorepo.rpc.common.tokens import TOKEN_PREFIX, token_digest
-from quorepo.rpc.edge.access.bindings import bound_limit
+from quorepo.rpc.edge.access.bindings import bound_limit, claimed_label
 from quorepo.rpc.edge.access.grants import is_public
 from quorepo.rpc.edge.access.guests import Credential, NobodyToAsk
 from quorepo.rpc.edge.access.issuer_keys import issuers_by_url
@@ -393,7 +393,9 @@ class Logins:
         identity = Identity(
             actor,
             limits=self._limits(issuer, claims),
-            expires_ms=int(claims.exp * 1000) + _GRACE_MS,
+            # `login` refreshes its token early, and a removed person must get no extra time.
+            expires_ms=int(claims.exp * 1000) + (0 if issuer.client_id else _GRACE_MS),
+            label=claimed_label(dict(claims), issuer.name_claim),
             is_replicated=True,
             proof=proof,
         )

@@ -14,6 +14,7 @@ from quorepo.cluster.state.access_lookups import GrantRow
 from quorepo.cluster.state.access_schema import BINDING, TENANT_LEVEL
 from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.internal.v1.access_pb2 import AccessResult, ChangeAccess
+from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges, new_key
 from quorepo.rpc.edge.access.bindings import (
     check_room,
@@ -34,7 +35,12 @@ from quorepo.rpc.edge.grpc.conversions import PageKey, page_size
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.integrations import Integrations
 from quorepo.rpc.edge.grpc.interceptor import caller
-from quorepo.rpc.edge.grpc.issuer_checks import checked_issuer, keep_unnamed, unnamed_changes
+from quorepo.rpc.edge.grpc.issuer_checks import (
+    checked_issuer,
+    keep_unnamed,
+    set_login,
+    unnamed_changes,
+)
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Origins
@@ -180,8 +186,10 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         minter: Minter,
         states: States,
         users_file: UsersFile,
+        advertise: AdvertiseSection,
     ) -> None:
         self._access_calls = access_calls
+        self._advertise = advertise
         self._core = core
         self._directory = directory
         self._guard = guard
@@ -305,6 +313,20 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
             answer.file_role = role_message(file_role)
         return answer
 
+    async def GetCaller(
+        self, request: access_pb2.GetCallerRequest, context: Context
+    ) -> access_pb2.Caller:
+        """Describes the caller. A limited token does not reveal its maker's groups."""
+        identity = caller()
+        answer = access_pb2.Caller(
+            actor=identity.user, label=identity.label, git_url=self._advertise.base_url
+        )
+        if identity.account and not identity.limits:
+            answer.groups.extend(self._directory.rows(access_lookups.groups_of, identity.account))
+        if identity.expires_ms:
+            answer.expire_time.FromMilliseconds(identity.expires_ms)
+        return answer
+
     async def MintToken(
         self, request: access_pb2.MintTokenRequest, context: Context
     ) -> access_pb2.MintedToken:
@@ -334,6 +356,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         replaced = self._stored(issuer.name) if request.replace else []
         for old in replaced:
             keep_unnamed(issuer, request.issuer, old)
+        set_login(issuer, request.issuer, replaced[0] if replaced else access_pb2.Issuer())
         if not issuer.audience:
             status = await self._core.status(CORE_TIMEOUT_S, this_node_only=True)
             issuer.audience = f"{OWN_ISSUER}:{status.cluster_id}"

@@ -13,6 +13,8 @@ from quorepo.v1 import access_pb2
 
 _ISSUED_LIFE_S = 86_400
 _URL_CHARACTERS_MAX = 1000
+_SETTING_CHARACTERS_MAX = 255
+_SCOPES = "openid profile email offline_access"
 
 
 def checked_issuer(request: access_pb2.AddIssuerRequest) -> access_pb2.Issuer:
@@ -58,6 +60,35 @@ def keep_unnamed(
     if issuer.url:
         issuer.audience = given.audience or old.audience
         issuer.life_max_s = issuer.life_max_s if given.life_max_s else old.life_max_s
+
+
+def set_login(issuer: access_pb2.Issuer, given: access_pb2.Issuer, old: access_pb2.Issuer) -> None:
+    """Sets the given or else the old settings for single sign-on. Raises InvalidArgument."""
+    for name in ("client_id", "scopes", "name_claim"):
+        value = getattr(given if given.HasField(name) else old, name).strip()
+        if not value:
+            continue
+        if not issuer.url:
+            raise InvalidArgument(f"only an issuer with a URL takes {name}")
+        if len(value) > _SETTING_CHARACTERS_MAX or not value.isprintable():
+            raise InvalidArgument(
+                f"{name} may have at most {_SETTING_CHARACTERS_MAX} characters, all printable"
+            )
+        setattr(issuer, name, value)
+    if not issuer.client_id:
+        if given.scopes:
+            raise InvalidArgument("scopes need a client id")
+        issuer.ClearField("scopes")
+        return
+    issuer.scopes = issuer.scopes or _SCOPES
+    if "openid" not in issuer.scopes.split():
+        raise InvalidArgument("the scopes must include openid, and be separated by spaces")
+    issuer.audience = issuer.audience or issuer.client_id
+    if issuer.audience != issuer.client_id:
+        raise InvalidArgument(
+            f"the audience is {issuer.audience!r}, but an ID token's audience is the client id",
+            next_step="set both to the client id; tokens for another audience are then refused",
+        )
 
 
 def unnamed_changes(

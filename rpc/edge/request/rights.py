@@ -126,6 +126,7 @@ class Identity:
     mirror: bytes = b""  # the lineage of the mirror that acts as this user
     by_forge: bool = False  # a forge has admitted the caller
     meets_seals: bool = False  # a user of the file, from whom sealed repositories are hidden
+    label: str = ""  # a readable name from a token's claim; only for display
 
     @property
     def reads_all(self) -> bool:

@@ -101,6 +101,8 @@ def test_a_method_serves_only_callers_with_the_right(api, tokens, method):
     allowed = {"writer"} if method.name in WRITING else set()
     if method.name in READING:
         allowed = {"reader", "writer"}
+    if method.name == "GetCaller":
+        allowed = set(tokens)
     assert {who for who in told if not is_refusal(method, told[who])} == allowed, told
 
 

@@ -268,6 +268,7 @@ def manage_access(site):
     ask("CheckAccess", user="owner", path=APP)
     ask("GetUser", user="owner")
     ask("ListIssuers")
+    ask("GetCaller")
     site.measure("SetRule with a ban", site.client.rules.set, APP, "*", no_mirrors=True)
     webhook = site.call("AddWebhook", path=APP, url=site.receiver_url, secret=SECRET).id
     ask("SendDelivery", path=APP, webhook=webhook)

@@ -69,6 +69,7 @@ WITHOUT_REQUEST_ID = {
 }
 READS = {
     *(f"UserService/{name}" for name in ("GetUser", "ListUsers", "ListGroups")),
+    "AccessService/GetCaller",
     "RuleService/ListRules",
     "RuleService/GetCommitKeys",
     "RuleService/GetPathUsage",
