@@ -12,6 +12,7 @@ OUTSIDE_LEVEL = 10  # of webhooks, mirrors, and issuers with bindings: rows of `
 TENANT_LEVEL = 11  # of rules that ban, `SetPolicy.expected_digest`, and tokens that also read
 FORGE_LEVEL = 12  # of mirrored folders, and of rules and keys for signatures
 EVICTION_LEVEL = 14  # of caches that evict
+UNIQUE_WEBHOOK_LEVEL = 14  # of `SetPolicy.unique_url`
 CACHE_LEVEL = 13  # of folders on demand, and of `expected_digest` for a mirror's state
 KEY_UPDATE_LEVEL = 13  # of `AddCredential.replaces`
 MIRROR = "mirror"

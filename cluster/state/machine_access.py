@@ -30,6 +30,7 @@ from quorepo.cluster.state.eviction_lookups import is_being_evicted
 from quorepo.cluster.state.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
 from quorepo.cluster.state.migrations import migrate
 from quorepo.internal.v1 import access_pb2, log_pb2
+from quorepo.internal.v1.webhook_pb2 import StoredWebhook
 from quorepo.storage.errors import FatalError
 
 
@@ -243,6 +244,11 @@ def _set_policy(context: Context, command: access_pb2.SetPolicy) -> Applied:
     is_mirror = command.kind in (MIRROR, MIRROR_STATE, MIRROR_ASKED)
     if is_mirror and (settled := _of_mirror(context, command, path)) is not None:
         return settled
+    if command.unique_url:
+        for row in access_lookups.policies_on(context.connection, WEBHOOK, (command.scope,)):
+            url = StoredWebhook.FromString(row.record).url.partition("?")[0]
+            if url == command.unique_url and row.name != command.name:
+                return _exists(f"webhook {row.name} on {path!a} already has this URL")
     key = (command.kind, command.scope, command.name)
     if command.expected_digest not in (b"", hashlib.sha256(_record(context, *key)).digest()):
         return _exists(f"the {command.kind} on {path!a} was changed meanwhile; try again")

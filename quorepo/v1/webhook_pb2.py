@@ -27,7 +27,7 @@ from quorepo.v1 import access_pb2 as quorepo_dot_v1_dot_access__pb2
 from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quorepo/v1/webhook.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorepo/v1/access.proto\x1a\x18quorepo/v1/options.proto\"\x9f\x01\n\x07Webhook\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0b\n\x03url\x18\x03 \x01(\t\x12\x0e\n\x06\x65vents\x18\x04 \x03(\t\x12\x14\n\x0cref_patterns\x18\x05 \x03(\t\x12\r\n\x05owner\x18\x06 \x01(\t\x12\x0f\n\x07problem\x18\x07 \x01(\t\x12\x15\n\rrepository_id\x18\x08 \x01(\t\x12\x10\n\x08warnings\x18\t \x03(\t\"\xa0\x01\n\x08\x44\x65livery\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05\x65vent\x18\x02 \x01(\t\x12\x12\n\nrepository\x18\x03 \x01(\t\x12\x0b\n\x03ref\x18\x04 \x01(\t\x12\r\n\x05state\x18\x05 \x01(\t\x12\r\n\x05\x65rror\x18\x06 \x01(\t\x12\x10\n\x08\x61ttempts\x18\x07 \x01(\r\x12(\n\x04time\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x8a\x01\n\x11\x41\x64\x64WebhookRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0b\n\x03url\x18\x03 \x01(\t\x12\x0e\n\x06secret\x18\x04 \x01(\t\x12\x0e\n\x06\x65vents\x18\x05 \x03(\t\x12\x14\n\x0cref_patterns\x18\x06 \x03(\t\x12\x10\n\x08replaces\x18\x07 \x01(\t\"I\n\x14RemoveWebhookRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0f\n\x07webhook\x18\x03 \x01(\t\"J\n\x13ListWebhooksRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\"V\n\x14ListWebhooksResponse\x12%\n\x08webhooks\x18\x01 \x03(\x0b\x32\x13.quorepo.v1.Webhook\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"5\n\x14GetDeliveriesRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0f\n\x07webhook\x18\x02 \x01(\t\"A\n\x15GetDeliveriesResponse\x12(\n\ndeliveries\x18\x01 \x03(\x0b\x32\x14.quorepo.v1.Delivery\"Z\n\x13SendDeliveryRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0f\n\x07webhook\x18\x03 \x01(\t\x12\x10\n\x08\x64\x65livery\x18\x04 \x01(\t\"Z\n\x13SkipDeliveryRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0f\n\x07webhook\x18\x03 \x01(\t\x12\x10\n\x08\x64\x65livery\x18\x04 \x01(\t2\xa8\x04\n\x0eWebhookService\x12M\n\nAddWebhook\x12\x1d.quorepo.v1.AddWebhookRequest\x1a\x13.quorepo.v1.Webhook\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12X\n\rRemoveWebhook\x12 .quorepo.v1.RemoveWebhookRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12^\n\x0cListWebhooks\x12\x1f.quorepo.v1.ListWebhooksRequest\x1a .quorepo.v1.ListWebhooksResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12\x61\n\rGetDeliveries\x12 .quorepo.v1.GetDeliveriesRequest\x1a!.quorepo.v1.GetDeliveriesResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12R\n\x0cSendDelivery\x12\x1f.quorepo.v1.SendDeliveryRequest\x1a\x14.quorepo.v1.Delivery\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x00\x12V\n\x0cSkipDelivery\x12\x1f.quorepo.v1.SkipDeliveryRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quorepo/v1/webhook.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorepo/v1/access.proto\x1a\x18quorepo/v1/options.proto\"\x9f\x01\n\x07Webhook\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0b\n\x03url\x18\x03 \x01(\t\x12\x0e\n\x06\x65vents\x18\x04 \x03(\t\x12\x14\n\x0cref_patterns\x18\x05 \x03(\t\x12\r\n\x05owner\x18\x06 \x01(\t\x12\x0f\n\x07problem\x18\x07 \x01(\t\x12\x15\n\rrepository_id\x18\x08 \x01(\t\x12\x10\n\x08warnings\x18\t \x03(\t\"\xa0\x01\n\x08\x44\x65livery\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05\x65vent\x18\x02 \x01(\t\x12\x12\n\nrepository\x18\x03 \x01(\t\x12\x0b\n\x03ref\x18\x04 \x01(\t\x12\r\n\x05state\x18\x05 \x01(\t\x12\r\n\x05\x65rror\x18\x06 \x01(\t\x12\x10\n\x08\x61ttempts\x18\x07 \x01(\r\x12(\n\x04time\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\xa0\x01\n\x11\x41\x64\x64WebhookRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0b\n\x03url\x18\x03 \x01(\t\x12\x0e\n\x06secret\x18\x04 \x01(\t\x12\x0e\n\x06\x65vents\x18\x05 \x03(\t\x12\x14\n\x0cref_patterns\x18\x06 \x03(\t\x12\x10\n\x08replaces\x18\x07 \x01(\t\x12\x14\n\x06unique\x18\x08 \x01(\x08\x42\x04\xe8\x84\x1c\x0e\"I\n\x14RemoveWebhookRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0f\n\x07webhook\x18\x03 \x01(\t\"J\n\x13ListWebhooksRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\"V\n\x14ListWebhooksResponse\x12%\n\x08webhooks\x18\x01 \x03(\x0b\x32\x13.quorepo.v1.Webhook\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"5\n\x14GetDeliveriesRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0f\n\x07webhook\x18\x02 \x01(\t\"A\n\x15GetDeliveriesResponse\x12(\n\ndeliveries\x18\x01 \x03(\x0b\x32\x14.quorepo.v1.Delivery\"Z\n\x13SendDeliveryRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0f\n\x07webhook\x18\x03 \x01(\t\x12\x10\n\x08\x64\x65livery\x18\x04 \x01(\t\"Z\n\x13SkipDeliveryRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0f\n\x07webhook\x18\x03 \x01(\t\x12\x10\n\x08\x64\x65livery\x18\x04 \x01(\t2\xa8\x04\n\x0eWebhookService\x12M\n\nAddWebhook\x12\x1d.quorepo.v1.AddWebhookRequest\x1a\x13.quorepo.v1.Webhook\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12X\n\rRemoveWebhook\x12 .quorepo.v1.RemoveWebhookRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12^\n\x0cListWebhooks\x12\x1f.quorepo.v1.ListWebhooksRequest\x1a .quorepo.v1.ListWebhooksResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12\x61\n\rGetDeliveries\x12 .quorepo.v1.GetDeliveriesRequest\x1a!.quorepo.v1.GetDeliveriesResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12R\n\x0cSendDelivery\x12\x1f.quorepo.v1.SendDeliveryRequest\x1a\x14.quorepo.v1.Delivery\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x00\x12V\n\x0cSkipDelivery\x12\x1f.quorepo.v1.SkipDeliveryRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,6 +35,8 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorepo.v1.webhook_pb2', _g
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\024quorepo/v1;quorepov1'
+  _globals['_ADDWEBHOOKREQUEST'].fields_by_name['unique']._loaded_options = None
+  _globals['_ADDWEBHOOKREQUEST'].fields_by_name['unique']._serialized_options = b'\350\204\034\016'
   _globals['_WEBHOOKSERVICE'].methods_by_name['AddWebhook']._loaded_options = None
   _globals['_WEBHOOKSERVICE'].methods_by_name['AddWebhook']._serialized_options = b'\220\002\002\342\204\034\004\010\003\020\001'
   _globals['_WEBHOOKSERVICE'].methods_by_name['RemoveWebhook']._loaded_options = None
@@ -52,21 +54,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_DELIVERY']._serialized_start=287
   _globals['_DELIVERY']._serialized_end=447
   _globals['_ADDWEBHOOKREQUEST']._serialized_start=450
-  _globals['_ADDWEBHOOKREQUEST']._serialized_end=588
-  _globals['_REMOVEWEBHOOKREQUEST']._serialized_start=590
-  _globals['_REMOVEWEBHOOKREQUEST']._serialized_end=663
-  _globals['_LISTWEBHOOKSREQUEST']._serialized_start=665
-  _globals['_LISTWEBHOOKSREQUEST']._serialized_end=739
-  _globals['_LISTWEBHOOKSRESPONSE']._serialized_start=741
-  _globals['_LISTWEBHOOKSRESPONSE']._serialized_end=827
-  _globals['_GETDELIVERIESREQUEST']._serialized_start=829
-  _globals['_GETDELIVERIESREQUEST']._serialized_end=882
-  _globals['_GETDELIVERIESRESPONSE']._serialized_start=884
-  _globals['_GETDELIVERIESRESPONSE']._serialized_end=949
-  _globals['_SENDDELIVERYREQUEST']._serialized_start=951
-  _globals['_SENDDELIVERYREQUEST']._serialized_end=1041
-  _globals['_SKIPDELIVERYREQUEST']._serialized_start=1043
-  _globals['_SKIPDELIVERYREQUEST']._serialized_end=1133
-  _globals['_WEBHOOKSERVICE']._serialized_start=1136
-  _globals['_WEBHOOKSERVICE']._serialized_end=1688
+  _globals['_ADDWEBHOOKREQUEST']._serialized_end=610
+  _globals['_REMOVEWEBHOOKREQUEST']._serialized_start=612
+  _globals['_REMOVEWEBHOOKREQUEST']._serialized_end=685
+  _globals['_LISTWEBHOOKSREQUEST']._serialized_start=687
+  _globals['_LISTWEBHOOKSREQUEST']._serialized_end=761
+  _globals['_LISTWEBHOOKSRESPONSE']._serialized_start=763
+  _globals['_LISTWEBHOOKSRESPONSE']._serialized_end=849
+  _globals['_GETDELIVERIESREQUEST']._serialized_start=851
+  _globals['_GETDELIVERIESREQUEST']._serialized_end=904
+  _globals['_GETDELIVERIESRESPONSE']._serialized_start=906
+  _globals['_GETDELIVERIESRESPONSE']._serialized_end=971
+  _globals['_SENDDELIVERYREQUEST']._serialized_start=973
+  _globals['_SENDDELIVERYREQUEST']._serialized_end=1063
+  _globals['_SKIPDELIVERYREQUEST']._serialized_start=1065
+  _globals['_SKIPDELIVERYREQUEST']._serialized_end=1155
+  _globals['_WEBHOOKSERVICE']._serialized_start=1158
+  _globals['_WEBHOOKSERVICE']._serialized_end=1710
 # @@protoc_insertion_point(module_scope)

@@ -138,6 +138,7 @@ class AddWebhookRequest(_message.Message):
     EVENTS_FIELD_NUMBER: _builtins.int
     REF_PATTERNS_FIELD_NUMBER: _builtins.int
     REPLACES_FIELD_NUMBER: _builtins.int
+    UNIQUE_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     path: _builtins.str
@@ -147,6 +148,8 @@ class AddWebhookRequest(_message.Message):
     """signs the requests; 16 to 1,024 characters"""
     replaces: _builtins.str
     """the id of a webhook that gets the caller as its owner and the values that are not empty. It keeps the others, and its waiting events"""
+    unique: _builtins.bool
+    """ALREADY_EXISTS if another webhook of the path has this URL; queries are not compared"""
     @_builtins.property
     def events(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """push, repository; empty: push"""
@@ -165,10 +168,11 @@ class AddWebhookRequest(_message.Message):
         events: _abc.Iterable[_builtins.str] | None = ...,
         ref_patterns: _abc.Iterable[_builtins.str] | None = ...,
         replaces: _builtins.str = ...,
+        unique: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "path", b"path", "ref_patterns", b"ref_patterns", "replaces", b"replaces", "request_id", b"request_id", "secret", b"secret", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "path", b"path", "ref_patterns", b"ref_patterns", "replaces", b"replaces", "request_id", b"request_id", "secret", b"secret", "unique", b"unique", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

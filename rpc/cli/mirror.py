@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
 import os
 import shlex
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
@@ -15,10 +16,20 @@ from quorepo.rpc.cli.access.callback import read_secret
 from quorepo.rpc.cli.access.reports import emit_change, emit_rows
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
+from quorepo.rpc.cli.common.existing import (
+    UNCHANGED,
+    Comparison,
+    create_or_find,
+    exist_ok_option,
+    is_on,
+    plain_url,
+    ref_globs,
+)
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_PARTLY, EXIT_USAGE, Failure
 from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
-from quorepo.rpc.cli.common.output import note
+from quorepo.rpc.cli.common.output import emit_done, note
 from quorepo.rpc.cli.common.unit_options import Duration, Retention
+from quorepo.rpc.common.defaults import FOLDER_WAIT_S, MIRROR_INTERVAL_S
 
 if TYPE_CHECKING:
     from quorepo import Client
@@ -101,6 +112,7 @@ def command() -> None:
     type=Retention(needs_unit=True),
     help="Folder: delete repositories that nobody has fetched for so long.  [default: never]",
 )
+@exist_ok_option
 @request_id_option
 @common_options
 def add(
@@ -109,6 +121,7 @@ def add(
     pull: bool,
     push: bool,
     authorization_file: str | None,
+    exist_ok: bool,
     settings: Settings,
     **rest: Any,
 ) -> None:
@@ -122,7 +135,7 @@ def add(
     Example:
       quorepo mirror add team/app https://git.example/team/app.git --pull
     """
-    from quorepo.rpc.client.mirror_types import MirrorFolder
+    from quorepo.rpc.client.mirror_types import Mirror, MirrorFolder
 
     if pull == push:
         raise Failure("give either --pull or --push; nothing was tried", exit_code=EXIT_USAGE)
@@ -130,14 +143,60 @@ def add(
     options = {name: rest.pop(name) for name in _FOLDER_OPTIONS}
     if any(options.values()) or options["max_age_s"] == 0:
         rest["folder"] = MirrorFolder(**{name: value for name, value in options.items() if value})
+    direction: Literal["pull", "push"] = "pull" if pull else "push"
     with api_client(settings) as client:
-        change = client.mirrors.add(path, url, "pull" if pull else "push", **rest)
+        change, _ = create_or_find(
+            f"the mirror of {path}",
+            exist_ok,
+            lambda: client.mirrors.add(path, url, direction, **rest),
+            lambda: _compare(client, path, url, direction, rest),
+        )
+    if isinstance(change, Mirror):
+        document = {"path": path, "url": url, "nodes_behind": []}
+        emit_done(document, settings.output, f"the mirror of {path} {UNCHANGED}")
+        if _state(change) not in ("ok", "new"):
+            note(f"warning: it needs attention; see quorepo mirror status {shlex.quote(path)}")
+        return
     if path.endswith("/") and not options["forge_decides"]:
         note(f"warning: whoever may read {path} reads all that the mirror can read below {url}")
     for pattern in options["repositories"]:
         if not set(pattern) & set("/*?["):
             note(f"--only {pattern} matches one repository; for a folder, write '{pattern}/*'")
     emit_change(change, {"path": path, "url": url}, settings.output, f"added a mirror to {path}")
+
+
+def _compare(
+    client: Client, path: str, url: str, direction: str, given: dict[str, Any]
+) -> Iterator[tuple[Mirror, Comparison]]:
+    """Yields the mirrors that are in the place of a requested one."""
+    for found in itertools.takewhile(lambda one: is_on(path, one.path), client.mirrors.list(path)):
+        requested = _effective({"path": found.path, "url": url, "direction": direction, **given})
+        stored = _effective({**dataclasses.asdict(found), "folder": found.folder})
+        if stored["URL"] == requested["URL"] or found.direction == direction == "pull":
+            yield found, {name: (stored[name], requested[name]) for name in stored}
+
+
+def _effective(mirror: dict[str, Any]) -> dict[str, object]:
+    """Returns a mirror's settings by option, in one spelling and with the defaults filled in."""
+    from quorepo.rpc.client.mirror_types import MirrorFolder
+
+    folder = mirror.get("folder") or MirrorFolder()
+    is_cache = folder.on_demand or folder.forge_decides
+    return {
+        "URL": plain_url(mirror["url"]).rstrip("/"),
+        "direction": mirror["direction"],
+        "--ref": ref_globs(mirror["refs"] or (["*"] if is_cache else ["heads/*", "tags/*"])),
+        "--overwrite": mirror["overwrite"] or mirror["path"].endswith("/"),
+        "--every": None if is_cache else mirror["interval_s"] or MIRROR_INTERVAL_S,
+        "--only": set(folder.repositories or ["*"]),
+        "--max-age": folder.max_age_s,
+        "--wait": folder.wait_s or FOLDER_WAIT_S,
+        "--refuse-stale": folder.refuse_stale or folder.forge_decides,
+        "--expire": folder.expire_s or "never",
+        "--on-demand": is_cache,
+        "--forge-decides": folder.forge_decides,
+        "--evict": folder.evict,
+    }
 
 
 @command.command("list")

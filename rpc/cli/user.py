@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from datetime import UTC, datetime
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -17,15 +19,26 @@ from quorepo.rpc.cli.access.reports import (
     emit_token,
     note_behind,
 )
-from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.client import api_client, failure_of
 from quorepo.rpc.cli.common.command_groups import CommandGroup
+from quorepo.rpc.cli.common.existing import (
+    UNCHANGED,
+    Comparison,
+    create_or_find,
+    exist_ok_option,
+    lifetimes,
+)
+from quorepo.rpc.cli.common.failures import EXIT_PARTLY, EXIT_UNKNOWN, Failure
 from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
-from quorepo.rpc.cli.common.output import emit, moment, note, say
+from quorepo.rpc.cli.common.output import emit, emit_done, moment, note, say
+from quorepo.rpc.cli.common.token_file import has_saved_token, save_new_token
 from quorepo.rpc.cli.common.unit_options import Duration
+from quorepo.rpc.common.defaults import TOKEN_TTL_S
 from quorepo.rpc.common.public_keys import openpgp_block
 
 if TYPE_CHECKING:
-    from quorepo.types import Credential, NewCredential, Role, User
+    from quorepo import Client
+    from quorepo.types import AccessChange, Credential, NewCredential, Role, User
 
 _COLUMNS = ("name", "role", "disabled", "groups", "create_time")
 TOKEN_COLUMNS = ("id", "label", "create_time", "expires", "last_use_day")
@@ -67,6 +80,13 @@ def command() -> None:
 @click.argument("name")
 @click.option("--role", type=ROLE, help="Grant this role on all repositories.")
 @token_options
+@click.option(
+    "--save-token",
+    "file",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Write the token to this new file, mode 0600, instead of printing it.",
+)
+@exist_ok_option
 @request_id_option
 @common_options
 def add(
@@ -74,6 +94,8 @@ def add(
     role: Role | None,
     label: str,
     ttl_s: float | None,
+    file: Path | None,
+    exist_ok: bool,
     request_id: str | None,
     settings: Settings,
 ) -> None:
@@ -83,18 +105,76 @@ def add(
 
     \b
     Examples:
-      quorepo user add alice
+      quorepo user add alice --save-token alice.token --exist-ok
       quorepo user add backup --role read --ttl never -o json
     """
-    with api_client(settings) as client:
-        made = client.users.add(
-            name, role=role, label=label, request_id=request_id, **lifetime(ttl_s)
+    from quorepo.rpc.client.codecs import request_uuid
+    from quorepo.types import User
+
+    if file is not None and file.name in ("", "-"):
+        raise click.UsageError("--save-token needs the name of a file; nothing was tried")
+    attempt = request_uuid(request_id)
+
+    def send(token: str | None = None) -> NewCredential:
+        return client.users.add(
+            name, role=role, label=label, token=token, request_id=attempt, **lifetime(ttl_s)
         )
-    sentence = f"added user {name}; {about_token(made)}"
-    if role is None:
-        sentence += f"\nnext: quorepo access grant {name} write PATH"
-    emit_token({"name": name, "token": made.token}, settings.output, sentence)
+
+    with api_client(settings) as client:
+        made, _ = create_or_find(
+            f"user {name}",
+            exist_ok,
+            lambda: save_new_token(file, attempt, send) if file else send(),
+            lambda: [_compare_user(client, name, role, label, ttl_s)],
+        )
+    if isinstance(made, User):
+        _emit_existing(made, file, settings.output)
+        return
+    if file:
+        sentence = f"added user {name}; token {made.id} is in {file}; it {_end(made)}"
+        emit_done({"name": name, "token_file": str(file)}, settings.output, sentence)
+    else:
+        sentence = f"added user {name}; {about_token(made)}"
+        emit_token({"name": name, "token": made.token}, settings.output, sentence)
+    if role is None and settings.output == "table":
+        note(f"next: quorepo access grant {name} write PATH")
     note_behind(made.change)
+
+
+def _compare_user(
+    client: Client, name: str, role: Role | None, label: str, ttl_s: float | None
+) -> tuple[User, Comparison]:
+    user = client.users.get(name)
+    # `user.role` also counts the grants of groups.
+    roles = (grant.role for grant in client.access.list(subject=name) if grant.path == "/")
+    comparison: Comparison = {
+        "--role": (next(roles, None), role),
+        "disabled": (user.disabled, False),
+    }
+    for first in user.tokens:
+        if first.create_time == user.create_time:
+            requested_s = None if ttl_s == math.inf else ttl_s or TOKEN_TTL_S
+            # A node computes the expiry a moment before the user is created.
+            ttls = lifetimes(first.create_time, first.expire_time, requested_s, slack_s=30)
+            comparison = {**comparison, "--label": (first.label, label), "--ttl": ttls}
+    return user, comparison
+
+
+def _emit_existing(user: User, file: Path | None, output: str) -> None:
+    """Reports an existing user. A table prints nothing that a script could take for a token."""
+    valid = {found.id for found in user.tokens if not _has_expired(found)}
+    document = {"name": user.name}
+    if file and has_saved_token(file, valid):
+        document["token_file"] = str(file)
+    emit(document, output, lambda: note(f"user {user.name} {UNCHANGED}"))
+    if "token_file" not in document:
+        missing = f"{file} does not exist" if file else "no token was printed"
+        note(f"warning: {missing}, and the token of {user.name} cannot be shown again")
+        note(f"next: if you need another, quorepo user token create {user.name}")
+
+
+def _has_expired(found: Credential) -> bool:
+    return found.expire_time is not None and found.expire_time <= datetime.now(UTC)
 
 
 @command.command("list")
@@ -209,20 +289,53 @@ def groups() -> None:
 
 @groups.command("add")
 @click.argument("group")
-@click.argument("name")
+@click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @request_id_option
 @common_options
-def add_member(group: str, name: str, request_id: str | None, settings: Settings) -> None:
-    """Puts a user into a group.
+def add_member(
+    group: str, names: tuple[str, ...], request_id: str | None, settings: Settings
+) -> None:
+    """Puts users into a group. If one of them does not exist, none is added.
 
     \b
     Example:
-      quorepo user group add @developers alice
+      quorepo user group add @developers alice bob
     """
     group = "@" + group.removeprefix("@")
+    if request_id and len(names) > 1:
+        raise click.UsageError("--request-id takes one NAME; with several, retry without it")
+    document: dict[str, Any] = {"group": group}
     with api_client(settings) as client:
-        change = client.users.add_to_group(group, name, request_id=request_id)
-    emit_change(change, {"group": group, "name": name}, settings.output, f"added {name} to {group}")
+        if len(names) == 1:
+            document["name"] = names[0]
+            change = client.users.add_to_group(group, names[0], request_id=request_id)
+        else:
+            document["names"] = list(names)
+            change = _add_members(client, group, names, settings)
+    emit_change(change, document, settings.output, f"added {', '.join(names)} to {group}")
+
+
+def _add_members(
+    client: Client, group: str, names: tuple[str, ...], settings: Settings
+) -> AccessChange:
+    """Adds several members, and returns the last change: a node that has it has them all."""
+    from quorepo.errors import ApiError
+
+    for name in names:
+        client.users.get(name)
+    for done, name in enumerate(names):
+        try:
+            change = client.users.add_to_group(group, name)
+        except ApiError as error:
+            if not done and error.conclusion == "rejected":
+                raise
+            raise Failure(
+                f"stopped at {name}: {failure_of(error, settings).cause}",
+                conclusion=f"added before: {', '.join(names[:done]) or 'nobody'}",
+                next_step="run the same command again (harmless)",
+                exit_code=EXIT_PARTLY if error.conclusion == "rejected" else EXIT_UNKNOWN,
+            ) from error
+    return change
 
 
 @groups.command("remove")
@@ -392,9 +505,12 @@ def key() -> None:
 @click.argument("name")
 @click.argument("file", type=click.Path(allow_dash=True))
 @click.option("--label", default="", help="What the key is for.  [default: its comment]")
+@exist_ok_option
 @request_id_option
 @common_options
-def add_key(name: str, file: str, label: str, request_id: str | None, settings: Settings) -> None:
+def add_key(
+    name: str, file: str, label: str, exist_ok: bool, request_id: str | None, settings: Settings
+) -> None:
     """Gives a user an SSH key, or an OpenPGP key for signed commits.
 
     FILE is the public key's file as OpenSSH or PuTTYgen saves it, - for standard input, or the key
@@ -406,10 +522,34 @@ def add_key(name: str, file: str, label: str, request_id: str | None, settings: 
       quorepo user key add alice ~/.ssh/id_ed25519.pub
       quorepo user key add alice exported-with-gpg-armor.asc
     """
+    from quorepo.errors import AlreadyExists
+    from quorepo.types import Credential
+
+    # Only the node can tell a duplicate from a renewal or an update, so its refusal names the key.
+    duplicate: dict[str, str] = {}
+
+    def send() -> NewCredential:
+        try:
+            return client.users.add_key(name, content, label=label, request_id=request_id)
+        except AlreadyExists as error:
+            duplicate.update(error.metadata)
+            raise
+
+    def find() -> Iterator[tuple[Credential, Comparison]]:
+        for found in client.users.get(name).keys if duplicate else ():
+            if found.id == duplicate.get("credential_id"):
+                labels = found.label, duplicate["label"]
+                yield found, {"--label": labels, "expired": (_has_expired(found), False)}
+
     with api_client(settings) as client:
         content = read_key(file)
-        made = client.users.add_key(name, content, label=label, request_id=request_id)
+        made, _ = create_or_find(f"this key of {name}", exist_ok, send, find)
     document = {"name": name, "id": made.id, "expires": _expires(made)}
+    if isinstance(made, Credential):
+        sentence = f"key {made.id} of {name} {UNCHANGED}"
+        emit_done({**document, "nodes_behind": []}, settings.output, sentence)
+        _note_problems([made])
+        return
     sentence = f"added key {made.id} for {name}; it {_end(made)}"
     if openpgp_block(content):
         sentence += " here, but the expiry date in the OpenPGP key applies too"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -11,6 +12,15 @@ from quorepo.rpc.cli.access.callback import read_secret
 from quorepo.rpc.cli.access.reports import emit_change, emit_rows
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
+from quorepo.rpc.cli.common.existing import (
+    UNCHANGED,
+    Comparison,
+    create_or_find,
+    exist_ok_option,
+    is_on,
+    plain_url,
+    ref_globs,
+)
 from quorepo.rpc.cli.common.failures import Failure
 from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
 from quorepo.rpc.cli.common.output import emit_done, note
@@ -70,9 +80,12 @@ def command() -> None:
     metavar="ID",
     help="Give this webhook the values that you name, and you as its owner. The rest stays.",
 )
+@exist_ok_option
 @request_id_option
 @common_options
-def add(path: str, url: str, secret_file: str | None, settings: Settings, **rest: Any) -> None:
+def add(
+    path: str, url: str, secret_file: str | None, exist_ok: bool, settings: Settings, **rest: Any
+) -> None:
     """Sends the events of PATH to URL, from now on.
 
     PATH is one repository (team/app), all below a path (team/), or all (/).
@@ -85,11 +98,37 @@ def add(path: str, url: str, secret_file: str | None, settings: Settings, **rest
     """
     if not rest["replaces"] and not (url and secret_file):
         raise click.UsageError("a new webhook needs URL and --secret-file")
+    if rest["replaces"] and exist_ok:
+        raise click.UsageError("give either --replace or --exist-ok")
     secret = "" if secret_file is None else read_secret(secret_file)
     if url.startswith("@"):
         url = read_secret(url[1:], "the file of the URL", "give the URL, or @ and a file with it")
+
+    def find() -> Iterator[tuple[Webhook, Comparison]]:
+        for found in client.webhooks.list(path):
+            if is_on(path, found.path) and plain_url(found.url) == plain_url(url):
+                events = set(found.events), set(rest["events"] or ["push"])
+                refs = (
+                    ref_globs(found.ref_patterns or ["*"]),
+                    ref_globs(rest["ref_patterns"] or ["*"]),
+                )
+                queries = "?" in found.url, bool(url.partition("?")[2])
+                yield found, {"--event": events, "--ref": refs, "query in URL": queries}
+
     with api_client(settings) as client:
-        added = client.webhooks.add(path, url, secret=secret, **rest)
+        added, existed = create_or_find(
+            f"a webhook on {path} with this URL",
+            exist_ok,
+            lambda: client.webhooks.add(path, url, secret=secret, unique=exist_ok, **rest),
+            find,
+        )
+    if existed:
+        emit_done(_fields(added), settings.output, f"webhook {added.id} on {path} {UNCHANGED}")
+        if "?" in added.url:
+            note("warning: its query is secret, so it was not compared and may differ from yours")
+        if added.problem:
+            note(f"warning: {added.problem}")
+        return
     done = "replaced" if rest["replaces"] else "added"
     emit_done(_fields(added), settings.output, f"{done} webhook {added.id} on {path}")
     for warning in added.warnings:

@@ -356,6 +356,7 @@ class SetPolicy(_message.Message):
     SUMMARY_FIELD_NUMBER: _builtins.int
     MIRROR_DIGEST_FIELD_NUMBER: _builtins.int
     EXPECTED_DIGEST_FIELD_NUMBER: _builtins.int
+    UNIQUE_URL_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """rule, callback"""
     scope: _builtins.str
@@ -369,6 +370,8 @@ class SetPolicy(_message.Message):
     """Level 10, for a mirror and its notes: only if the stored mirror has this SHA-256. Empty: none is stored."""
     expected_digest: _builtins.bytes
     """Level 11: only if the stored record has this SHA-256. An absent record counts as no bytes."""
+    unique_url: _builtins.str
+    """Level 14: refused if another webhook of the scope has this URL, not counting its query."""
     def __init__(
         self,
         *,
@@ -379,10 +382,11 @@ class SetPolicy(_message.Message):
         summary: _builtins.str = ...,
         mirror_digest: _builtins.bytes = ...,
         expected_digest: _builtins.bytes = ...,
+        unique_url: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_digest", b"expected_digest", "kind", b"kind", "mirror_digest", b"mirror_digest", "name", b"name", "record", b"record", "scope", b"scope", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_digest", b"expected_digest", "kind", b"kind", "mirror_digest", b"mirror_digest", "name", b"name", "record", b"record", "scope", b"scope", "summary", b"summary", "unique_url", b"unique_url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

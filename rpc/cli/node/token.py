@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +18,7 @@ from quorepo.rpc.cli.common.options import (
     request_id_option,
 )
 from quorepo.rpc.cli.common.output import emit, emit_done, note, print_table
+from quorepo.rpc.cli.common.token_file import write_private
 from quorepo.rpc.cli.common.unit_options import Duration
 from quorepo.rpc.common.units import DAY_S
 
@@ -97,7 +97,7 @@ def _make(node: str, ttl_s: float, path: Path | None, settings: Settings, *, lea
             exit_code=EXIT_REFUSED,
         )
     if path is not None:
-        _write_private(path, made.token)
+        write_private(path, made.token)
     document = {
         "token": None if path is not None else made.token,
         "file": None if path is None else str(path),
@@ -184,9 +184,3 @@ def revoke(settings: Settings, token_id: str, request_id: str | None) -> None:
         settings.output,
         f"revoked {answer.token.id}: no node can join with it",
     )
-
-
-def _write_private(path: Path, token: str) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with open(descriptor, "w", encoding="utf-8", newline="\n") as file:
-        file.write(f"{token}\n")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypedDict
 
 import click
@@ -15,6 +15,13 @@ from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.confirm import confirm
+from quorepo.rpc.cli.common.existing import (
+    UNCHANGED,
+    Comparison,
+    create_or_find,
+    exist_ok_option,
+    lifetimes,
+)
 from quorepo.rpc.cli.common.options import (
     Settings,
     common_options,
@@ -83,6 +90,8 @@ def mint_option(function: Callable[..., Any]) -> Callable[..., Any]:
         **kwargs: Any,
     ) -> Any:
         if mint is not None:
+            if kwargs.get("exist_ok"):
+                raise click.UsageError("--exist-ok takes no --mint; use quorepo access token")
             return function(
                 mint=Mint(
                     write=mint == "write",
@@ -162,6 +171,7 @@ def command() -> None:
 )
 @_lifetime_option("--expires-in")
 @mint_option
+@exist_ok_option
 @request_id_option
 @common_options
 def create(
@@ -170,6 +180,7 @@ def create(
     object_format: ObjectFormat,
     expires_in_s: float | None,
     mint: Mint | None,
+    exist_ok: bool,
     request_id: str | None,
     settings: Settings,
 ) -> None:
@@ -186,13 +197,33 @@ def create(
         "expires_in_s": expires_in_s,
         "request_id": request_id,
     }
+
+    def find() -> Iterator[tuple[Repository, Comparison]]:
+        found = client.repositories.get(path)
+        head = text(found.head).removeprefix("refs/heads/")
+        # Without the option, the first push chooses the branch.
+        heads = head, default_branch.removeprefix("refs/heads/") or head
+        own = {"--default-branch": heads, "--object-format": (found.object_format, object_format)}
+        yield found, {**own, **_compare(found, "", expires_in_s)}
+
+    minted, existed = None, False
     with api_client(settings) as client:
         if mint is None:
-            made, minted = client.repositories.create(path, **options), None
+            send = functools.partial(client.repositories.create, path, **options)
+            made, existed = create_or_find(path, exist_ok, send, find)
         else:
             made, minted = client.repositories.create_with_token(path, **mint, **options)
     sentence = f"created {made.path}{_ending(made.expire_time)}"
+    if existed:
+        sentence = f"{made.path} {UNCHANGED}"
     emit_new_repository(_document(made), minted, settings.output, sentence)
+
+
+def _compare(found: Repository, source_id: str, expires_in_s: float | None) -> Comparison:
+    return {
+        "fork source": (found.forked_from_id, source_id),
+        "--expires-in": lifetimes(found.create_time, found.expire_time, expires_in_s, slack_s=1),
+    }
 
 
 @command.command("list")
@@ -370,6 +401,7 @@ def rename(path: str, new_path: str, request_id: str | None, settings: Settings)
 )
 @_lifetime_option("--expires-in")
 @mint_option
+@exist_ok_option
 @request_id_option
 @common_options
 def fork(
@@ -379,6 +411,7 @@ def fork(
     separate: bool,
     expires_in_s: float | None,
     mint: Mint | None,
+    exist_ok: bool,
     request_id: str | None,
     settings: Settings,
 ) -> None:
@@ -390,25 +423,40 @@ def fork(
       quorepo repo fork team/app vendor/app --only main --only 'v1.*' --separate
       quorepo repo fork team/app agents/task-7 --mint write --as agent-7 --expires-in 2h -o json
     """
+    from quorepo.types import Repository
+
     options: dict[str, Any] = {
         "only": only or None,
         "separate": separate,
         "expires_in_s": expires_in_s,
         "request_id": request_id,
     }
+    if exist_ok and (only or separate):
+        raise click.UsageError(
+            "--exist-ok cannot compare --only or --separate: no fork stores them"
+        )
+
+    def find() -> Iterator[tuple[Repository, Comparison]]:
+        found = client.repositories.get(new_path)
+        yield found, _compare(found, client.repositories.get(path).repository_id, expires_in_s)
+
+    minted = None
     with api_client(settings) as client:
         if mint is None:
-            forked, minted = client.repositories.fork(path, new_path, **options), None
+            send = functools.partial(client.repositories.fork, path, new_path, **options)
+            forked, _ = create_or_find(new_path, exist_ok, send, find)
         else:
             forked, minted = client.repositories.fork_with_token(path, new_path, **mint, **options)
     document = {
         "repository_id": forked.repository_id,
         "path": forked.path,
         "forked_from": path,
-        "source_revision": str(forked.source_revision),
+        "source_revision": None if isinstance(forked, Repository) else str(forked.source_revision),
         **_end(forked.expire_time),
     }
     sentence = f"forked {path} to {forked.path}{_ending(forked.expire_time)}"
+    if isinstance(forked, Repository):
+        sentence = f"{forked.path} {UNCHANGED}"
     emit_new_repository(document, minted, settings.output, sentence)
 
 

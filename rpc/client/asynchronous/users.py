@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 
 from google.protobuf.message import Message
 
@@ -12,9 +13,9 @@ from quorepo.rpc.client.access_types import AccessChange, NewCredential, User, U
 from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.by_name import taken
-from quorepo.rpc.client.errors import OutcomeUnknown
+from quorepo.rpc.client.errors import InvalidArgument, OutcomeUnknown
 from quorepo.rpc.client.literals import Role
-from quorepo.rpc.common.tokens import new_token, token_digest
+from quorepo.rpc.common.tokens import TOKEN_PREFIX, new_token, token_digest
 from quorepo.v1 import access_pb2
 from quorepo.v1 import user_pb2 as pb
 
@@ -39,20 +40,26 @@ class Users:
         label: str = "",
         ttl_s: float | None = None,
         never_expires: bool = False,
+        token: str | None = None,
         request_id: str | None = None,
     ) -> NewCredential:
         """Adds a user with a first token (see `create_token`). `role` is a grant on `/`.
 
+        Args:
+            token: for a caller that stores the token first: `quorepo_` and 48 random hex digits.
+
         Raises:
             AlreadyExists
         """
+        if token is not None and not re.fullmatch(TOKEN_PREFIX + "[0-9a-f]{48}", token):
+            raise InvalidArgument.unsent(f"a token is {TOKEN_PREFIX} and 48 random hex digits")
         request = pb.AddUserRequest(
             request_id=codecs.request_uuid(request_id),
             user=user,
             role=access_pb2.ROLE_UNSPECIFIED if role is None else role_value(role),
             token=_token_options(label, ttl_s, never_expires),
         )
-        return await self._with_new_token(request)
+        return await self._with_new_token(request, token)
 
     async def get(self, user: str) -> User:
         """One user, with groups, tokens and keys.
@@ -183,11 +190,11 @@ class Users:
         return Listing(call)
 
     async def _with_new_token(
-        self, request: pb.AddUserRequest | pb.CreateTokenRequest
+        self, request: pb.AddUserRequest | pb.CreateTokenRequest, token: str | None = None
     ) -> NewCredential:
         """Makes a token and sends its digest. A node's token could be lost with its answer."""
         key = (request.request_id, request.user)
-        token = self._tokens_in_doubt.get(key) or new_token()
+        token = token or self._tokens_in_doubt.get(key) or new_token()
         request.token.sha256 = token_digest(token)
         try:
             answer: pb.NewCredential = await self._calls.unary(request)

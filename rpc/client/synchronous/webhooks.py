@@ -35,12 +35,16 @@ class Webhooks:
         events: Sequence[str] = (),
         ref_patterns: Sequence[str] = (),
         replaces: str = "",
+        unique: bool = False,
         request_id: str | None = None,
     ) -> Webhook:
         """Adds a webhook to `team/app`, `team/` or `/`. `events`: "push" (default), "repository".
 
         The webhook with the id `replaces` gets the given values instead. It keeps the other values
         and its waiting events. Read `warnings` of the answer.
+
+        Raises:
+            AlreadyExists: with `unique`, another webhook of the path has this URL, queries aside.
         """
         request = pb.AddWebhookRequest(
             request_id=codecs.request_uuid(request_id),
@@ -50,6 +54,7 @@ class Webhooks:
             events=[events] if isinstance(events, str) else events,
             ref_patterns=[ref_patterns] if isinstance(ref_patterns, str) else ref_patterns,
             replaces=replaces,
+            unique=unique,
         )
         return taken(Webhook, self._calls.unary(request))
 

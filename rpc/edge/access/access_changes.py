@@ -26,6 +26,7 @@ from quorepo.cluster.state.access_schema import (
     MIRROR_STATE,
     OUTSIDE_LEVEL,
     TENANT_LEVEL,
+    UNIQUE_WEBHOOK_LEVEL,
     WEBHOOK,
     WEBHOOK_SKIP,
 )
@@ -228,6 +229,8 @@ def _level_of(change: ChangeAccess) -> int:
     if change.add_credential.replaces:
         return KEY_UPDATE_LEVEL
     policy = change.set_policy
+    if policy.unique_url:
+        return UNIQUE_WEBHOOK_LEVEL
     folder = decoded(policy.record).folder if policy.kind == MIRROR and policy.record else None
     if folder and folder.evict:
         return EVICTION_LEVEL

@@ -13,6 +13,7 @@ from quorepo.cluster.state.access_schema import MIRROR, MIRROR_ASKED, OUTSIDE_LE
 from quorepo.cluster.state.levels import FINISH_UPGRADE
 from quorepo.cluster.state.mirror_lookups import mirrors_below
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
+from quorepo.rpc.common.defaults import FOLDER_WAIT_S, MIRROR_INTERVAL_S
 from quorepo.rpc.config.sections import ImportsSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.grants import role_on
@@ -49,9 +50,9 @@ from quorepo.v1 import mirror_pb2 as pb
 
 _PAGE_SIZE = 100
 _MIRRORS_MAX = 20  # of one repository
-_INTERVAL_S, _INTERVAL_S_MIN, _INTERVAL_S_MAX = 300.0, 1.0, 30 * 86400.0
+_INTERVAL_S_MIN, _INTERVAL_S_MAX = 1.0, 30 * 86400.0
 _POLL_S = 0.05
-_WAIT_S, _WAIT_S_MAX, _EXPIRE_S_MIN, _EXPIRE_S_MAX = 10.0, 3600.0, 3600.0, 3650 * 86400.0
+_WAIT_S_MAX, _EXPIRE_S_MIN, _EXPIRE_S_MAX = 3600.0, 3600.0, 3650 * 86400.0
 _PATTERNS_MAX = 1000
 _PATTERN = re.compile(r"(?!/)[\w.~+*?!/\[\]-]{1,255}(?<!/)(?<!\.git)", re.ASCII)
 _DIRECTIONS = {pb.Mirror.DIRECTION_PULL: PULL, pb.Mirror.DIRECTION_PUSH: PUSH}
@@ -365,7 +366,7 @@ def _interval_s(given_s: float, *, is_cache: bool = False) -> float:
         raise InvalidArgument("a folder on demand asks only for readers, and has no --every")
     if given_s and not _INTERVAL_S_MIN <= given_s <= _INTERVAL_S_MAX:
         raise InvalidArgument("a mirror's interval must be between 1 s and 30 days")
-    return given_s or _INTERVAL_S
+    return given_s or MIRROR_INTERVAL_S
 
 
 def _with_options(
@@ -420,7 +421,7 @@ def _folder_options(resource: Resource, given: pb.MirrorFolder) -> FolderOptions
     if given.evict and not (given.on_demand or decides):
         raise InvalidArgument("--evict is only for a cache: --on-demand or --forge-decides")
     return FolderOptions(
-        resource.path, tuple(given.repositories), given.max_age_s, given.wait_s or _WAIT_S,
+        resource.path, tuple(given.repositories), given.max_age_s, given.wait_s or FOLDER_WAIT_S,
         given.refuse_stale or decides, given.expire_s, given.on_demand or decides, decides,
         given.evict,
     )  # fmt: skip

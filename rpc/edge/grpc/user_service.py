@@ -13,6 +13,7 @@ from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_lookups import CredentialRow, UserRow
 from quorepo.cluster.state.access_schema import ID_BYTES, KEY_UPDATE_LEVEL, OPENPGP_DIGEST_BYTES
 from quorepo.internal.v1 import access_pb2 as entries
+from quorepo.rpc.common.defaults import TOKEN_TTL_S
 from quorepo.rpc.common.public_keys import openpgp_block, openssh_line
 from quorepo.rpc.common.tokens import new_token, token_digest
 from quorepo.rpc.config.sections import AuthSection
@@ -48,7 +49,6 @@ from quorepo.storage.git.signature_formats import (
 from quorepo.v1 import access_pb2, user_pb2, user_pb2_grpc
 
 _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
-_TOKEN_TTL_S = 365 * 86_400
 _LABEL_CHARACTERS_MAX = 200
 _DIGEST_BYTES = 32
 _CERTIFICATE_BYTES_MAX = 64 * 1024
@@ -252,6 +252,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
             return made
         except AlreadyExists as error:
             if stored != key.certificate:
+                error.metadata.pop("credential_id", None)  # the stored export may be another
                 error.next_step = "to update the key, add it again for the user who has it"
             raise
 
@@ -328,7 +329,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         if options.never_expires and options.ttl_s:
             raise InvalidArgument("set ttl_s or never_expires, not both")
         token = "" if options.sha256 else new_token()
-        ttl_ms = int(checked_ttl_s(options.ttl_s, _TOKEN_TTL_S) * 1000)
+        ttl_ms = int(checked_ttl_s(options.ttl_s, TOKEN_TTL_S) * 1000)
         return token, entries.AddCredential(
             user=checked_name(user, "a user"),
             kind="token",
@@ -365,7 +366,15 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         credential: entries.AddCredential,
         token: str,
     ) -> user_pb2.NewCredential:
-        committed, result = await self._access_calls.commit(request, context, change)
+        try:
+            committed, result = await self._access_calls.commit(request, context, change)
+        except AlreadyExists as error:
+            if (
+                credential.kind == "key"
+            ):  # both values come from the request, so they reveal nothing
+                key_id = credential.digest[:ID_BYTES].hex()
+                error.metadata.update(credential_id=key_id, label=credential.label)
+            raise
         stored_id = result.digest[:ID_BYTES].hex()
         if result.digest != credential.digest:
             raise AppliedBefore(

@@ -94,6 +94,8 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         others = [row[0] for row in await self._directory.many_rows(records.saved, keys)]
         shown.warnings.extend(await self._mistakes.of(resource, stored, others))
         policy = SetPolicy(kind=WEBHOOK, scope=scope, name=name, record=record, summary=shown.url)
+        if request.unique:
+            policy.unique_url = _bare(stored.url)
         await self._access_calls.commit(request, context, ChangeAccess(set_policy=policy))
         return shown
 

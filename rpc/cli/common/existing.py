@@ -1,0 +1,122 @@
+"""`--exist-ok`: creates a thing unless it exists with the same settings. Knows no command."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime
+from typing import TypeVar
+from urllib.parse import urlsplit
+
+import click
+
+from quorepo.rpc.cli.common.failures import Failure
+
+_Made = TypeVar("_Made")
+_Found = TypeVar("_Found")
+Comparison = Mapping[str, tuple[object, object]]  # by setting: the stored and the requested value
+UNCHANGED = "already exists; nothing was changed"
+
+exist_ok_option = click.option(
+    "--exist-ok",
+    is_flag=True,
+    help="Succeed if it already exists with the same settings. Secrets are not compared.",
+)
+
+
+def create_or_find(
+    what: str,
+    exist_ok: bool,
+    create: Callable[[], _Made],
+    find: Callable[[], Iterable[tuple[_Found, Comparison]]],
+) -> tuple[_Made | _Found, bool]:
+    """Returns the new or the existing thing, and whether it existed.
+
+    `find` yields the candidates. If a concurrent command wins, `create` must raise AlreadyExists.
+
+    Raises:
+        Failure: the thing exists only with other settings.
+    """
+    from quorepo import errors
+
+    if not exist_ok:
+        return create(), False
+    # Looking first keeps a full quota from failing a second run.
+    found = _find_same(what, find)
+    retried = False
+    while found is None:
+        try:
+            return create(), False
+        except errors.AlreadyExists:
+            found = _find_same(what, find)
+            if found is None and retried:
+                raise
+            retried = True  # the winner may be half done, as with a mirror's repository
+    return found, True
+
+
+def _find_same(what: str, find: Callable[[], Iterable[tuple[_Found, Comparison]]]) -> _Found | None:
+    from quorepo import errors
+
+    differences: list[str] = []
+    # The attempt to create reports a missing path or right.
+    with contextlib.suppress(errors.NotFound, errors.PermissionDenied):
+        for found, comparison in find():
+            differences = [
+                f"{name} is {_shown(stored)}, not {_shown(requested)}"
+                for name, (stored, requested) in comparison.items()
+                if stored != requested
+            ]
+            if not differences:
+                return found
+    if differences:
+        cause = f"{what} already exists with other settings: {'; '.join(differences)}"
+        raise Failure(cause, conclusion="nothing was changed")
+    return None
+
+
+def _shown(value: object) -> str:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, set):
+        value = " ".join(sorted(value))
+    if isinstance(value, int | float):
+        return f"{value:.12g}s"
+    return str(value or "unset")
+
+
+def lifetimes(
+    start: datetime, end: datetime | None, requested_s: float | None, *, slack_s: float
+) -> tuple[object, object]:
+    """Returns a stored and a requested lifetime, which are equal if they are within `slack_s`."""
+    stored_s = round((end - start).total_seconds()) if end else None
+    if stored_s is not None and requested_s and abs(stored_s - requested_s) <= slack_s:
+        return requested_s, requested_s
+    return stored_s if end else "never", requested_s or "never"
+
+
+def ref_globs(patterns: Iterable[str]) -> set[str]:
+    """Returns ref patterns in one spelling: as globs of full names."""
+    from quorepo.rpc.edge.access.ref_patterns import globs_of
+
+    globs = {glob.replace("**", "*") for one in patterns for glob in globs_of(one, with_tags=True)}
+    return {"*"} if globs & {"*", "refs/*"} else globs
+
+
+def plain_url(url: str) -> str:
+    """Returns a URL in one spelling, and without its query, which may be secret."""
+    try:
+        parts = urlsplit(url)
+    except ValueError:
+        raise click.UsageError("URL is not valid; nothing was tried") from None
+    if "@" in parts.netloc:
+        raise click.UsageError("URL must not have a user or a password; nothing was tried")
+    host = parts.netloc.lower().removesuffix(":443" if parts.scheme == "https" else ":80")
+    return f"{parts.scheme}://{host}{parts.path or '/'}"
+
+
+def is_on(path: str, listed: str) -> bool:
+    """Returns whether an entry of the listing of `path` is on that path, and not below it."""
+    from quorepo.rpc.edge.request.rights import normalize_scope
+
+    return listed == normalize_scope(path)
