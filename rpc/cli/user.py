@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import dataclasses
+import hashlib
 import math
 from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime
@@ -34,7 +36,7 @@ from quorepo.rpc.cli.common.output import emit, emit_done, moment, note, say
 from quorepo.rpc.cli.common.token_file import has_saved_token, save_new_token
 from quorepo.rpc.cli.common.unit_options import Duration
 from quorepo.rpc.common.defaults import TOKEN_TTL_S
-from quorepo.rpc.common.public_keys import openpgp_block
+from quorepo.rpc.common.public_keys import as_label, openpgp_block, openssh_line
 
 if TYPE_CHECKING:
     from quorepo import Client
@@ -525,8 +527,9 @@ def add_key(
     from quorepo.errors import AlreadyExists
     from quorepo.types import Credential
 
-    # Only the node can tell a duplicate from a renewal or an update, so its refusal names the key.
-    duplicate: dict[str, str] = {}
+    content = read_key(file)
+    # Only the node can tell an OpenPGP key's duplicate from an update; its refusal names the key.
+    duplicate = _describe_ssh_key(content, label)
 
     def send() -> NewCredential:
         try:
@@ -537,12 +540,10 @@ def add_key(
 
     def find() -> Iterator[tuple[Credential, Comparison]]:
         for found in client.users.get(name).keys if duplicate else ():
-            if found.id == duplicate.get("credential_id"):
-                labels = found.label, duplicate["label"]
-                yield found, {"--label": labels, "expired": (_has_expired(found), False)}
+            if found.id == duplicate.get("credential_id") and not _has_expired(found):
+                yield found, {"--label": (found.label, duplicate["label"])}
 
     with api_client(settings) as client:
-        content = read_key(file)
         made, _ = create_or_find(f"this key of {name}", exist_ok, send, find)
     document = {"name": name, "id": made.id, "expires": _expires(made)}
     if isinstance(made, Credential):
@@ -554,6 +555,16 @@ def add_key(
     if openpgp_block(content):
         sentence += " here, but the expiry date in the OpenPGP key applies too"
     emit_change(made.change, document, settings.output, sentence)
+
+
+def _describe_ssh_key(content: bytes, label: str) -> dict[str, str]:
+    """Returns the id and the label that a node gives an SSH key; nothing for other content."""
+    try:
+        _, encoded, *comment = openssh_line(content).split()
+        digest = hashlib.sha256(base64.b64decode(encoded)).hexdigest()
+    except ValueError:
+        return {}
+    return {"credential_id": digest[:16], "label": label or as_label(" ".join(comment))}
 
 
 @key.command("list")

@@ -10,6 +10,7 @@ import base64
 import codecs
 import re
 
+LABEL_CHARACTERS_MAX = 200
 _PRIVATE = re.compile(r"PRIVATE KEY( BLOCK)? ?--|PuTTY-User-Key-File")
 _LINE = re.compile(r"((?:ssh|ecdsa|sk)-\S+)\s+AAAA[A-Za-z0-9+/]*=*(\s.*)?")
 _RFC_4716 = re.compile(
@@ -69,6 +70,11 @@ def openssh_line(content: str | bytes) -> str:
     if "-cert-" in keys[0][1]:
         raise ValueError(CERTIFICATE)
     return text
+
+
+def as_label(name: str) -> str:
+    """Returns the name or comment in a key as a valid label."""
+    return "".join(c if c.isprintable() else " " for c in name[:LABEL_CHARACTERS_MAX])
 
 
 def _from_rfc_4716(block: str) -> str:

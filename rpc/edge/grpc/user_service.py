@@ -14,7 +14,12 @@ from quorepo.cluster.state.access_lookups import CredentialRow, UserRow
 from quorepo.cluster.state.access_schema import ID_BYTES, KEY_UPDATE_LEVEL, OPENPGP_DIGEST_BYTES
 from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.rpc.common.defaults import TOKEN_TTL_S
-from quorepo.rpc.common.public_keys import openpgp_block, openssh_line
+from quorepo.rpc.common.public_keys import (
+    LABEL_CHARACTERS_MAX,
+    as_label,
+    openpgp_block,
+    openssh_line,
+)
 from quorepo.rpc.common.tokens import new_token, token_digest
 from quorepo.rpc.config.sections import AuthSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
@@ -49,7 +54,6 @@ from quorepo.storage.git.signature_formats import (
 from quorepo.v1 import access_pb2, user_pb2, user_pb2_grpc
 
 _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
-_LABEL_CHARACTERS_MAX = 200
 _DIGEST_BYTES = 32
 _CERTIFICATE_BYTES_MAX = 64 * 1024
 _MERGED_BYTES_MAX = 2 * _CERTIFICATE_BYTES_MAX
@@ -214,7 +218,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         except ValueError as error:
             raise InvalidArgument(str(error)) from None
         comment = " ".join(openssh_line(request.public_key).split()[2:])
-        label = _label(request.label or _as_label(comment))
+        label = _label(request.label or as_label(comment))
         key = entries.AddCredential(user=request.user, kind="key", digest=digest, label=label)
         return await self._add_another(request, context, key, "")
 
@@ -252,8 +256,9 @@ class UserService(user_pb2_grpc.UserServiceServicer):
             return made
         except AlreadyExists as error:
             if stored != key.certificate:
-                error.metadata.pop("credential_id", None)  # the stored export may be another
                 error.next_step = "to update the key, add it again for the user who has it"
+            else:  # for `--exist-ok`
+                error.metadata.update(credential_id=key.digest[:ID_BYTES].hex(), label=key.label)
             raise
 
     async def RevokeToken(
@@ -366,15 +371,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         credential: entries.AddCredential,
         token: str,
     ) -> user_pb2.NewCredential:
-        try:
-            committed, result = await self._access_calls.commit(request, context, change)
-        except AlreadyExists as error:
-            if (
-                credential.kind == "key"
-            ):  # both values come from the request, so they reveal nothing
-                key_id = credential.digest[:ID_BYTES].hex()
-                error.metadata.update(credential_id=key_id, label=credential.label)
-            raise
+        committed, result = await self._access_calls.commit(request, context, change)
         stored_id = result.digest[:ID_BYTES].hex()
         if result.digest != credential.digest:
             raise AppliedBefore(
@@ -426,7 +423,7 @@ def _openpgp_key(request: user_pb2.AddKeyRequest) -> entries.AddCredential:
         user=request.user,
         kind="key",
         digest=found.fingerprint,
-        label=_label(request.label or _as_label(found.user_id)),
+        label=_label(request.label or as_label(found.user_id)),
         certificate=found.content,
         key_ids=found.key_ids,
     )
@@ -477,12 +474,7 @@ def _group(name: str) -> str:
     return group
 
 
-def _as_label(name: str) -> str:
-    """The name or comment in a key as a valid label."""
-    return "".join(c if c.isprintable() else " " for c in name[:_LABEL_CHARACTERS_MAX])
-
-
 def _label(text: str) -> str:
-    if len(text) > _LABEL_CHARACTERS_MAX or not text.isprintable():
-        raise InvalidArgument(f"a label has at most {_LABEL_CHARACTERS_MAX} printable characters")
+    if len(text) > LABEL_CHARACTERS_MAX or not text.isprintable():
+        raise InvalidArgument(f"a label has at most {LABEL_CHARACTERS_MAX} printable characters")
     return text
