@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Gets the clients that the tests drive beside the machine's own git: go-git, connect-go, grpcurl and the checker
-# Porcupine through the Go module proxy, the TypeScript package's dependencies from npm, JGit from Maven Central, an old
-# and a new git from conda-forge, git-lfs from there and from Debian, and nginx and libfaketime from Debian.
+# Porcupine through the Go module proxy, the TypeScript package's dependencies and oidc-provider from npm, JGit from Maven
+# Central, an old and a new git from conda-forge, git-lfs from there and from Debian, and nginx and libfaketime from Debian.
 # `make clients` calls it. A registry has bad moments and is asked three times. What can't be had is named, and its tests
 # are skipped for that reason; what is here and can't be built is an error.
 set -euo pipefail
@@ -56,15 +56,16 @@ connectgo() {
     ready connectgo
 }
 
-# Only the tools and the dependencies, for the same reason.
-typescript() {
-    rm -f "$target/typescript/.complete"
-    needs typescript node npm || return 0
-    mkdir -p "$target/typescript"
-    cp "$here"/../../protos/typescript/package{,-lock}.json "$target/typescript"
-    download typescript npm ci --prefix "$target/typescript" --include=dev --ignore-scripts --no-audit || return 0
-    touch "$target/typescript/.complete"
-    ready typescript
+# Only the dependencies of the package in FOLDER.
+from_npm() { # NAME FOLDER
+    local name=$1
+    rm -f "$target/$name/.complete"
+    needs "$name" node npm || return 0
+    mkdir -p "$target/$name"
+    cp "$2"/package{,-lock}.json "$target/$name"
+    download "$name" npm ci --prefix "$target/$name" --include=dev --ignore-scripts --no-audit || return 0
+    touch "$target/$name/.complete"
+    ready "$name"
 }
 
 from_maven() { # NAME
@@ -118,7 +119,8 @@ program_in_go hookreceiver .
 program_in_go porcupine .
 program_in_go grpcurl github.com/fullstorydev/grpcurl/cmd/grpcurl
 connectgo
-typescript
+from_npm typescript "$here/../../protos/typescript"
+from_npm oidc-provider "$here/../support/sso"
 from_maven jgit
 from_maven jgit-library
 from_conda_forge git-2.12.2

@@ -5,8 +5,10 @@ The caller has no credential yet, so the answer must not name other issuers, or 
 
 from __future__ import annotations
 
+import cachetools
 from aiohttp import web
 
+from quorepo.cluster.peer.certificates import certificate_pem, read_certificates
 from quorepo.rpc.common.tokens import LOGIN_PATH
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.issuer_keys import issuers_by_url
@@ -14,6 +16,8 @@ from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.http.base_urls import base_url
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import ANONYMOUS
+from quorepo.storage.disk.changed_files import CHECK_INTERVAL_S
+from quorepo.storage.errors import ConfigError, Unavailable
 from quorepo.v1 import access_pb2
 
 _PROVIDERS_MAX = 10
@@ -22,6 +26,13 @@ _PROVIDERS_MAX = 10
 def login_route(auditor: Auditor, directory: Directory, config: NodeConfig) -> web.RouteDef:
     """Returns the route. It answers from this node's memory, and never asks the leader."""
 
+    @cachetools.cached(cachetools.TTLCache(1, CHECK_INTERVAL_S))
+    def ca_pem() -> str:
+        try:
+            return _cluster_ca(config)
+        except ConfigError as error:  # its message names this node's files
+            raise Unavailable("this node cannot read its certificates") from error
+
     async def describe(request: web.Request) -> web.Response:
         with auditor.visit(ANONYMOUS, "providers", "http", request.remote or "", None) as visit:
             visit.is_read = False  # of no repository
@@ -29,11 +40,24 @@ def login_route(auditor: Auditor, directory: Directory, config: NodeConfig) -> w
                 "git_url": base_url(request, config.advertise.public_url),
                 "api_address": config.advertise.grpc_address,
                 "api_tls": config.grpc.tls is not None,
+                "ca_pem": ca_pem(),
                 "providers": directory.remembered(_providers, directory),
             }
         return web.json_response(answer, headers={"Cache-Control": "no-store"})
 
     return web.get(LOGIN_PATH, describe)
+
+
+def _cluster_ca(config: NodeConfig) -> str:
+    """Returns the cluster's CAs as PEM if one has signed a client listener's certificate."""
+    for tls in filter(None, (config.http.tls, config.grpc.tls)):
+        authorities = read_certificates(config.cluster.tls.ca_file, "ca_file")
+        if tls.certificate_file is not None:
+            leaf = read_certificates(tls.certificate_file, "certificate_file")[0]
+            if all(each.subject != leaf.issuer for each in authorities):
+                continue
+        return b"".join(map(certificate_pem, authorities)).decode()
+    return ""
 
 
 def _providers(directory: Directory) -> list[dict[str, str]]:
