@@ -15,6 +15,10 @@ EVICTION_LEVEL = 14  # of caches that evict
 UNIQUE_WEBHOOK_LEVEL = 14  # of `SetPolicy.unique_url`
 CACHE_LEVEL = 13  # of folders on demand, and of `expected_digest` for a mirror's state
 KEY_UPDATE_LEVEL = 13  # of `AddCredential.replaces`
+RENEWAL_LEVEL = 14  # of `AddCredential.renews` and `VALID_SINCE`
+# A kind in `policies`, on the scope `/` and named by a user. Its record is the time, in decimal
+# milliseconds, since which the user has had a valid credential without a gap. No row: always.
+VALID_SINCE = "valid since"
 MIRROR = "mirror"
 # Notes lie beside a mirror under its name. They end with it, and the history does not have them.
 MIRROR_STATE = "mirror state"

@@ -32,6 +32,7 @@ _INDEXES = {
     ),
     "folder_scopes": (formats.ACCESS_FORMAT, "policies (kind) WHERE substr(scope, -1) = '/'"),
     "erasures": (formats.ACCESS_FORMAT, "access_history (action) WHERE action = 'erase'"),
+    "credential_expiries": (formats.ACCESS_FORMAT, "credentials (expires_ms)"),
     "deletions": (0, "repositories (deleted_ms) WHERE deleted_ms IS NOT NULL"),
     "asked_mirrors": (formats.ACCESS_FORMAT, f"policies (CAST(record AS INT)) {ASKED_MIRRORS}"),
     "sealed_mirrors": (formats.ACCESS_FORMAT, f"policies (scope) {SEALED_MIRRORS}"),

@@ -19,15 +19,19 @@ from quorepo.cluster.state.access_schema import (
     MIRROR_STATE,
     OPENPGP_CERTIFICATE,
     OPENPGP_KEY,
+    RENEWAL_LEVEL,
+    VALID_SINCE,
     WEBHOOK,
     WEBHOOK_CURSOR,
     WEBHOOK_SKIP,
     WEBHOOK_STATE,
 )
 from quorepo.cluster.state.commands import ROLES, rejection
+from quorepo.cluster.state.credential_lookups import login_period
 from quorepo.cluster.state.effects import Applied, Context
 from quorepo.cluster.state.eviction_lookups import is_being_evicted
 from quorepo.cluster.state.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
+from quorepo.cluster.state.machine_level import level_reached
 from quorepo.cluster.state.migrations import migrate
 from quorepo.internal.v1 import access_pb2, log_pb2
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook
@@ -104,12 +108,16 @@ def _remove_user(context: Context, command: access_pb2.RemoveUser) -> Applied:
     _write(context, "DELETE FROM group_members WHERE user = ?", command.user)
     _write(context, "DELETE FROM grants WHERE subject = ?", command.user)
     _write(context, "DELETE FROM ended_grants WHERE subject = ?", command.user)
+    query = "DELETE FROM policies WHERE kind = ? AND scope = '/' AND name = ?"
+    _write(context, query, VALID_SINCE, command.user)
     return _done(context, "user remove", command.user)
 
 
 def _add_credential(context: Context, command: access_pb2.AddCredential) -> Applied:
     if not _has_user(context, command.user):
         return _no_user(command.user)
+    [period] = login_period(context.connection, command.user)
+    verb = "update" if command.replaces else "add"
     if command.replaces:
         stored = access_lookups.certificate_of(context.connection, command.user, command.digest)
         if not stored or hashlib.sha256(stored[0][0]).digest() != command.replaces:
@@ -117,16 +125,30 @@ def _add_credential(context: Context, command: access_pb2.AddCredential) -> Appl
         if command.label:
             query = "UPDATE credentials SET label = ? WHERE digest = ?"
             _write(context, query, command.label, command.digest)
+    elif command.renews and _renew(context, command):
+        verb = "renew"
     elif not _store(context, command):
         return _exists(f"this {command.kind} is registered already")
+    insert = "INSERT OR REPLACE INTO policies VALUES (?, '/', ?, ?)"
+    if period.until_ms < context.time_ms and level_reached(context) >= RENEWAL_LEVEL:
+        _write(context, insert, VALID_SINCE, command.user, b"%d" % context.time_ms)
     if command.certificate:
-        insert, name = "INSERT OR REPLACE INTO policies VALUES (?, '/', ?, ?)", command.digest.hex()
+        name = command.digest.hex()
         _write(context, insert, OPENPGP_CERTIFICATE, name.upper(), command.certificate)
         for key_id in command.key_ids:
             _write(context, insert, OPENPGP_KEY, f"{key_id}/{name.upper()}", command.digest)
     named = command.digest[:ID_BYTES].hex()
-    verb = "update" if command.replaces else "add"
     return _done(context, f"{command.kind} {verb}", command.user, "", named, command)
+
+
+def _renew(context: Context, key: access_pb2.AddCredential) -> bool:
+    """Gives a user's key a later expiry, and returns whether it did."""
+    return _write(
+        context,
+        "UPDATE credentials SET expires_ms = ?1, created_ms = ?2, label = ?3 WHERE digest = ?4"
+        " AND user = ?5 AND kind = 'key' AND expires_ms != 0 AND (?1 = 0 OR ?1 > expires_ms)",
+        *(key.expires_ms, context.time_ms, key.label, key.digest, key.user),
+    )
 
 
 def _store(context: Context, credential: access_pb2.AddCredential) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from quorepo.cluster.state.access_schema import RENEWAL_LEVEL, VALID_SINCE
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context
 from quorepo.cluster.state.formats import PATH_FORMAT
@@ -22,7 +23,8 @@ def raise_level(context: Context, command: log_pb2.RaiseLevel) -> Applied:
         return Applied(
             rejection(log_pb2.REJECTION_REASON_INVALID, f"there is no level {command.level}")
         )
-    reached = max(command.level, level_reached(context))
+    before = level_reached(context)
+    reached = max(command.level, before)
     if reached == command.level:
         context.connection.execute(
             "INSERT OR REPLACE INTO cluster_level (singleton, level, raised_index, raised_ms)"
@@ -31,4 +33,9 @@ def raise_level(context: Context, command: log_pb2.RaiseLevel) -> Applied:
         )
     if reached >= PATH_LEVEL:
         migrate(context.connection, PATH_FORMAT)
+    if before < RENEWAL_LEVEL <= reached:  # so webhooks and mirrors that have expired stay stopped
+        context.connection.execute(
+            "INSERT OR IGNORE INTO policies SELECT ?, '/', name, ? FROM users",
+            (VALID_SINCE, b"%d" % context.time_ms),
+        )
     return Applied(log_pb2.Result(level=log_pb2.LevelResult(level=reached)))

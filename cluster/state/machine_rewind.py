@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 
+from quorepo.cluster.state.access_schema import VALID_SINCE
 from quorepo.cluster.state.commands import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS, rejection
 from quorepo.cluster.state.effects import Applied, Context
 from quorepo.cluster.state.formats import RECOVERY_FORMAT, WORK_FORMAT, has_format
@@ -134,6 +135,10 @@ def _move_past(context: Context, to_ms: int) -> None:
     execute = context.connection.execute
     after = _last_index(context, to_ms)
     execute("UPDATE transactions SET time_ms = ? WHERE log_index > ?", (to_ms, after))
+    execute(
+        "UPDATE policies SET record = ? WHERE kind = ? AND CAST(record AS INT) > ?",
+        (b"%d" % to_ms, VALID_SINCE, to_ms),
+    )
     for (table,) in execute("SELECT name FROM sqlite_schema ORDER BY name").fetchall():
         for column in _PAST.get(table, ()):
             execute(

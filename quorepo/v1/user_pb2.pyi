@@ -285,21 +285,25 @@ class ListUsersRequest(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    EXPIRING_WITHIN_S_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     """only its members; empty: all users"""
     page_size: _builtins.int
     """0: 100; at most 1,000"""
     page_token: _builtins.str
+    expiring_within_s: _builtins.float
+    """Lists only enabled users with tokens or keys that will expire within this time, and includes those. Not with `group`."""
     def __init__(
         self,
         *,
         group: _builtins.str = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
+        expiring_within_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expiring_within_s", b"expiring_within_s", "group", b"group", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

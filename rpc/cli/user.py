@@ -184,6 +184,8 @@ def _has_expired(found: Credential) -> bool:
 def list_(settings: Settings) -> None:
     """Lists users with their roles on /. The users of auth.tokens_file are not listed.
 
+    `quorepo user expiring` shows whose tokens and keys expire soon.
+
     \b
     Example:
       quorepo user list
@@ -191,6 +193,36 @@ def list_(settings: Settings) -> None:
     with api_client(settings) as client:
         documents = [_document(user) for user in client.users.list()]
     emit_rows(documents, settings.output, _COLUMNS)
+
+
+@command.command("expiring")
+@click.option(
+    "--within",
+    "within_s",
+    type=Duration(),
+    default="14d",
+    show_default=True,
+    help="How far to look ahead.",
+)
+@common_options
+def expiring(within_s: float, settings: Settings) -> None:
+    """Lists the tokens and keys of enabled users that expire soon, the earliest first.
+
+    \b
+    Example:
+      quorepo user expiring --within 30d
+    """
+    with api_client(settings) as client:
+        documents = [
+            {"name": user.name, "kind": kind, **credential_document(found)}
+            for user in client.users.expiring(within_s)
+            for kind, credentials in (("token", user.tokens), ("key", user.keys))
+            for found in credentials
+        ]
+    documents.sort(key=lambda document: document["expires"])
+    emit_rows(
+        documents, settings.output, ("name", "kind", "id", "label", "expires", "last_use_day")
+    )
 
 
 @command.command("show")
@@ -517,6 +549,7 @@ def add_key(
 
     FILE is the public key's file as OpenSSH or PuTTYgen saves it, - for standard input, or the key
     in quotes. Unless you are an admin of /, the key expires with the token that you call with.
+    Add an SSH key again to renew it, once git warns of its expiry or it has expired.
     Add an OpenPGP key again after you extend or revoke it, or change its subkeys.
 
     \b

@@ -78,7 +78,8 @@ def command() -> None:
     "replaces",
     default="",
     metavar="ID",
-    help="Give this webhook the values that you name, and you as its owner. The rest stays.",
+    help="Give this webhook the values that you name, and you as its owner. The rest stays. "
+    "This also resumes a stopped webhook.",
 )
 @exist_ok_option
 @request_id_option

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import grpc
@@ -61,6 +61,7 @@ class ClientOptions:
     one_node: bool = False
     always_tls: bool = False  # without `ca_pem`, the system's CAs are trusted
     server_name: str = ""  # the name in the certificate, if it is not the endpoint's host
+    on_warning: Callable[[str], None] | None = None  # is told that the token expires soon
 
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """The credential of a call. A token file is read for each call: it may be replaced."""

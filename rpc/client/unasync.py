@@ -21,6 +21,7 @@ _RULES = [
     (r"\bgrpc\.aio\.", "grpc."),
     (r"\basync (def|for|with)\b", r"\1"),
     (r"\bfirst_message\b(?! import)", "first_message_sync"),
+    (r"\bunary_answer\b", "unary_answer_sync"),
     (r"\baiter\(", "iter("),
     (r"\bawait ", ""),
     (r"\bAsyncGenerator\[([\w\[\]]+), None\]", r"Generator[\1, None, None]"),

@@ -19,6 +19,9 @@ import quorepo.v1
 from quorepo.rpc.common.option_levels import newest_option, path_at
 from quorepo.v1 import options_pb2
 
+# A response has this header only if the request has it too, because gRPC's own retry policies do
+# not retry a call that has received headers.
+WARNING_HEADER = "quorepo-warning"
 PACKAGE = "quorepo.v1"
 _COPY_TIMEOUT_S = 3600.0
 

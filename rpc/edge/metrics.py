@@ -321,6 +321,10 @@ class EdgeMetrics:
             "quorepo_users_file_unusable",
             "1 while auth.tokens_file is not usable, so that its former users stay in force.",
         )
+        self.credentials_expiring = self._gauge(
+            "quorepo_credentials_expiring",
+            "Long-lived tokens and keys of enabled users that expire within two weeks.",
+        )
         self.access_age = self._gauge(
             "quorepo_access_age_seconds",
             "How long this node has authenticated users without a majority; 0 while it has one.",

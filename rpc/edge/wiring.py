@@ -31,6 +31,7 @@ from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.commit_keys import CommitKeys, ServerKeys
 from quorepo.rpc.edge.access.cookies import Cookies
+from quorepo.rpc.edge.access.credential_expiry import expiring_credentials_job
 from quorepo.rpc.edge.access.demo_link import DemoLink
 from quorepo.rpc.edge.access.guests import Guests
 from quorepo.rpc.edge.access.issuer_keys import IssuerKeys
@@ -651,6 +652,7 @@ class Edge(ReadPath):
             self.dispatch.job(), self.mirror_runner.job(), self.expiry.job(), self.quotas.job(),
             self.retentions.job(), self.node_reports.job(),
             self.owners.job(), self.cache_space.job(lambda: self.mirror_runner.troubled_paths),
+            expiring_credentials_job(self.directory, self.metrics),
             readers_job(self.core, self.states, self.guard.visits, self.fronts.readers),
         ]
 

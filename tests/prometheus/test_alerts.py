@@ -272,6 +272,11 @@ def test_a_stuck_webhook_is_told(tmp_path):
     check_alerts(tmp_path, series, {"QuorepoWebhookStuck": (0, None)})
 
 
+def test_expiring_credentials_raise_an_alert(tmp_path):
+    series = node("n1", quorepo_credentials_expiring=2)
+    check_alerts(tmp_path, series, {"QuorepoCredentialsExpire": (15 * MINUTE, None)})
+
+
 def test_a_stopped_callback_is_told(tmp_path):
     series = node("n1") | problem("n1", "callback_stopped")
     check_alerts(tmp_path, series, {"QuorepoCallbackStopped": (0, None)})

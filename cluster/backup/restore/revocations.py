@@ -104,7 +104,13 @@ class _Comparison:
             if self._happened("user disable", user):
                 yield f"user {user} is disabled", access_pb2.DisableUser(user=user, disabled=True)
         query = "SELECT user, kind, digest, expires_ms FROM credentials"
-        for user, kind, digest, _ in self._lacking(query):
+        renewed = (
+            f"{query} WHERE (user, kind, digest) = (?, ?, ?) AND expires_ms NOT BETWEEN 1 AND ?"
+        )
+        for row in self._lacking(query):
+            user, kind, digest, expires_ms = row
+            if kind == "key" and expires_ms and self._later.execute(renewed, row).fetchone():
+                continue  # it keeps its earlier expiry
             removal = access_pb2.RemoveCredential(user=user, kind=kind, id=digest[:ID_BYTES])
             if self._happened(f"{kind} remove", user, "", removal.id.hex()):
                 yield f"{kind} {removal.id.hex()} of {user} is removed", removal

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n quorepo/internal/v1/access.proto\x12\x13quorepo.internal.v1\"\xc4\x06\n\x0c\x43hangeAccess\x12\x30\n\x08\x61\x64\x64_user\x18\x01 \x01(\x0b\x32\x1c.quorepo.internal.v1.AddUserH\x00\x12\x38\n\x0c\x64isable_user\x18\x02 \x01(\x0b\x32 .quorepo.internal.v1.DisableUserH\x00\x12\x36\n\x0bremove_user\x18\x03 \x01(\x0b\x32\x1f.quorepo.internal.v1.RemoveUserH\x00\x12<\n\x0e\x61\x64\x64_credential\x18\x04 \x01(\x0b\x32\".quorepo.internal.v1.AddCredentialH\x00\x12\x42\n\x11remove_credential\x18\x05 \x01(\x0b\x32%.quorepo.internal.v1.RemoveCredentialH\x00\x12\x30\n\x08note_use\x18\x06 \x01(\x0b\x32\x1c.quorepo.internal.v1.NoteUseH\x00\x12?\n\x10set_group_member\x18\x07 \x01(\x0b\x32#.quorepo.internal.v1.SetGroupMemberH\x00\x12\x32\n\tset_grant\x18\x08 \x01(\x0b\x32\x1d.quorepo.internal.v1.SetGrantH\x00\x12\x34\n\nset_policy\x18\t \x01(\x0b\x32\x1e.quorepo.internal.v1.SetPolicyH\x00\x12\x34\n\nset_issuer\x18\n \x01(\x0b\x32\x1e.quorepo.internal.v1.SetIssuerH\x00\x12:\n\rrevoke_issued\x18\x0b \x01(\x0b\x32!.quorepo.internal.v1.RevokeIssuedH\x00\x12=\n\x0fset_signing_key\x18\x0c \x01(\x0b\x32\".quorepo.internal.v1.SetSigningKeyH\x00\x12\x38\n\x0crevoke_below\x18\r \x01(\x0b\x32 .quorepo.internal.v1.RevokeBelowH\x00\x12>\n\x0fnote_deliveries\x18\x64 \x01(\x0b\x32#.quorepo.internal.v1.NoteDeliveriesH\x00\x42\x06\n\x04kind\"J\n\x07\x41\x64\x64User\x12\x31\n\x05token\x18\x01 \x01(\x0b\x32\".quorepo.internal.v1.AddCredential\x12\x0c\n\x04role\x18\x02 \x01(\t\"-\n\x0b\x44isableUser\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x10\n\x08\x64isabled\x18\x02 \x01(\x08\"\x1a\n\nRemoveUser\x12\x0c\n\x04user\x18\x01 \x01(\t\"\x99\x01\n\rAddCredential\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12\r\n\x05label\x18\x04 \x01(\t\x12\x12\n\nexpires_ms\x18\x05 \x01(\x03\x12\x14\n\x0b\x63\x65rtificate\x18\x82\x01 \x01(\x0c\x12\x10\n\x07key_ids\x18\x83\x01 \x03(\t\x12\x11\n\x08replaces\x18\x84\x01 \x01(\x0c\":\n\x10RemoveCredential\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\x0c\"\x1a\n\x07NoteUse\x12\x0f\n\x07\x64igests\x18\x01 \x03(\x0c\"@\n\x0eSetGroupMember\x12\r\n\x05group\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x11\n\tis_member\x18\x03 \x01(\x08\"8\n\x08SetGrant\x12\x0f\n\x07subject\x18\x01 \x01(\t\x12\r\n\x05scope\x18\x02 \x01(\t\x12\x0c\n\x04role\x18\x03 \x01(\t\"-\n\x0bRevokeBelow\x12\x0f\n\x07subject\x18\x01 \x01(\t\x12\r\n\x05scope\x18\x02 \x01(\t\"\x9c\x01\n\tSetPolicy\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\r\n\x05scope\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0e\n\x06record\x18\x04 \x01(\x0c\x12\x0f\n\x07summary\x18\x05 \x01(\t\x12\x15\n\rmirror_digest\x18n \x01(\x0c\x12\x17\n\x0f\x65xpected_digest\x18o \x01(\x0c\x12\x13\n\nunique_url\x18\x91\x01 \x01(\t\"\x9c\x01\n\x0eNoteDeliveries\x12\x37\n\x05notes\x18\x01 \x03(\x0b\x32(.quorepo.internal.v1.NoteDeliveries.Note\x1aQ\n\x04Note\x12\r\n\x05scope\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06\x63ursor\x18\x03 \x01(\x0c\x12\x12\n\x05state\x18\x04 \x01(\x0cH\x00\x88\x01\x01\x42\x08\n\x06_state\"^\n\tSetIssuer\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06record\x18\x02 \x01(\x0c\x12\x0f\n\x07replace\x18\x03 \x01(\x08\x12\x0f\n\x07summary\x18\x04 \x01(\t\x12\x11\n\trefreshes\x18x \x01(\x0c\"+\n\x0cRevokeIssued\x12\x0e\n\x06issuer\x18\x01 \x01(\t\x12\x0b\n\x03sub\x18\x02 \x01(\t\"-\n\rSetSigningKey\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0f\n\x07replace\x18\x02 \x01(\x08\"V\n\x0c\x41\x63\x63\x65ssResult\x12\x11\n\tlog_index\x18\x01 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\x12\x12\n\nexpires_ms\x18\x03 \x01(\x03\x12\x0f\n\x07revoked\x18\x04 \x01(\rB Z\x1equorepo/internal/v1;internalv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n quorepo/internal/v1/access.proto\x12\x13quorepo.internal.v1\"\xc4\x06\n\x0c\x43hangeAccess\x12\x30\n\x08\x61\x64\x64_user\x18\x01 \x01(\x0b\x32\x1c.quorepo.internal.v1.AddUserH\x00\x12\x38\n\x0c\x64isable_user\x18\x02 \x01(\x0b\x32 .quorepo.internal.v1.DisableUserH\x00\x12\x36\n\x0bremove_user\x18\x03 \x01(\x0b\x32\x1f.quorepo.internal.v1.RemoveUserH\x00\x12<\n\x0e\x61\x64\x64_credential\x18\x04 \x01(\x0b\x32\".quorepo.internal.v1.AddCredentialH\x00\x12\x42\n\x11remove_credential\x18\x05 \x01(\x0b\x32%.quorepo.internal.v1.RemoveCredentialH\x00\x12\x30\n\x08note_use\x18\x06 \x01(\x0b\x32\x1c.quorepo.internal.v1.NoteUseH\x00\x12?\n\x10set_group_member\x18\x07 \x01(\x0b\x32#.quorepo.internal.v1.SetGroupMemberH\x00\x12\x32\n\tset_grant\x18\x08 \x01(\x0b\x32\x1d.quorepo.internal.v1.SetGrantH\x00\x12\x34\n\nset_policy\x18\t \x01(\x0b\x32\x1e.quorepo.internal.v1.SetPolicyH\x00\x12\x34\n\nset_issuer\x18\n \x01(\x0b\x32\x1e.quorepo.internal.v1.SetIssuerH\x00\x12:\n\rrevoke_issued\x18\x0b \x01(\x0b\x32!.quorepo.internal.v1.RevokeIssuedH\x00\x12=\n\x0fset_signing_key\x18\x0c \x01(\x0b\x32\".quorepo.internal.v1.SetSigningKeyH\x00\x12\x38\n\x0crevoke_below\x18\r \x01(\x0b\x32 .quorepo.internal.v1.RevokeBelowH\x00\x12>\n\x0fnote_deliveries\x18\x64 \x01(\x0b\x32#.quorepo.internal.v1.NoteDeliveriesH\x00\x42\x06\n\x04kind\"J\n\x07\x41\x64\x64User\x12\x31\n\x05token\x18\x01 \x01(\x0b\x32\".quorepo.internal.v1.AddCredential\x12\x0c\n\x04role\x18\x02 \x01(\t\"-\n\x0b\x44isableUser\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x10\n\x08\x64isabled\x18\x02 \x01(\x08\"\x1a\n\nRemoveUser\x12\x0c\n\x04user\x18\x01 \x01(\t\"\xaa\x01\n\rAddCredential\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12\r\n\x05label\x18\x04 \x01(\t\x12\x12\n\nexpires_ms\x18\x05 \x01(\x03\x12\x14\n\x0b\x63\x65rtificate\x18\x82\x01 \x01(\x0c\x12\x10\n\x07key_ids\x18\x83\x01 \x03(\t\x12\x11\n\x08replaces\x18\x84\x01 \x01(\x0c\x12\x0f\n\x06renews\x18\x8c\x01 \x01(\x08\":\n\x10RemoveCredential\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\x0c\"\x1a\n\x07NoteUse\x12\x0f\n\x07\x64igests\x18\x01 \x03(\x0c\"@\n\x0eSetGroupMember\x12\r\n\x05group\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x11\n\tis_member\x18\x03 \x01(\x08\"8\n\x08SetGrant\x12\x0f\n\x07subject\x18\x01 \x01(\t\x12\r\n\x05scope\x18\x02 \x01(\t\x12\x0c\n\x04role\x18\x03 \x01(\t\"-\n\x0bRevokeBelow\x12\x0f\n\x07subject\x18\x01 \x01(\t\x12\r\n\x05scope\x18\x02 \x01(\t\"\x9c\x01\n\tSetPolicy\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\r\n\x05scope\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0e\n\x06record\x18\x04 \x01(\x0c\x12\x0f\n\x07summary\x18\x05 \x01(\t\x12\x15\n\rmirror_digest\x18n \x01(\x0c\x12\x17\n\x0f\x65xpected_digest\x18o \x01(\x0c\x12\x13\n\nunique_url\x18\x91\x01 \x01(\t\"\x9c\x01\n\x0eNoteDeliveries\x12\x37\n\x05notes\x18\x01 \x03(\x0b\x32(.quorepo.internal.v1.NoteDeliveries.Note\x1aQ\n\x04Note\x12\r\n\x05scope\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06\x63ursor\x18\x03 \x01(\x0c\x12\x12\n\x05state\x18\x04 \x01(\x0cH\x00\x88\x01\x01\x42\x08\n\x06_state\"^\n\tSetIssuer\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06record\x18\x02 \x01(\x0c\x12\x0f\n\x07replace\x18\x03 \x01(\x08\x12\x0f\n\x07summary\x18\x04 \x01(\t\x12\x11\n\trefreshes\x18x \x01(\x0c\"+\n\x0cRevokeIssued\x12\x0e\n\x06issuer\x18\x01 \x01(\t\x12\x0b\n\x03sub\x18\x02 \x01(\t\"-\n\rSetSigningKey\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0f\n\x07replace\x18\x02 \x01(\x08\"V\n\x0c\x41\x63\x63\x65ssResult\x12\x11\n\tlog_index\x18\x01 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\x12\x12\n\nexpires_ms\x18\x03 \x01(\x03\x12\x0f\n\x07revoked\x18\x04 \x01(\rB Z\x1equorepo/internal/v1;internalv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -41,29 +41,29 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REMOVEUSER']._serialized_start=1019
   _globals['_REMOVEUSER']._serialized_end=1045
   _globals['_ADDCREDENTIAL']._serialized_start=1048
-  _globals['_ADDCREDENTIAL']._serialized_end=1201
-  _globals['_REMOVECREDENTIAL']._serialized_start=1203
-  _globals['_REMOVECREDENTIAL']._serialized_end=1261
-  _globals['_NOTEUSE']._serialized_start=1263
-  _globals['_NOTEUSE']._serialized_end=1289
-  _globals['_SETGROUPMEMBER']._serialized_start=1291
-  _globals['_SETGROUPMEMBER']._serialized_end=1355
-  _globals['_SETGRANT']._serialized_start=1357
-  _globals['_SETGRANT']._serialized_end=1413
-  _globals['_REVOKEBELOW']._serialized_start=1415
-  _globals['_REVOKEBELOW']._serialized_end=1460
-  _globals['_SETPOLICY']._serialized_start=1463
-  _globals['_SETPOLICY']._serialized_end=1619
-  _globals['_NOTEDELIVERIES']._serialized_start=1622
-  _globals['_NOTEDELIVERIES']._serialized_end=1778
-  _globals['_NOTEDELIVERIES_NOTE']._serialized_start=1697
-  _globals['_NOTEDELIVERIES_NOTE']._serialized_end=1778
-  _globals['_SETISSUER']._serialized_start=1780
-  _globals['_SETISSUER']._serialized_end=1874
-  _globals['_REVOKEISSUED']._serialized_start=1876
-  _globals['_REVOKEISSUED']._serialized_end=1919
-  _globals['_SETSIGNINGKEY']._serialized_start=1921
-  _globals['_SETSIGNINGKEY']._serialized_end=1966
-  _globals['_ACCESSRESULT']._serialized_start=1968
-  _globals['_ACCESSRESULT']._serialized_end=2054
+  _globals['_ADDCREDENTIAL']._serialized_end=1218
+  _globals['_REMOVECREDENTIAL']._serialized_start=1220
+  _globals['_REMOVECREDENTIAL']._serialized_end=1278
+  _globals['_NOTEUSE']._serialized_start=1280
+  _globals['_NOTEUSE']._serialized_end=1306
+  _globals['_SETGROUPMEMBER']._serialized_start=1308
+  _globals['_SETGROUPMEMBER']._serialized_end=1372
+  _globals['_SETGRANT']._serialized_start=1374
+  _globals['_SETGRANT']._serialized_end=1430
+  _globals['_REVOKEBELOW']._serialized_start=1432
+  _globals['_REVOKEBELOW']._serialized_end=1477
+  _globals['_SETPOLICY']._serialized_start=1480
+  _globals['_SETPOLICY']._serialized_end=1636
+  _globals['_NOTEDELIVERIES']._serialized_start=1639
+  _globals['_NOTEDELIVERIES']._serialized_end=1795
+  _globals['_NOTEDELIVERIES_NOTE']._serialized_start=1714
+  _globals['_NOTEDELIVERIES_NOTE']._serialized_end=1795
+  _globals['_SETISSUER']._serialized_start=1797
+  _globals['_SETISSUER']._serialized_end=1891
+  _globals['_REVOKEISSUED']._serialized_start=1893
+  _globals['_REVOKEISSUED']._serialized_end=1936
+  _globals['_SETSIGNINGKEY']._serialized_start=1938
+  _globals['_SETSIGNINGKEY']._serialized_end=1983
+  _globals['_ACCESSRESULT']._serialized_start=1985
+  _globals['_ACCESSRESULT']._serialized_end=2071
 # @@protoc_insertion_point(module_scope)

@@ -180,6 +180,7 @@ class AddCredential(_message.Message):
     CERTIFICATE_FIELD_NUMBER: _builtins.int
     KEY_IDS_FIELD_NUMBER: _builtins.int
     REPLACES_FIELD_NUMBER: _builtins.int
+    RENEWS_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     kind: _builtins.str
     """token, key"""
@@ -194,6 +195,8 @@ class AddCredential(_message.Message):
     """Level 13. Updates the user's OpenPGP key if its stored certificate has this SHA-256.
     The credential keeps its expiry, and its label unless one is given.
     """
+    renews: _builtins.bool
+    """Level 14. If the user has this SSH key with an earlier expiry, it is replaced."""
     @_builtins.property
     def key_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """of the key and its subkeys, in upper-case hex"""
@@ -209,10 +212,11 @@ class AddCredential(_message.Message):
         certificate: _builtins.bytes = ...,
         key_ids: _abc.Iterable[_builtins.str] | None = ...,
         replaces: _builtins.bytes = ...,
+        renews: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "digest", b"digest", "expires_ms", b"expires_ms", "key_ids", b"key_ids", "kind", b"kind", "label", b"label", "replaces", b"replaces", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "digest", b"digest", "expires_ms", b"expires_ms", "key_ids", b"key_ids", "kind", b"kind", "label", b"label", "renews", b"renews", "replaces", b"replaces", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

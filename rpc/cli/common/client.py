@@ -6,7 +6,7 @@ import contextlib
 import dataclasses
 import re
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 import click
@@ -19,6 +19,7 @@ from quorepo.rpc.cli.common.failures import (
     Failure,
 )
 from quorepo.rpc.cli.common.options import Settings
+from quorepo.rpc.cli.common.output import note
 from quorepo.rpc.common.units import DAY_S
 
 if TYPE_CHECKING:
@@ -49,11 +50,27 @@ def api_client(settings: Settings, *, one_node: bool = False) -> Iterator[Client
         failure = failure_of(error, settings)
         failure.next_step = "pass --ca-file FILE with the CA certificates of the cluster"
         raise failure from error
+    options = dataclasses.replace(options, one_node=one_node, on_warning=_warning_printer())
     try:
-        with Client.with_options(dataclasses.replace(options, one_node=one_node)) as client:
+        with Client.with_options(options) as client:
             yield client
     except errors.ApiError as error:
         raise failure_of(error, settings) from error
+
+
+def _warning_printer() -> Callable[[str], None] | None:
+    """Returns a function that prints a warning once per command; None during tab completion."""
+    context = click.get_current_context(silent=True)
+    if context is None or context.resilient_parsing:
+        return None
+    printed = context.meta.setdefault("quorepo.warnings", set())
+
+    def print_once(warning: str) -> None:
+        if warning not in printed:
+            printed.add(warning)
+            note(warning)
+
+    return print_once
 
 
 def failure_of(error: ApiError, settings: Settings) -> Failure:

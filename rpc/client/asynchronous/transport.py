@@ -30,8 +30,9 @@ from quorepo.rpc.client.first_message import first_message
 from quorepo.rpc.client.options import CHANNEL_OPTIONS, WORK_CHANNEL_OPTIONS, ClientOptions
 from quorepo.rpc.client.sent_messages import SentMessages
 from quorepo.rpc.client.session import Session
+from quorepo.rpc.client.warning_header import pass_warning, unary_answer
 from quorepo.rpc.common.endpoints import is_refusal, wrong_port
-from quorepo.rpc.common.methods import Method
+from quorepo.rpc.common.methods import WARNING_HEADER, Method
 
 _HEALTH_TIMEOUT_S = 1.0
 _HEALTH_INTERVAL_S = 5.0  # a node that serves is asked again after this
@@ -133,7 +134,13 @@ class Transport:
                 response_deserializer=method.response.FromString,
             )
             try:
-                return await call(iter(sent), timeout=attempt_timeout_s, metadata=metadata)
+                return await unary_answer(
+                    call,
+                    iter(sent),
+                    self._options.on_warning,
+                    timeout=attempt_timeout_s,
+                    metadata=metadata,
+                )
             except grpc.RpcError:
                 if sent.failure is None:
                     raise
@@ -189,6 +196,8 @@ class Transport:
             try:
                 first = await first_message(call, answers, patience_s, works)
                 begun = first is not None
+                if self._options.on_warning:
+                    pass_warning(await call.initial_metadata(), self._options.on_warning)
                 if begun:
                     yield first
                     async for message in answers:
@@ -211,11 +220,18 @@ class Transport:
 
         def start(endpoint: _Endpoint, attempt_timeout_s: float, metadata: _Metadata) -> Any:
             channel = endpoint.channel if method.quick else endpoint.work_channel
-            return channel.unary_unary(
+            call: Any = channel.unary_unary(
                 method.path_for(request),
                 request_serializer=type(request).SerializeToString,
                 response_deserializer=method.response.FromString,
-            )(request, timeout=attempt_timeout_s, metadata=metadata)
+            )
+            return unary_answer(
+                call,
+                request,
+                self._options.on_warning,
+                timeout=attempt_timeout_s,
+                metadata=metadata,
+            )
 
         return start
 
@@ -263,8 +279,9 @@ class Transport:
 
     def _metadata(self, attempts: Attempts) -> _Metadata:
         """Returns an attempt's credential. A token file may vanish between two attempts."""
+        asked = ((WARNING_HEADER, "1"),) if self._options.on_warning else ()
         try:
-            return self._options.metadata()
+            return self._options.metadata() + asked
         except InvalidArgument as error:
             failure = attempts.without_data(error)
         raise failure

@@ -81,6 +81,18 @@ class Users:
         )
         return Listing(call)
 
+    def expiring(self, within_s: float = 14 * 86_400, *, page_size: int = 100) -> Listing[User]:
+        """The enabled users whose tokens or keys expire within this time, each with only those."""
+        if not within_s > 0:
+            raise InvalidArgument.unsent("the time to look ahead must be above 0")
+        call = PagedCall(
+            self._calls,
+            pb.ListUsersResponse,
+            lambda: pb.ListUsersRequest(expiring_within_s=within_s, page_size=page_size),
+            lambda answer: (taken(User, user) for user in answer.users),
+        )
+        return Listing(call)
+
     def disable(self, user: str, *, request_id: str | None = None) -> AccessChange:
         """Shuts a user out. Tokens, keys and grants stay."""
         request = pb.DisableUserRequest(request_id=codecs.request_uuid(request_id), user=user)

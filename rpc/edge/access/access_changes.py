@@ -25,6 +25,7 @@ from quorepo.cluster.state.access_schema import (
     MIRROR,
     MIRROR_STATE,
     OUTSIDE_LEVEL,
+    RENEWAL_LEVEL,
     TENANT_LEVEL,
     UNIQUE_WEBHOOK_LEVEL,
     WEBHOOK,
@@ -226,6 +227,8 @@ def new_key(*, replace: bool) -> ChangeAccess:
 
 def _level_of(change: ChangeAccess) -> int:
     """Returns the cluster level that a change needs so that all nodes apply and enforce it."""
+    if change.add_credential.renews:
+        return RENEWAL_LEVEL
     if change.add_credential.replaces:
         return KEY_UPDATE_LEVEL
     policy = change.set_policy

@@ -20,6 +20,7 @@ from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_schema import ID_BYTES
 from quorepo.rpc.common.tokens import TOKEN_PREFIX, token_digest
 from quorepo.rpc.edge.access.bindings import bound_limit, claimed_label
+from quorepo.rpc.edge.access.credential_expiry import expires_soon, expiry_warning
 from quorepo.rpc.edge.access.grants import is_public
 from quorepo.rpc.edge.access.guests import Credential, NobodyToAsk
 from quorepo.rpc.edge.access.issuer_keys import issuers_by_url
@@ -30,6 +31,7 @@ from quorepo.rpc.edge.access.mirror_records import (
     is_below_seal,
     nearest_folder,
 )
+from quorepo.rpc.edge.access.refused_logins import ExpiredCredential
 from quorepo.rpc.edge.access.signed_tokens import (
     OWN_ISSUER,
     Issued,
@@ -73,6 +75,7 @@ class _Judged(NamedTuple):
     identity: Identity
     begins_ms: int = 0
     used_ms: int | None = None  # the last use of a stored credential
+    created_ms: int = 0  # of a stored or minted credential; others get no expiry warning
 
 
 class _Refused(NamedTuple):
@@ -328,12 +331,10 @@ class Logins:
         judged = directory.remembered(self._judge, proof, self.users_file.users)
         if isinstance(judged, _Refused):
             raise RefusedToken(judged.message, next_step=judged.next_step, actor=judged.actor)
-        identity, begins_ms, used_ms = judged
+        identity, begins_ms, used_ms, created_ms = judged
         now_ms = directory.now_ms()
         if 0 < identity.expires_ms <= now_ms - overtime_ms:
-            signed = functools.partial(RefusedToken, actor=identity.user)
-            refusal = signed if proof.kind == "signed" else Unauthenticated
-            raise refusal("the credential has expired", next_step="get a new token")
+            raise ExpiredCredential(identity.user, proof)
         if now_ms < begins_ms:
             raise RefusedToken(
                 "the token is not valid yet, or expires later than its issuer's tokens may",
@@ -342,6 +343,8 @@ class Logins:
             )
         if used_ms is not None and used_ms // _DAY_MS < now_ms // _DAY_MS:
             self.used.add(proof.value)
+        if created_ms and expires_soon(created_ms, identity.expires_ms, now_ms):
+            return dataclasses.replace(identity, warning=expiry_warning(proof, identity.expires_ms))
         return identity
 
     def _judge(self, proof: Proof, file_users: FileUsers) -> _Judged | _Refused:
@@ -362,7 +365,7 @@ class Logins:
         for row in self._directory.rows(access_lookups.usable_credentials, *proof):
             if user in ("", row.user):
                 identity = Identity(row.user, "none", row.user, (), row.expires_ms, True, proof)
-                return _Judged(identity, used_ms=row.used_ms)
+                return _Judged(identity, used_ms=row.used_ms, created_ms=row.created_ms)
         raise _unknown(proof.kind)
 
     def _issuer(self, iss: str) -> bytes:
@@ -448,7 +451,8 @@ class Logins:
             is_replicated=True,
             proof=proof,
         )
-        return _Judged(identity, claims.iat * 1000 - _DAY_MS)  # one node's clock may have jumped
+        begins_ms = claims.iat * 1000 - _DAY_MS  # one node's clock may have jumped
+        return _Judged(identity, begins_ms, created_ms=issued_ms)
 
 
 def _key_id(pem: str) -> str:

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 from typing import Literal, NamedTuple
 
 from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_schema import OPENPGP_DIGEST_BYTES
+from quorepo.cluster.state.access_schema import RENEWAL_LEVEL
+from quorepo.cluster.state.credential_lookups import login_period
 from quorepo.rpc.edge.access.grants import administers, may
 from quorepo.rpc.edge.access.path_limits import Ban, bans_on, may_change
 from quorepo.rpc.edge.access.users_file import UsersFile
@@ -26,9 +28,18 @@ _BANS: dict[Kind, Ban] = {
     "webhook": "no_webhooks",
     "mirror": "no_mirrors",
 }
+_RESUME: dict[Kind, str] = {
+    "callback": "access callback set",
+    "webhook": "webhook add PATH --replace ID",
+    "mirror": "mirror resume PATH",
+}
 _OUTDATED = "a restore brought it back, after it had been removed or its URL had changed"
 _COUNT_INTERVAL_S = 15.0
 _COUNTED_MAX = 500  # callbacks in one interval; a platform may have one for each repository
+
+
+class OwnerExpired(PermissionDenied):
+    """Raised when a callback, webhook or mirror has stopped because a credential expired."""
 
 
 class _Owner(NamedTuple):
@@ -36,12 +47,17 @@ class _Owner(NamedTuple):
 
     user: str
     created_ms: int | None  # tells two users of one name apart; None: a user of the file
-    expires_ms: int  # 0: never
+    expires_ms: int  # of the token that added it; 0: never
 
 
 def owner_name(record: bytes) -> str:
     """The user that a record names."""
     return _Owner(*json.loads(record)).user
+
+
+def has_outlived_token(record: bytes, now_ms: int) -> bool:
+    """Returns whether a record's token has expired, so that its user's other credentials count."""
+    return 0 < _Owner(*json.loads(record)).expires_ms <= now_ms
 
 
 class Owners:
@@ -167,17 +183,22 @@ class Owners:
             raise _ended(owner, "was removed, and another user has that name now")
         if found[0].disabled:
             raise _ended(owner, "is disabled")
-        # A stopped callback refuses pushes, which a user's next token must not bring about.
-        has_expired = 0 < owner.expires_ms <= self._directory.now_ms()
-        if has_expired and not (kind == "callback" and self._can_log_in(name)):
-            raise _ended(owner, "did so with a token that has expired")
-        return Identity(name, "none", name, expires_ms=owner.expires_ms, is_replicated=True)
+        expires_ms = owner.expires_ms
+        if 0 < expires_ms <= self._directory.now_ms():
+            expires_ms = self._extended_expiry_ms(owner, kind)
+        return Identity(name, "none", name, expires_ms=expires_ms, is_replicated=True)
 
-    def _can_log_in(self, name: str) -> bool:
-        now_ms = self._directory.now_ms()
-        rows = self._directory.rows(access_lookups.credentials_of, name)
-        rows = [row for row in rows if len(row.digest) != OPENPGP_DIGEST_BYTES]  # those only sign
-        return any(not 0 < row.expires_ms <= now_ms for row in rows)
+    def _extended_expiry_ms(self, owner: _Owner, kind: Kind) -> int:
+        """Returns when the owner's last credential expires, or 0 for never. Raises OwnerExpired."""
+        [period] = self._directory.rows(login_period, owner.user)
+        has_no_gap = self._directory.level >= RENEWAL_LEVEL and period.since_ms <= owner.expires_ms
+        # A stopped callback refuses pushes, so it starts again with its owner's next token.
+        if self._directory.now_ms() < period.until_ms and (has_no_gap or kind == "callback"):
+            return 0 if period.until_ms == math.inf else int(period.until_ms)
+        raise OwnerExpired(
+            f"user {owner.user!r} added it with a token that has expired; "
+            f"if you trust its URL, resume it with `quorepo {_RESUME[kind]}`"
+        )
 
 
 def _ended(owner: _Owner, why: str) -> PermissionDenied:

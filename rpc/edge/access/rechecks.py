@@ -15,8 +15,13 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.storage.errors import Unavailable
 
 _T = TypeVar("_T")
-_HARMLESS = ("webhook ", "token add", "key add")
+_HARMLESS = ("webhook ", "token add", "key add", "key renew")
 _GRANTS = ("grant", "revoke", "revoke below", "user add")
+
+
+def action_key(action: str, subject: str) -> str:
+    """Returns a scope for `hold` that makes an item due after this action, even an ignored one."""
+    return f"/{subject} {action}"
 
 
 class Rechecks(Generic[_T]):
@@ -67,7 +72,7 @@ class Rechecks(Generic[_T]):
         facts = self._users_file.users, self._directory.is_stale
         if changes is None or facts != self._local_facts:
             return set(self.held.keys_of)
-        found = set[_T]()
+        found = self.held.with_any({action_key(one.action, one.subject) for one in changes})
         for action, subject, scope in set(changes):
             if not action.startswith(self._ignored):
                 is_personal = (not scope or action in _GRANTS) and not subject.startswith("@")

@@ -13,7 +13,9 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from quorepo.rpc.edge.access.credential_expiry import RENEW_KEY, credential_name
 from quorepo.rpc.edge.access.signed_tokens import RefusedToken
+from quorepo.rpc.edge.request.rights import Proof
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -26,6 +28,17 @@ _IPV6_PREFIX: Final = 64  # one customer has all addresses of it
 _PATH_CHARACTERS_MAX: Final = 200
 
 
+class ExpiredCredential(RefusedToken):
+    """Raised when a known user's token or key has expired."""
+
+    def __init__(self, user: str, proof: Proof) -> None:
+        next_step = RENEW_KEY if proof.kind == "key" else "get a new token"
+        super().__init__("the credential has expired", next_step=next_step, actor=user)
+        self.user, self.credential = user, credential_name(proof)
+        if proof.kind != "signed":
+            self.why += f" ({self.credential})"
+
+
 class RefusedLogins:
     """Logs refused logins, with a rate limit for each client address.
 
@@ -35,17 +48,19 @@ class RefusedLogins:
     def __init__(
         self,
         window_s: float = WINDOW_S,
-        on_each: Callable[[str, str, str, str], None] = lambda *_: None,
+        on_each: Callable[[str, str, str, str, str], None] = lambda *_: None,
     ) -> None:
         """`on_each` gets the arguments of every `tell`."""
         self._on_each = on_each
         self._window_s = window_s
         self._counts: dict[str, int] = {}  # of the addresses with a window that is open
 
-    def tell(self, via: str, client: str, path: str = "", why: str = "wrong credential") -> None:
+    def tell(
+        self, via: str, client: str, path: str = "", why: str = "wrong credential", user: str = ""
+    ) -> None:
         """Counts a refused login, and logs it at a limited rate. `why` must not quote what the
         client sent, unless an issuer has signed it."""
-        self._on_each(via, client, path, why)
+        self._on_each(via, client, path, why, user)
         network = network_of(client)
         if network not in self._counts and len(self._counts) >= ADDRESSES_MAX:
             network = _OTHERS
@@ -59,6 +74,17 @@ class RefusedLogins:
                 extra=fields(via=via, client=client, path=path[:_PATH_CHARACTERS_MAX], why=why),
             )
 
+    def tell_error(
+        self, via: str, client: str, path: str, error: Exception, has_credential: bool = True
+    ) -> None:
+        """Calls `tell` with the reason for an error, and the user of an expired credential."""
+        why = "wrong credential" if has_credential else "no credential"
+        if isinstance(error, RefusedToken):
+            why = error.why
+        self.tell(
+            via, client, path, why, error.user if isinstance(error, ExpiredCredential) else ""
+        )
+
     def _close(self, network: str) -> None:
         left_out = self._counts.pop(network) - LINES_MAX
         if left_out > 0:
@@ -66,13 +92,6 @@ class RefusedLogins:
                 "more logins refused",
                 extra=fields(client=network, left_out=left_out, seconds=self._window_s),
             )
-
-
-def why_refused(error: Exception, has_credential: bool = True) -> str:
-    """Returns the short reason under which a refused login is logged."""
-    if isinstance(error, RefusedToken):
-        return error.why
-    return "wrong credential" if has_credential else "no credential"
 
 
 def network_of(client: str) -> str:

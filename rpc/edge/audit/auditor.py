@@ -195,11 +195,12 @@ class Auditor:
         """Creates the audited context in which one request is served."""
         return AuditedVisit(self, identity, action, via, client, change)
 
-    def login_refused(self, via: str, client: str, path: str, why: str) -> None:
+    def login_refused(self, via: str, client: str, path: str, why: str, user: str) -> None:
         """Counts a refused login."""
         resource = self.resource(path.rstrip("/") if via == "http" else "")
         self.trail.logins.count(
             Entry(
+                user=_text(user),
                 action="login",
                 path=resource.path,
                 repository_id=resource.repository_id,

@@ -227,6 +227,7 @@ class Fetches:
         has_url: bool = False,
         may_be_old: bool = False,
         warning: str = "",
+        notice: str = "",
         tell: Tell | None = None,
     ) -> RepositoryView:
         """Serves the body of one upload-pack request; what goes wrong is part of the answer.
@@ -236,7 +237,7 @@ class Fetches:
             version: of the protocol: 0, 1 or 2.
             has_url: the client came over HTTP, where it finds bundles, too.
             may_be_old: it is served without a majority, too (`StaleReads`).
-            warning: a line for its terminal, before the pack.
+            warning, notice: lines to show before the pack, on old refs and on the credential.
             tell: as for `advertise`.
 
         Returns:
@@ -262,7 +263,7 @@ class Fetches:
                 self.limits.fetch_request_bytes_max, "limits.fetch_request_bytes_max"
             )
             # A cached reply, which other clients share, contains no warning.
-            asked: tuple[int, bytes] | None = None if warning or cache else (version, body)
+            asked = None if warning or notice or cache else (version, body)
             if asked and has_digest(view):
                 known = self.small_replies.get((view_digest(view), version, body))
             request = known.request if known else await self._parse(view, version, body)
@@ -284,7 +285,8 @@ class Fetches:
             return view
         if isinstance(result, FetchRequest):
             if cache:
-                return await _CacheFetch(self, cache, view, result, reply).run(None)
+                return await _CacheFetch(self, cache, view, result, reply, notice).run(None)
+            warning += notice
             return await _Fetch(self, open_current, view, result, reply, asked, warning).run(known)
         with Phase("send"):
             await reply.write_last(result)
@@ -758,9 +760,10 @@ class _CacheFetch(_Fetch):
         view: RepositoryView,
         request: FetchRequest,
         reply: Reply,
+        notice: str,
     ) -> None:
         super().__init__(fetches, fetches.stale_reads.open, view, request, reply, None, "")
-        self._cache = cache
+        self._cache, self._notice = cache, notice
 
     async def _answer(self) -> int:
         request, sent_bytes = self._request, 0
@@ -773,7 +776,8 @@ class _CacheFetch(_Fetch):
             async for part in parts:
                 if isinstance(part, Negotiation):
                     self._answering = sends_pack(request, part)
-                    await self._reply.write(fetch_preamble(request, part))
+                    notice = warning_frames(request, self._notice) if self._answering else b""
+                    await self._reply.write(fetch_preamble(request, part) + notice)
                 elif part:
                     sent_bytes += len(part)
                     await self._reply.write(part)
@@ -782,7 +786,7 @@ class _CacheFetch(_Fetch):
 
     async def _reopened(self) -> RepositoryView:
         view, self._request = await self._cache.prepare(self._request)
-        self._warning = self._cache.warning
+        self._warning = self._cache.warning + self._notice
         return view
 
     async def _negotiate_or_pull(self) -> tuple[bytes, Negotiation]:
@@ -798,8 +802,8 @@ class _CacheFetch(_Fetch):
         try:
             return await self._negotiate_with(self._view)
         except NotFound as error:
-            if self._warning:  # the forge may well have it
-                raise Unavailable(f"{error.message}; {self._warning.strip()}") from error
+            if warning := self._cache.warning:  # the forge may well have it
+                raise Unavailable(f"{error.message}; {warning.strip()}") from error
             raise
 
     async def _tips_for_checkout(self, view: RepositoryView) -> list[bytes]:

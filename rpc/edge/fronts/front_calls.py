@@ -24,8 +24,10 @@ class ForwardedRefusals(RefusedLogins):
     def __init__(self) -> None:
         self.kept: list[list[str]] = []
 
-    def tell(self, via: str, client: str, path: str = "", why: str = "wrong credential") -> None:
-        texts = (via, client, path, why)
+    def tell(
+        self, via: str, client: str, path: str = "", why: str = "wrong credential", user: str = ""
+    ) -> None:
+        texts = (via, client, path, why, user)
         self.kept.append([text.encode(errors="backslashreplace").decode() for text in texts])
 
 

@@ -25,14 +25,14 @@ import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
 from quorepo.cluster.state.levels import LEVEL
-from quorepo.rpc.common.methods import PACKAGE, method_named
+from quorepo.rpc.common.methods import PACKAGE, WARNING_HEADER, method_named
 from quorepo.rpc.common.option_levels import has_levels, newest_option, paths_up_to
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.cookies import Cookies
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
-from quorepo.rpc.edge.access.refused_logins import RefusedLogins, why_refused
+from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.audit.auditor import AuditedVisit, Auditor
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
@@ -335,13 +335,15 @@ class Methods(grpc.GenericRpcHandler):
                 identity = await self._cookies.ticket_holder(text.removeprefix(SIGN_IN_SCHEME))
             else:
                 identity = await self._logins.by_header(text, lambda: self._guests_path(request))
+            if identity.warning and via == "grpc" and WARNING_HEADER in metadata:
+                await _send_warning(context, identity.warning)
+                identity = self._logins.again(identity)  # no visit would notice a revocation yet
             if change is not None and identity.is_replicated and self._directory.is_cut_off:
                 # A proposal could outwait the cut, and with it a revocation that this node missed.
                 await self._states.confirm_directory(time_left_s(context, READ_INDEX_TIMEOUT_S))
                 identity = self._logins.again(identity)
         except Unauthenticated as error:
-            why = why_refused(error, bool(text))
-            self._refused_logins.tell(via, self._client(context), why=why)
+            self._refused_logins.tell_error(via, self._client(context), "", error, bool(text))
             raise
         if change is not None:
             change.identity = identity
@@ -509,6 +511,13 @@ def _encoded(response: Message) -> bytes:
     data = response.SerializeToString()
     count_sent(len(data))
     return data
+
+
+async def _send_warning(context: Context, warning: str) -> None:
+    try:
+        await context.send_initial_metadata(((WARNING_HEADER, warning),))
+    except grpc.aio.InternalError:  # the client has left
+        raise asyncio.CancelledError from None
 
 
 async def _write(context: Context, response: bytes) -> None:

@@ -11,7 +11,13 @@ from functools import partial
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_lookups import CredentialRow, UserRow
-from quorepo.cluster.state.access_schema import ID_BYTES, KEY_UPDATE_LEVEL, OPENPGP_DIGEST_BYTES
+from quorepo.cluster.state.access_schema import (
+    ID_BYTES,
+    KEY_UPDATE_LEVEL,
+    OPENPGP_DIGEST_BYTES,
+    RENEWAL_LEVEL,
+)
+from quorepo.cluster.state.credential_lookups import expiring_users
 from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.rpc.common.defaults import TOKEN_TTL_S
 from quorepo.rpc.common.public_keys import (
@@ -23,6 +29,7 @@ from quorepo.rpc.common.public_keys import (
 from quorepo.rpc.common.tokens import new_token, token_digest
 from quorepo.rpc.config.sections import AuthSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
+from quorepo.rpc.edge.access.credential_expiry import RENEW_KEY, expires_soon
 from quorepo.rpc.edge.access.grants import role_on
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.minting import checked_ttl_s
@@ -55,9 +62,11 @@ from quorepo.v1 import access_pb2, user_pb2, user_pb2_grpc
 
 _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
 _DIGEST_BYTES = 32
+_TIME_MS_MAX = 2**63 - 1
 _CERTIFICATE_BYTES_MAX = 64 * 1024
 _MERGED_BYTES_MAX = 2 * _CERTIFICATE_BYTES_MAX
 _FINGERPRINT = "SHA256:"
+_RENEW_BY_REMOVAL = "until the upgrade is finished, renew a key by removing it and adding it again"
 
 _Adding = user_pb2.AddUserRequest | user_pb2.CreateTokenRequest | user_pb2.AddKeyRequest
 _Removing = user_pb2.RevokeTokenRequest | user_pb2.RemoveKeyRequest
@@ -142,11 +151,32 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         after = key.key(request.page_token).decode(errors="replace")
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
         await self._states.confirm_directory()
-        rows = await self._directory.many_rows(access_lookups.users, group, after, size + 1)
+        if request.expiring_within_s:
+            users = await self._expiring(request, after, size + 1)
+        else:
+            rows = await self._directory.many_rows(access_lookups.users, group, after, size + 1)
+            users = [self._user(row) for row in rows]
         return user_pb2.ListUsersResponse(
-            users=map(self._user, rows[:size]),
-            next_page_token=key.token(rows[size - 1].name.encode()) if rows[size:] else "",
+            users=users[:size],
+            next_page_token=key.token(users[size - 1].name.encode()) if users[size:] else "",
         )
+
+    async def _expiring(
+        self, request: user_pb2.ListUsersRequest, after: str, limit: int
+    ) -> list[user_pb2.User]:
+        """Returns the users whose credentials expire soon, each with those credentials."""
+        if request.group or not request.expiring_within_s > 0:
+            raise InvalidArgument(
+                "expiring_within_s must be above 0, and cannot be used with group"
+            )
+        read, now_ms = self._directory.many_rows, self._directory.now_ms()
+        to_ms = int(min(now_ms + request.expiring_within_s * 1000, _TIME_MS_MAX))
+        users = [self._user(row) for row in await read(expiring_users, now_ms, to_ms, after, limit)]
+        for user in users:
+            for found in await read(access_lookups.credentials_of, user.name):
+                if now_ms < found.expires_ms <= to_ms:
+                    (user.keys if found.kind == "key" else user.tokens).append(_credential(found))
+        return users
 
     async def DisableUser(
         self, request: user_pb2.DisableUserRequest, context: Context
@@ -220,7 +250,27 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         comment = " ".join(openssh_line(request.public_key).split()[2:])
         label = _label(request.label or as_label(comment))
         key = entries.AddCredential(user=request.user, kind="key", digest=digest, label=label)
-        return await self._add_another(request, context, key, "")
+        return await self._add_or_renew(request, context, key)
+
+    async def _add_or_renew(
+        self, request: user_pb2.AddKeyRequest, context: Context, key: entries.AddCredential
+    ) -> user_pb2.NewCredential:
+        """Adds an SSH key, or renews it if the user has it, and it has expired or will soon."""
+        await self._states.confirm_directory()
+        now_ms, advice = self._directory.now_ms(), ""
+        for row in await self._directory.many_rows(access_lookups.credentials_of, key.user):
+            is_due = 0 < row.expires_ms <= now_ms or expires_soon(
+                row.created_ms, row.expires_ms, now_ms
+            )
+            if row.digest == key.digest and is_due:
+                key.label = request.label or row.label
+                key.renews = self._directory.level >= RENEWAL_LEVEL
+                advice = RENEW_KEY if key.renews else _RENEW_BY_REMOVAL
+        try:
+            return await self._add_another(request, context, key, "")
+        except AlreadyExists as error:
+            error.next_step = advice or error.next_step
+            raise
 
     async def _add_openpgp_key(
         self, request: user_pb2.AddKeyRequest, context: Context
@@ -395,7 +445,11 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         change = entries.ChangeAccess(remove_credential=removal)
         if kind == "token":  # a key opens only git
             return await self._commit_sparing(request, context, change)
-        return (await self._access_calls.commit(request, context, change))[0]
+        answer, _ = await self._access_calls.commit(request, context, change)
+        with after_commit("which integrations it stops"):  # it may be the last valid credential
+            owned = await self._integrations.of_user(request.user)
+            answer.warnings.extend(self._integrations.stopped(owned))
+        return answer
 
     def _user(self, row: UserRow) -> user_pb2.User:
         return user_pb2.User(

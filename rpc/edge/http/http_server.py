@@ -23,7 +23,7 @@ from quorepo.rpc.config.config_types import split_address
 from quorepo.rpc.config.listener_config import MetricsSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
-from quorepo.rpc.edge.access.refused_logins import RefusedLogins, why_refused
+from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.health.process_metrics import ProcessMetrics
 from quorepo.rpc.edge.health.readiness import Readiness
@@ -225,8 +225,7 @@ def metrics_application(
                 guard.require(identity, "read", EVERYTHING)
             except QuorepoError as error:
                 if isinstance(error, Unauthenticated):
-                    why = why_refused(error)
-                    refused_logins.tell("metrics", request.remote or "", request.path, why)
+                    refused_logins.tell_error("metrics", request.remote or "", request.path, error)
                 return error_response(error)
         metrics.ready.set((await readiness.service()).pushes)
         try:

@@ -18,7 +18,7 @@ from aiohttp import web
 
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
-from quorepo.rpc.edge.access.refused_logins import RefusedLogins, why_refused
+from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.http.no_cache import NO_CACHE
 from quorepo.rpc.edge.http.smart_http import LFS_TYPE, PATH, REALM, RECORD, Body
@@ -112,7 +112,7 @@ class LfsDoor:
                     yield path, identity
             except Unauthenticated as error:
                 if header:  # git-lfs begins by asking without a credential
-                    self.refused_logins.tell("http", client, asked, why_refused(error))
+                    self.refused_logins.tell_error("http", client, asked, error)
                 raise
 
     async def _caller(self, header: str, asked: str, operation: Operation, client: str) -> Identity:

@@ -23,7 +23,7 @@ from aiohttp import HttpVersion11, StreamReader, web
 
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
-from quorepo.rpc.edge.access.refused_logins import RefusedLogins, why_refused
+from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.fetch.bundles import BundleFile, Bundles
 from quorepo.rpc.edge.fetch.fetch import Fetches
@@ -266,7 +266,7 @@ class SmartHttp:
         return await self._serve(request, RECEIVE_PACK, self._push)
 
     async def _fetch(
-        self, _identity: Identity, path: str, incoming: Incoming, reply: HttpReply
+        self, identity: Identity, path: str, incoming: Incoming, reply: HttpReply
     ) -> None:
         await self._fetches.upload_pack(
             path,
@@ -276,6 +276,7 @@ class SmartHttp:
             has_url=True,
             may_be_old=True,
             warning=self._stale_reads.warning(),
+            notice=f"{identity.warning}\n" if identity.warning else "",
         )
 
     async def _push(
@@ -348,6 +349,8 @@ class SmartHttp:
                     )
                 path = (normalize_address if service == UPLOAD_PACK else normalize_path)(asked)
                 await self._guard.authorize(_ACTIONS[service], path)
+                if identity.warning:
+                    visit.messages += (identity.warning,)
                 visit.keep_alive = reply.keep_alive if reply else None
                 try:
                     yield path, identity
@@ -356,7 +359,7 @@ class SmartHttp:
         except QuorepoError as error:
             # Every git begins by asking without a credential.
             if isinstance(error, Unauthenticated) and (header or request.method != "GET"):
-                self._refused_logins.tell("http", client, asked, why_refused(error, bool(header)))
+                self._refused_logins.tell_error("http", client, asked, error, bool(header))
             if reply and reply.has_only_keepalives:
                 # Without the preamble, an old git takes the error for an empty repository.
                 await reply.refuse(error, _preamble(service) if request.method == "GET" else b"")

@@ -123,6 +123,7 @@ class Identity:
     proof: Proof | None = dataclasses.field(default=None, repr=False, compare=False)
     revalidator: Revalidator | None = dataclasses.field(default=None, repr=False, compare=False)
     minted_by: str = ""  # of a token that the cluster signed: the user that began the chain
+    warning: str = dataclasses.field(default="", compare=False)  # that its credential expires soon
     mirror: bytes = b""  # the lineage of the mirror that acts as this user
     by_forge: bool = False  # a forge has admitted the caller
     meets_seals: bool = False  # a user of the file, from whom sealed repositories are hidden

@@ -221,7 +221,7 @@ class Visit:
         self.phases = Phases()
         self.failure: Exception | None = None  # of a read: told in the answer, and not raised
         self.deadline = math.inf  # by the loop's clock: a later answer would not reach the caller
-        self.messages: tuple[str, ...] = ()  # of callbacks, for the caller's terminal
+        self.messages: tuple[str, ...] = ()  # for the pusher's terminal, such as a callback's
         # What grants or a signed token allowed: by path and action, the repository that was judged.
         self.allowed: dict[str, dict[Action, str]] = {}
         self.request_digest = b""  # of a request that may change something, as far as it was read

@@ -20,7 +20,7 @@ from quorepo.rpc.config.config_types import split_address
 from quorepo.rpc.config.sections import SshSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
-from quorepo.rpc.edge.access.refused_logins import RefusedLogins
+from quorepo.rpc.edge.access.refused_logins import ExpiredCredential, RefusedLogins
 from quorepo.rpc.edge.listening import BACKLOG, when_free
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.reply import Bytes
@@ -204,6 +204,7 @@ class _Connection(asyncssh.SSHServer):
         self._visit: Visit | None = None  # of the whole connection
         self._connection: asyncssh.SSHServerConnection | None = None
         self._peer, self._key = "", b""
+        self._expired_user = self._why_refused = ""
         self._had_session = False
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -227,8 +228,8 @@ class _Connection(asyncssh.SSHServer):
         if self in self._server.logging_in:
             self._server.logging_in.discard(self)
             self._count("refused")
-            why = str(exc or "no key of a user")
-            self._server.refused_logins.tell("ssh", self._peer, why=why)
+            why = self._why_refused or str(exc or "no key of a user")
+            self._server.refused_logins.tell("ssh", self._peer, why=why, user=self._expired_user)
         for task in self._tasks:
             task.cancel()  # a client that went away ends the work for it
 
@@ -246,6 +247,17 @@ class _Connection(asyncssh.SSHServer):
         try:
             self._offered = await self._server.logins.by_key(key.public_data)
             self._key = key.public_data
+        except ExpiredCredential as error:
+            # Anybody can offer a public key, so the banner names no user.
+            self._expired_user, self._why_refused = (
+                error.user,
+                f"{error.why}; offered, not verified",
+            )
+            assert self._connection is not None
+            self._connection.send_auth_banner(
+                f"quorepo: your {error.credential} has expired; {error.next_step}\n"
+            )
+            return False
         except Unauthenticated:
             return False
         except Unavailable as error:

@@ -100,6 +100,8 @@ class GitCommand:
         client = Client(streams, idle_s, limits.fetch_request_bytes_max, received)
         if (visit := current_visit()) is not None:
             visit.conversation = Conversation()
+        if self._identity.warning:
+            self._remark(f"{self._identity.warning}\n")
         try:
             with metrics.in_flight.labels(self.service).track_inprogress():
                 path = normalize_address(self.path)

@@ -11,7 +11,7 @@ from aiohttp import web
 from quorepo.rpc.edge.access.cookies import LIFE_S, Cookies
 from quorepo.rpc.edge.access.demo_link import DemoLink
 from quorepo.rpc.edge.access.logins import HEADER_CHARACTERS_MAX, Logins
-from quorepo.rpc.edge.access.refused_logins import RefusedLogins, why_refused
+from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.http.base_urls import base_url
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.web.page import Page
@@ -44,7 +44,7 @@ class SignIn:
             if code := page.param_bytes("demo"):
                 return await self._signed_in(page, await self._demo_link.holder(code))
         except Unauthenticated as error:
-            self._refused_logins.tell("http", page.request.remote or "", why=why_refused(error))
+            self._refused_logins.tell_error("http", page.request.remote or "", "", error)
             problem = f"the sign-in was refused: {error.message}"
             return await _form(page, 403, problem)  # a 401 would open the browser's dialog
         except Rejected as error:

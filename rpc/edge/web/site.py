@@ -22,7 +22,7 @@ from quorepo.rpc.edge.access.cookies import Cookies
 from quorepo.rpc.edge.access.grants import is_public
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins, no_credential
-from quorepo.rpc.edge.access.refused_logins import RefusedLogins, why_refused
+from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.http.base_urls import base_url
@@ -187,7 +187,7 @@ class Site:
                 log_in = self._logins.for_fetch if path else self._logins.by_header
                 page.identity = await log_in(header, path)
             except Unauthenticated as error:
-                self._refused_logins.tell("http", client, path, why_refused(error))
+                self._refused_logins.tell_error("http", client, path, error)
                 raise
         else:
             page.identity = await self._cookies.holder(request.cookies)

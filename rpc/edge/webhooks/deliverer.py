@@ -6,7 +6,7 @@ from quorepo.cluster.state import access_lookups
 from quorepo.rpc.edge.access.grants import former_role_on
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.outbound_policy import OutboundPolicy
-from quorepo.rpc.edge.access.owners import Owners
+from quorepo.rpc.edge.access.owners import OwnerExpired, Owners
 from quorepo.rpc.edge.callbacks.callback_sender import Sender
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
@@ -82,8 +82,8 @@ class Deliverer:
             return self._owners.admin_of(
                 record, "webhook", Resource(path or last_path or "/", scope)
             )
-        except PermissionDenied:
-            if path:
+        except PermissionDenied as error:
+            if path or (last_path and isinstance(error, OwnerExpired)):  # the event must wait
                 raise
             return None
 

@@ -21,8 +21,8 @@ from quorepo.internal.v1.webhook_pb2 import Checkpoint
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.outbound_policy import OutboundPolicy
-from quorepo.rpc.edge.access.owners import owner_name
-from quorepo.rpc.edge.access.rechecks import Rechecks
+from quorepo.rpc.edge.access.owners import has_outlived_token, owner_name
+from quorepo.rpc.edge.access.rechecks import Rechecks, action_key
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.background import IDLE, BackgroundJob, leads
 from quorepo.rpc.edge.core_client.client import Core
@@ -51,6 +51,9 @@ _EXCEPTIONS_MAX = 5000
 _NOTED_AT_ONCE = 100
 _STUCK_NAMED = 10
 _NOT_OF_OWNERS = "token ", "key ", "binding ", "signing key "  # an owner is a user, not a login
+# The exceptions, for a webhook that has outlived its token. An added credential starts one only if
+# it came in time by the log's clock, but not by this node's.
+_MAY_STOP, _MAY_START = ("token remove", "key remove"), ("token add", "key add", "key renew")
 
 
 class Dispatch:
@@ -198,7 +201,10 @@ class Dispatch:
             owner, box.stopped = None, error.message
         scopes = Resource(self._deliverer.path_of(webhook) or "/", webhook.scope).scopes
         keys = (*scopes, *box.repository_ids)  # a purge of those changes its state
-        rechecks.hold(box, owner_name(webhook.stored.owner), keys, owner.expires_ms if owner else 0)
+        user = owner_name(webhook.stored.owner)
+        if has_outlived_token(webhook.stored.owner, self._directory.now_ms()):
+            keys += tuple(action_key(one, user) for one in (_MAY_STOP if owner else _MAY_START))
+        rechecks.hold(box, user, keys, owner.expires_ms if owner else 0)
 
     async def _save(self, notes: list[NoteDeliveries.Note]) -> None:
         await self._propose(ChangeAccess(note_deliveries=NoteDeliveries(notes=notes)))

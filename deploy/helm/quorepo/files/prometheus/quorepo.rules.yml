@@ -330,6 +330,13 @@ groups:
         annotations:
           summary: "a setting that must agree differs between the nodes of {{ $labels.job }}: one node may show or delete what another protects"
           action: "quorepo cluster health names the key and the nodes; set the same value everywhere, and restart one node at a time"
+      - alert: QuorepoCredentialsExpire
+        expr: max by (job) (quorepo_credentials_expiring) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} tokens or keys of users of {{ $labels.job }} expire within two weeks"
+          action: "quorepo user expiring lists them; renew the keys, create new tokens, and then revoke the old ones"
       - alert: QuorepoCallbackStopped
         expr: max by (job) (quorepo_health_problems{kind="callback_stopped"}) > 0
         labels: {severity: warning}

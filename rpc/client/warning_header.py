@@ -1,0 +1,35 @@
+"""Passes the warning in a response's headers to `ClientOptions.on_warning`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from quorepo.rpc.common.methods import WARNING_HEADER
+
+OnWarning = Callable[[str], None]
+
+
+def pass_warning(headers: Any, on_warning: OnWarning) -> None:
+    """Calls `on_warning` if the headers have a warning."""
+    for key, value in headers or ():
+        if key == WARNING_HEADER:
+            on_warning(value)
+
+
+async def unary_answer(stub: Any, sent: Any, on_warning: OnWarning | None, **options: Any) -> Any:
+    """Makes a call that has one answer, and returns that. Raises RpcError."""
+    call = stub(sent, **options)
+    answer = await call
+    if on_warning:
+        pass_warning(await call.initial_metadata(), on_warning)
+    return answer
+
+
+def unary_answer_sync(stub: Any, sent: Any, on_warning: OnWarning | None, **options: Any) -> Any:
+    """Does the same as `unary_answer`, on a blocking channel."""
+    if not on_warning:
+        return stub(sent, **options)
+    answer, call = stub.with_call(sent, **options)
+    pass_warning(call.initial_metadata(), on_warning)
+    return answer
