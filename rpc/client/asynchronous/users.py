@@ -153,7 +153,8 @@ class Users:
             label: empty: the key's comment.
 
         Raises:
-            AlreadyExists: a user has this key, unless the export updates this user's OpenPGP key.
+            AlreadyExists: a user has this key, unless that updates this user's OpenPGP key, or
+                renews an SSH key that has expired or expires soon.
         """
         request = pb.AddKeyRequest(
             request_id=codecs.request_uuid(request_id),

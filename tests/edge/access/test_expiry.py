@@ -133,9 +133,9 @@ def test_the_cli_warns_only_of_a_long_lived_token(api, client, endpoint, pushed,
     job = client.users.create_token(user.user, ttl_s=7 * DAY_S)
     with client_of(api, user.token) as own:
         minted = own.access.mint_token(pushed)
-    for command in ("repo", "list", "-o", "json"), ("diff", pushed, "main~1", "main"):
+    for command in ("repo", "list", "-o", "json"), ("diff", pushed, "main", "main"):
         warned = run(*command, QUOREPO_TOKEN=user.token)
-        assert (warned.exit_code, warned.stderr.count("expires on")) == (0, 1)
+        assert (warned.exit_code, warned.stderr.count("expires on")) == (0, 1), warned.stderr
         quiet = run(*command, QUOREPO_TOKEN=job.token)
         assert (quiet.stdout, quiet.stderr) == (warned.stdout, "")
     assert run("ref", "list", pushed, QUOREPO_TOKEN=minted.token).stderr == ""
@@ -196,7 +196,7 @@ def test_a_mirror_outlasts_replaced_tokens_but_not_a_gap(api, client, team):
 @pytest.mark.parametrize("end", ["expiry", "revocation"])
 def test_an_idle_webhook_stops_with_the_last_token_and_loses_nothing(api, client, team, work, end):
     lead = add_user(api, "admin", f"{team}/")
-    create(api, path := f"{team}/app")
+    repository_id = create(api, path := f"{team}/app")
     work.commit("first")
     with receiving() as receiver:
         hook = add_webhook(api, lead, path, receiver.url)
@@ -224,7 +224,7 @@ def test_an_idle_webhook_stops_with_the_last_token_and_loses_nothing(api, client
 
             before = attempts()
             eventually(lambda: attempts() > before + 1)
-            client.repositories.undelete(path)
+            client.repositories.undelete(repository_id)
             client.webhooks.add(path, replaces=hook.id)
             eventually(lambda: receiver.requests[-1].body["ref"] == "refs/heads/waited")
         client.webhooks.remove("/", hook.id)

@@ -4,12 +4,14 @@ import pytest
 from support.state.state_log import REPOSITORY, Machine, result_of, transaction, update
 
 from quorepo.cluster.state import machine_rewind
+from quorepo.cluster.state.credential_lookups import login_period
 from quorepo.cluster.state.database import FORMAT_VERSION
 from quorepo.cluster.state.machine import apply_entries
 from quorepo.cluster.state.migrations import migrate
 from quorepo.cluster.state.rewind_lookups import last_trusted_ms
 from quorepo.cluster.state.undo_lookups import log_time_ms
 from quorepo.internal.v1 import log_pb2
+from quorepo.internal.v1.access_pb2 import ChangeAccess
 
 HOUR = 3_600_000
 YEAR = 365 * 24 * HOUR
@@ -112,6 +114,19 @@ def test_the_start_of_a_jump_is_found_after_its_first_dates_have_passed(machine)
         step(machine, step_ms)
         machine.push(update("refs/heads/main", machine.log.now_ms, any_old=True))
     assert last_trusted_ms(machine.connection, machine.log.now_ms - 5 * HOUR) == before_ms
+
+
+def test_a_gap_in_credentials_does_not_stay_in_the_future():
+    token = {"user": "alice", "kind": "token", "digest": b"a" * 32, "expires_ms": 1}
+    with Machine(0) as machine:
+        machine.apply(log_pb2.RaiseLevel(level=14))
+        machine.apply(ChangeAccess(add_user={"token": token}))
+        step(machine, YEAR)
+        machine.apply(ChangeAccess(add_credential={**token, "digest": b"b" * 32}))
+        step(machine, -YEAR)
+        rewind(machine)
+        [period] = login_period(machine.connection, "alice")
+        assert period.since_ms == log_time_ms(machine.connection)
 
 
 def test_no_column_with_a_time_is_forgotten():

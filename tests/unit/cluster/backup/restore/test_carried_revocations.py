@@ -41,6 +41,17 @@ def test_users_and_credentials(lost, node):
     assert not node.rows("SELECT * FROM group_members")
 
 
+def test_a_key_that_was_renewed_later_keeps_its_earlier_expiry(lost, node):
+    lost.add_user("alice")
+    key = {"user": "alice", "kind": "key", "digest": b"k" * 32}
+    lost.access(add_credential={**key, "expires_ms": 5})
+    moment = lost.save()
+    lost.access(add_credential={**key, "expires_ms": 9, "renews": True})
+    lost.save()
+    node.restore("--at", moment)
+    assert node.rows("SELECT expires_ms FROM credentials WHERE kind = 'key'") == [(5,)]
+
+
 def test_each_role_is_the_lower_of_both(lost, node):
     chance, subjects = random.Random(1), [f"@g{number}" for number in range(60)]
     places = [Resource(path) for path in ("/", "-/", "a/", "a/b/")]
