@@ -54,6 +54,7 @@ class Context:
     time_ms: int  # log time
     actor: str
     request_id: bytes
+    actor_label: str = ""
 
 
 def object_format_of(value: int) -> ObjectFormat | None:

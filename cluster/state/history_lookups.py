@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from sqlite3 import Connection, Row
 from typing import Any
 
+from quorepo.cluster.state.actor_labels import label_at
 from quorepo.cluster.state.formats import ACCESS_FORMAT, has_format
 from quorepo.cluster.state.key_ranges import Range
 from quorepo.cluster.state.purge_lookups import purged_among
@@ -41,9 +42,12 @@ def transactions_after(
             break
     for index, of_entry in itertools.groupby(rows, lambda row: row[3]):
         entry, timeline = list(of_entry), timeline_of_entry(starts, index)
-        for place, (repository_id, counter, kind, _, *origin) in enumerate(entry):
-            values = (index, repository_id, timeline, counter, kind, *origin)
-            found.append(TransactionRow._make((*values, place, place == len(entry) - 1)))
+        for place, (repository_id, counter, kind, _, time_ms, actor, request_id) in enumerate(
+            entry
+        ):
+            values = (index, repository_id, timeline, counter, kind, time_ms, actor, request_id)
+            label = label_at(connection, index, actor)
+            found.append(TransactionRow(*values, place, place == len(entry) - 1, label))
     return found
 
 

@@ -13,6 +13,7 @@ from quorepo.internal.v1 import log_pb2
 
 LEVEL_MIN = 1  # of a new cluster, until all its members have registered
 LEVEL = 14  # of this program
+LABEL_LEVEL = 14  # of `Command.actor_label`
 
 # The level that each kind of command needs. A member with a lower level exits on such an entry.
 # The kinds of levels 1 to 4 are not listed, because every release knows them. Nor are the fields
@@ -50,8 +51,9 @@ _MARK = "+level."
 def level_of(command: log_pb2.Command) -> int:
     """The level that the cluster must have reached before `command` may be proposed."""
     kind = command.WhichOneof("kind") or ""
-    members = (member.command.level for member in command.shared_entry.members)
-    return max(command.level, SINCE.get(kind, LEVEL_MIN), *members)
+    members = (level_of(member.command) for member in command.shared_entry.members)
+    label = LABEL_LEVEL if command.actor_label else LEVEL_MIN
+    return max(command.level, label, SINCE.get(kind, LEVEL_MIN), *members)
 
 
 def registered_version(version: str, level: int, wait: str = "") -> str:

@@ -292,6 +292,7 @@ def _apply_once(
         time_ms=position.log_time_ms,
         actor=command.actor,
         request_id=command.request_id,
+        actor_label=command.actor_label,
     )
     kind = command_kind(command)
     if kind == "transaction":

@@ -7,6 +7,7 @@ machine.py.
 
 from __future__ import annotations
 
+from quorepo.cluster.state.actor_labels import record_label
 from quorepo.cluster.state.commands import DIRECTORY_GROUP, rejection
 from quorepo.cluster.state.effects import Applied, Context
 from quorepo.cluster.state.formats import PATH_FORMAT, has_format
@@ -125,6 +126,7 @@ def _record_release(
 
 
 def _record(context: Context, *change: str | int) -> None:
+    record_label(context)
     context.connection.execute(
         "INSERT INTO path_changes VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
         (context.log_index, context.time_ms, context.actor, context.request_id, *change),

@@ -6,6 +6,7 @@ from typing import Any
 
 from quorepo.cluster.state import machine_expiries, machine_landing, machine_lfs, machine_locks
 from quorepo.cluster.state import machine_repositories as repositories
+from quorepo.cluster.state.actor_labels import cut_labels
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context
 from quorepo.cluster.state.formats import (
@@ -96,6 +97,7 @@ def cut_history(context: Context, command: log_pb2.CutHistory) -> Applied:
         (_cut_access, before_ms),
         (_cut_path_changes, before_ms),
         (_cut_transactions, before_ms),
+        (cut_labels, before_ms),
         (_cut_removed_packs, files_ms),
         (machine_lfs.cut_removed_files, files_ms),
         (_empty_tombstones, files_ms),

@@ -7,6 +7,7 @@ finds it in the group's `access_history`. The edge refuses the pushes that a loc
 from __future__ import annotations
 
 from quorepo.cluster.state import machine_repositories as repositories
+from quorepo.cluster.state.actor_labels import record_label
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context
 from quorepo.cluster.state.formats import LFS_FORMAT, has_format
@@ -74,6 +75,7 @@ def _record(
     command: log_pb2.LockLfsPath | log_pb2.UnlockLfsPath,
     row: LockRow,
 ) -> None:
+    record_label(context)
     entry = context.log_index, context.time_ms, context.actor, context.request_id
     context.connection.execute(
         "INSERT INTO access_history VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",

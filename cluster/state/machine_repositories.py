@@ -15,6 +15,7 @@ import sqlite3
 from collections.abc import Iterable
 
 from quorepo.cluster.state import machine_expiries
+from quorepo.cluster.state.actor_labels import record_label
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context, next_checksum, object_format_of
 from quorepo.cluster.state.recovery_schema import current_timeline
@@ -103,6 +104,7 @@ def _moved(
 
 def record_transaction(context: Context, repository: Repository, kind: str) -> None:
     """Records which actor moved the repository to its present revision, and when."""
+    record_label(context)
     context.batch.insert(
         "transactions",
         (

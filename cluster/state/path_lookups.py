@@ -6,6 +6,7 @@ from __future__ import annotations
 from sqlite3 import Connection
 from typing import NamedTuple
 
+from quorepo.cluster.state.actor_labels import label_at
 from quorepo.cluster.state.formats import PATH_FORMAT, has_format
 
 
@@ -21,6 +22,7 @@ class PathChange(NamedTuple):
     after_index: int
     old_path: str
     new_path: str
+    actor_label: str = ""
 
 
 def renamed_from(connection: Connection, path: str) -> tuple[str, str] | None:
@@ -111,4 +113,7 @@ def _changes(
     if not has_format(connection, PATH_FORMAT):
         return []
     query = f"SELECT * FROM path_changes WHERE {wanted} ORDER BY log_index LIMIT ?"  # noqa: S608
-    return [PathChange._make(row) for row in connection.execute(query, (*values, limit))]
+    rows = [PathChange(*row) for row in connection.execute(query, (*values, limit))]
+    return [
+        row._replace(actor_label=label_at(connection, row.log_index, row.actor)) for row in rows
+    ]

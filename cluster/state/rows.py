@@ -94,6 +94,7 @@ class TransactionRow(NamedTuple):
     # Transactions of one repository can share a log entry.
     place: int = 0  # how many of them come before this one
     is_last: bool = True
+    actor_label: str = ""
 
 
 class PathRow(NamedTuple):

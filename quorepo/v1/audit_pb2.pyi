@@ -163,6 +163,7 @@ class AuditRecord(_message.Message):
     VIA_FIELD_NUMBER: _builtins.int
     CLIENT_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    USER_LABEL_FIELD_NUMBER: _builtins.int
     kind: Global___AuditRecord.Kind.ValueType
     user: _builtins.str
     """empty: the caller had no valid credential"""
@@ -190,6 +191,8 @@ class AuditRecord(_message.Message):
     """the client's address"""
     page_token: _builtins.str
     """continues the listing after this record"""
+    user_label: _builtins.str
+    """a readable name from the issuer's `name_claim`, or empty; not unique"""
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp:
         """log time of a change, else the clock of `node`"""
@@ -216,10 +219,11 @@ class AuditRecord(_message.Message):
         via: _builtins.str = ...,
         client: _builtins.str = ...,
         page_token: _builtins.str = ...,
+        user_label: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "client", b"client", "count", b"count", "detail", b"detail", "kind", b"kind", "node", b"node", "page_token", b"page_token", "path", b"path", "reason", b"reason", "refs", b"refs", "refs_more", b"refs_more", "repository_id", b"repository_id", "request_id", b"request_id", "subject", b"subject", "time", b"time", "user", b"user", "via", b"via"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "client", b"client", "count", b"count", "detail", b"detail", "kind", b"kind", "node", b"node", "page_token", b"page_token", "path", b"path", "reason", b"reason", "refs", b"refs", "refs_more", b"refs_more", "repository_id", b"repository_id", "request_id", b"request_id", "subject", b"subject", "time", b"time", "user", b"user", "user_label", b"user_label", "via", b"via"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

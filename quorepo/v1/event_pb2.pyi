@@ -186,6 +186,7 @@ class Event(_message.Message):
     HEAD_FIELD_NUMBER: _builtins.int
     OLD_PATH_FIELD_NUMBER: _builtins.int
     NEW_PATH_FIELD_NUMBER: _builtins.int
+    ACTOR_LABEL_FIELD_NUMBER: _builtins.int
     kind: Global___Event.Kind.ValueType
     group: _builtins.int
     """0 for a rename, and for a repository that got its path after it was filled"""
@@ -206,6 +207,8 @@ class Event(_message.Message):
     old_path: _builtins.str
     """Of a rename: the paths before and after it. Each is empty unless the caller may read it."""
     new_path: _builtins.str
+    actor_label: _builtins.str
+    """a readable name from the issuer's `name_claim`, or empty; not unique"""
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp:
         """log time, which only RewindTime sets back"""
@@ -234,10 +237,11 @@ class Event(_message.Message):
         head: _builtins.bytes = ...,
         old_path: _builtins.str = ...,
         new_path: _builtins.str = ...,
+        actor_label: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "continued", b"continued", "group", b"group", "head", b"head", "index", b"index", "kind", b"kind", "new_path", b"new_path", "old_path", b"old_path", "path", b"path", "ref_changes", b"ref_changes", "repository_id", b"repository_id", "request_id", b"request_id", "revision", b"revision", "source_repository_id", b"source_repository_id", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "actor_label", b"actor_label", "continued", b"continued", "group", b"group", "head", b"head", "index", b"index", "kind", b"kind", "new_path", b"new_path", "old_path", b"old_path", "path", b"path", "ref_changes", b"ref_changes", "repository_id", b"repository_id", "request_id", b"request_id", "revision", b"revision", "source_repository_id", b"source_repository_id", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -917,6 +917,7 @@ class RefLogEntry(_message.Message):
     TIME_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     FORCED_FIELD_NUMBER: _builtins.int
+    ACTOR_LABEL_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
     old_oid: _builtins.str
     """empty: created"""
@@ -927,6 +928,8 @@ class RefLogEntry(_message.Message):
     """A tag moved, or another ref moved by anything but a fast-forward. Not set: not asked for, or
     not known, because the commits were pruned, the node is busy or it has an older version.
     """
+    actor_label: _builtins.str
+    """a readable name from the issuer's `name_claim`, or empty; not unique"""
     @_builtins.property
     def revision(self) -> _common_pb2.Revision:
         """the revision that this change made"""
@@ -943,10 +946,11 @@ class RefLogEntry(_message.Message):
         time: _timestamp_pb2.Timestamp | None = ...,
         actor: _builtins.str = ...,
         forced: _builtins.bool | None = ...,
+        actor_label: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_forced", b"_forced", "forced", b"forced", "revision", b"revision", "time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forced", b"_forced", "actor", b"actor", "forced", b"forced", "name", b"name", "new_oid", b"new_oid", "old_oid", b"old_oid", "revision", b"revision", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forced", b"_forced", "actor", b"actor", "actor_label", b"actor_label", "forced", b"forced", "name", b"name", "new_oid", b"new_oid", "old_oid", b"old_oid", "revision", b"revision", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__forced: _TypeAlias = _typing.Literal["forced"]  # noqa: Y015
     _WhichOneofArgType__forced: _TypeAlias = _typing.Literal["_forced", b"_forced"]  # noqa: Y015

@@ -12,6 +12,7 @@ from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.moments import PointInTime
 from quorepo.rpc.cli.common.options import Settings, common_options
 from quorepo.rpc.cli.common.output import emit, note, say
+from quorepo.rpc.common.labels import with_label
 
 if TYPE_CHECKING:
     from quorepo.rpc.client.audit_types import AuditKind, AuditNode, AuditRecord
@@ -87,7 +88,8 @@ def _line(record: AuditRecord) -> str:
     more = len(record.refs) - len(refs) + record.refs_more
     parts = [
         f"{record.time:%Y-%m-%dT%H:%M:%SZ}  {record.kind:7}",
-        f"{_word(record.user):12}  {record.action:16}  {_word(record.path)}",
+        f"{with_label(_word(record.user), record.user_label):12}",
+        f"{record.action:16}  {_word(record.path)}",
         record.subject and _word(record.subject),
         *(f"{_word(ref.name)} {ref.old_oid[:12]}..{ref.new_oid[:12]}" for ref in refs),
         f"and {more} more refs" if more else "",

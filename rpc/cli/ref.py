@@ -23,6 +23,7 @@ from quorepo.rpc.cli.common.options import (
     request_id_option,
 )
 from quorepo.rpc.cli.common.output import emit, emit_done, emit_one, moment, note, print_table, text
+from quorepo.rpc.common.labels import with_label
 
 if TYPE_CHECKING:
     from quorepo.types import RefChange, RefLogEntry, RefRestore, Revision
@@ -242,6 +243,7 @@ def log(repository: str, name: str, limit: int, settings: Settings) -> None:
             "revision": str(e.revision),
             "time": moment(e.time),
             "actor": e.actor,
+            "actor_label": e.actor_label,
             **change_document(e),
             "forced": e.forced,
         }
@@ -251,7 +253,7 @@ def log(repository: str, name: str, limit: int, settings: Settings) -> None:
         [
             e["revision"],
             e["time"],
-            e["actor"],
+            with_label(e["actor"], e["actor_label"]),
             e["name"],
             _short(e["old_oid"]),
             _short(e["new_oid"]),

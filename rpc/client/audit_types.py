@@ -25,6 +25,7 @@ class AuditRef:
     new_oid: str
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class AuditRecord:
     """An entry of the audit log: one change, or `count` equal refusals or reads."""
@@ -45,6 +46,7 @@ class AuditRecord:
     node: str
     via: str
     client: str
+    user_label: str = added("")  # a readable name, or empty
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -495,3 +495,4 @@ class Event:
     index: int = added(0)  # of the entry in the log of that group
     old_path: str = added("")  # of "repository_renamed"; empty: the caller may not read it
     new_path: str = added("")  # the same
+    actor_label: str = added("")  # a readable name, or empty

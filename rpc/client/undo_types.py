@@ -23,6 +23,7 @@ class RefLogEntry:
     time: datetime
     actor: str
     forced: bool | None = added(None)  # None: not asked for, or not known
+    actor_label: str = added("")  # a readable name, or empty
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -205,3 +205,13 @@ def test_an_agent_is_told_that_0_7_0_cannot_refuse_an_ambiguous_patch(pytestconf
         answer = Writes(client, ADA).apply_patch("app", "main", "Add", DIFF)
         assert "too old" in answer["warnings"][0]
         assert (answer["branch_created"], answer["files"][0]["new_bytes"]) == (True, 5)
+
+
+def test_a_node_of_0_8_0_refuses_single_sign_on(pytestconfig, tmp_path):
+    program = provide(RELEASE["0.8.0"], pytestconfig.cache.mkdir("released"))
+    with MixedDemo(tmp_path / "demo", program, nodes=1) as demo, demo.client("n1") as client:
+        for option in ("client_id", "scopes", "name_claim"):
+            with pytest.raises(errors.ApiError) as refused:
+                client.access.add_oidc_issuer("sso", demo.nodes["n1"].http, **{option: "openid"})
+            assert (refused.value.reason, refused.value.conclusion) == ("NODE_TOO_OLD", "rejected")
+        assert client.access.issuers() == ()

@@ -69,6 +69,7 @@ def _record(message: pb.AuditRecord) -> AuditRecord:
         time=message.time.ToDatetime(UTC),
         kind=_WORDS[message.kind],
         user=message.user,
+        user_label=message.user_label,
         action=message.action,
         path=message.path,
         repository_id=message.repository_id,

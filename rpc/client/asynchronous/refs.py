@@ -343,5 +343,12 @@ def _log_entry(entry: pb.RefLogEntry) -> RefLogEntry:
     revision, time = codecs.revision(entry.revision), entry.time.ToDatetime(UTC)
     forced = entry.forced if entry.HasField("forced") else None
     return RefLogEntry(
-        entry.name, entry.old_oid, entry.new_oid, revision, time, entry.actor, forced
+        entry.name,
+        entry.old_oid,
+        entry.new_oid,
+        revision,
+        time,
+        entry.actor,
+        forced,
+        entry.actor_label,
     )

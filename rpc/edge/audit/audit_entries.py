@@ -22,6 +22,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
     time_ms: int = 0
     user: str = ""
+    user_label: str = ""
     action: str
     path: str = ""
     repository_id: str = ""

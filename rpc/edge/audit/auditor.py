@@ -111,6 +111,7 @@ class AuditedVisit(Visit):
         user, trail = self.identity.user, self._auditor.trail
         entry = Entry(
             user=user,
+            user_label=self.identity.label,
             action=self.action,
             path=path,
             repository_id=repository_id,
@@ -168,6 +169,7 @@ class AuditedVisit(Visit):
         resource = self._auditor.resource(path)
         entry = Entry(
             user=user,
+            user_label=self.identity.label,
             action=self.action,
             path=resource.path,
             repository_id=resource.repository_id,

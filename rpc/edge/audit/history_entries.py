@@ -10,6 +10,7 @@ from sqlite3 import Connection, Row
 from msgspec.structs import replace
 
 from quorepo.cluster.state.access_lookups import paths_of
+from quorepo.cluster.state.actor_labels import label_at
 from quorepo.cluster.state.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
 from quorepo.cluster.state.history_lookups import (
     Selection,
@@ -98,6 +99,7 @@ def _transactions(
         shown = [change for change in changes if not is_hidden(change[0], query.hidden)]
         entry = Entry(
             user=row["actor"],
+            user_label=label_at(storage, row["log_index"], row["actor"]),
             action=_ACTIONS.get(row["kind"]) or row["kind"],
             path=path,
             repository_id=repository_id,
@@ -130,16 +132,17 @@ def _locks(storage: Connection, source: str, query: Query) -> Iterator[Step]:
         for key, row in _keyed(
             storage, "access_history", source, query.after, _access_of(storage, query)
         ):
-            entry = _access_entry(row)
+            entry = _access_entry(storage, row)
             is_wanted = query.wants_user(entry.user) and query.wants_repository(
                 entry.path, row["scope"]
             )
             yield key, entry if is_wanted else None
 
 
-def _access_entry(row: Row) -> Entry:
+def _access_entry(state: Connection, row: Row) -> Entry:
     return Entry(
         user=row["actor"],
+        user_label=label_at(state, row["log_index"], row["actor"]),
         action=row["action"],
         path=row["path"],
         repository_id="" if row["scope"].endswith("/") else row["scope"],
@@ -161,7 +164,7 @@ def _access_changes(directory: Connection, query: Query) -> Iterator[Step]:
         lambda ms, at: key_of(ms, at, 1) > query.after,
         _access_of(directory, query),
     ):
-        whole = _access_entry(row)
+        whole = _access_entry(directory, row)
         parts = [whole]
         if whole.action == "rename":  # the two paths may have different admins
             old, new = whole.detail.removeprefix("from "), whole.path

@@ -336,6 +336,7 @@ def _event(
         index=change.log_index,
         time=_timestamp(change.time_ms),
         actor=change.actor,
+        actor_label=change.actor_label,
         request_id=str(uuid.UUID(bytes=change.request_id)),
         repository_id=change.repository_id,
         **paths._asdict(),

@@ -95,6 +95,7 @@ class Page:
             kind=KINDS[kind],
             time=timestamp(key.time_ms),
             user=entry.user,
+            user_label=entry.user_label,
             action=entry.action,
             path=entry.path,
             repository_id=entry.repository_id,

@@ -98,6 +98,7 @@ class RefLog:
                     revision=Revision(incarnation=incarnation, counter=change.counter),
                     time=timestamp(change.time_ms),
                     actor=change.actor,
+                    actor_label=change.actor_label,
                 )
             count = fitting(page.entries)
             del page.entries[count:]

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from sqlite3 import Connection
 from typing import NamedTuple
 
+from quorepo.cluster.state.actor_labels import label_at
 from quorepo.cluster.state.undo_lookups import changes_before
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.reads.history import HistoryReads
@@ -30,6 +31,7 @@ class LoggedChange(NamedTuple):
     time_ms: int
     actor: str
     log_index: int
+    actor_label: str = ""
 
     @property
     def start(self) -> Start:
@@ -49,14 +51,15 @@ def logged_changes(
     or empty although another page follows."""
     found: list[LoggedChange] = []
     with contextlib.closing(changes_before(connection, view.repository_id, *start)) as rows:
-        for scanned, row in enumerate(map(LoggedChange._make, rows)):
+        for scanned, row in enumerate(LoggedChange(*values) for values in rows):
             is_shown = (
                 name in (b"", row.name) and row.old != row.new and not is_hidden(row.name, hidden)
             )
             if (is_shown and len(found) == size) or scanned == _SCANNED_MAX:
                 return found, row.start
             if is_shown:
-                found.append(row)
+                label = label_at(connection, row.log_index, row.actor)
+                found.append(row._replace(actor_label=label))
     return found, None
 
 

@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Protocol, Self
 
 from quorepo.cluster.state.commands import is_foreign
+from quorepo.cluster.state.levels import LABEL_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.request.conversation import Conversation
 from quorepo.rpc.edge.request.phases import Phases, current_phases
@@ -320,8 +321,9 @@ class Visit:
     def about_to_propose(self, command: log_pb2.Command) -> None:
         """Makes the visit uninterruptible, since a refusal would claim that nothing happened.
 
-        Also puts the request's digest into the command, once all members would keep it. If the
-        visit was ended already, raises the error that ended it. After a wait, raises as `require`.
+        Also puts the request's digest and the caller's label into the command, once all members
+        would keep them. If the visit was ended already, raises the error that ended it. After a
+        wait, raises as `require`.
         """
         if self.ended_by is not None:
             raise self.ended_by
@@ -332,6 +334,9 @@ class Visit:
         with contextlib.suppress(Unavailable):  # a node without state knows no level
             if self._guard.cluster_level() >= _DIGEST_LEVEL:
                 command.request_digest, command.level = self.request_digest, _DIGEST_LEVEL
+            is_labelled = self.identity.label and command.actor == self.identity.user
+            if is_labelled and self._guard.cluster_level() >= LABEL_LEVEL:
+                command.actor_label = self.identity.label
 
     def end(self, reason: QuorepoError) -> bool:
         """Interrupts the request or closes the connection. Returns whether it did."""

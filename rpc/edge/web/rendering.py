@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import jinja2
 
+from quorepo.rpc.common.labels import with_label
 from quorepo.rpc.edge.web.text import FILTERS
 from quorepo.version import __version__
 
@@ -48,7 +49,7 @@ def _environment() -> jinja2.Environment:
         lstrip_blocks=True,
         auto_reload=False,
     )
-    environment.filters.update(FILTERS)
+    environment.filters.update(FILTERS, with_label=with_label)
     environment.globals.update(static=static_files(), version=__version__)
     return environment
 

@@ -179,10 +179,12 @@ class Log:
         request: int | None = None,
         first_seen_ms: int | None = None,
         version: int = 1,
+        label: str = "",
     ) -> Entry:
         """A new request unless `request` repeats one; first seen now unless told otherwise."""
         seen = self.now_ms if first_seen_ms is None else first_seen_ms
         encoded = command(body, self._request(request), first_seen_ms=seen, version=version)
+        encoded.actor_label = label
         return self._append("command", encoded.SerializeToString(), None)
 
     def shared(

@@ -160,3 +160,13 @@ def test_a_cut_never_ends_inside_a_shared_entry(monkeypatch):
         for left in (2, 0):
             assert cut(machine).more
             assert counts(machine, "transactions", "ref_changes") == [left, left]
+
+
+def test_a_label_leaves_the_history_with_its_change(machine):
+    machine.apply(transaction(update(MAIN, 1)), label="former name")
+    machine.log.now_ms += 10 * DAY_MS
+    machine.apply(transaction(update("refs/heads/new", 1)), label="present name")
+    assert counts(machine, "policies") == [2]
+    cut(machine)
+    kept = machine.connection.execute("SELECT record FROM policies").fetchall()
+    assert kept == [(b"present name",)]

@@ -13,6 +13,7 @@ FOLDER = Path(quorepo.cluster.state.__file__).parent
 MODULES = [
     *sorted(FOLDER.glob("machine*.py")),
     FOLDER / "access_schema.py",
+    FOLDER / "actor_labels.py",
     FOLDER / "chosen_refs.py",
     FOLDER / "commands.py",
     FOLDER / "effects.py",
@@ -51,6 +52,7 @@ QUOREPO_IMPORTS = {
     "quorepo.cluster.raft.interface",
     "quorepo.cluster.state",
     "quorepo.cluster.state.access_schema",
+    "quorepo.cluster.state.actor_labels",
     "quorepo.cluster.state.commands",
     "quorepo.cluster.state.effects",
     "quorepo.cluster.state.expiry_lookups",
