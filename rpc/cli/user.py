@@ -6,8 +6,8 @@ import base64
 import dataclasses
 import hashlib
 import math
+import time
 from collections.abc import Callable, Iterable, Iterator
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -176,7 +176,7 @@ def _emit_existing(user: User, file: Path | None, output: str) -> None:
 
 
 def _has_expired(found: Credential) -> bool:
-    return found.expire_time is not None and found.expire_time <= datetime.now(UTC)
+    return found.expire_time is not None and found.expire_time.timestamp() <= time.time()
 
 
 @command.command("list")

@@ -3,6 +3,7 @@
 import json
 import re
 import shlex
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -210,3 +211,18 @@ def test_a_mistyped_member_leaves_the_group_unchanged(run, client, team):
     client.users.add(team)
     assert "'nobody' does not exist" in run(f"user group add @g {team} nobody", 1).stderr
     assert client.users.get(team).groups == ()
+
+
+# Last, because the edge's clock does not go back.
+def test_an_ssh_key_is_renewed_only_once_it_has_expired(run, client, team, monkeypatch):
+    line, made, real_ns = (
+        f"user key add {team} alice.pub --exist-ok",
+        client.users.add(team),
+        time.time_ns,
+    )
+    run(line, token=made.token)
+    monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9)
+    for days, expire_time in (360, made.expire_time), (370, None):
+        monkeypatch.setattr(time, "time_ns", lambda days=days: real_ns() + days * 86_400 * 10**9)
+        run(line)
+        assert [key.expire_time for key in client.users.get(team).keys] == [expire_time]
