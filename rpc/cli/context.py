@@ -110,6 +110,8 @@ def add(
     contexts = load_contexts()
     replaced = name in contexts.contexts
     entry = Context(name, endpoints, _absolute(token_file), _absolute(ca_file))
+    if replaced and contexts.get(name).token_file != entry.token_file:
+        _refuse_if_logged_in(name)
     contexts = contexts.with_context(entry, use=use)
     contexts.save()
     in_use = ", in use" if contexts.current == name else ""
@@ -150,11 +152,23 @@ def remove(name: str, output: str) -> None:
     """
     from quorepo.rpc.cli.common.context_file import load_contexts
 
+    _refuse_if_logged_in(name)
     contexts = load_contexts().without(name)
     contexts.save()
     emit_done({"removed": name, "current": contexts.current}, output, f"removed context {name}")
     if not contexts.current and contexts.contexts:
         note("no context is in use now; next: quorepo context use NAME")
+
+
+def _refuse_if_logged_in(name: str) -> None:
+    """Without its context, git would continue to use a login that `logout` cannot find."""
+    from quorepo.rpc.cli.common.context_file import load_contexts
+
+    if load_contexts().get(name).login_file():
+        raise Failure(
+            f"context {name!r} belongs to a login; nothing was changed",
+            next_step=f"quorepo logout --context {name}",
+        )
 
 
 def _absolute(path: str | None) -> str | None:

@@ -76,6 +76,9 @@ _COMMANDS = {
         "Check this machine and the links between the nodes.",
     ),
     "config": ("quorepo.rpc.cli.config", "Show, check and describe a node's configuration."),
+    "login": ("quorepo.rpc.cli.login.command", "Log in to a cluster, and set up git for it."),
+    "logout": ("quorepo.rpc.cli.login.logout", "Remove what login has saved."),
+    "whoami": ("quorepo.rpc.cli.login.whoami", "Show who you are logged in as."),
     "context": ("quorepo.rpc.cli.context", "Choose the cluster that commands talk to."),
     "completion": (
         "quorepo.rpc.cli.completion",
@@ -90,7 +93,7 @@ _HEADINGS = {
     "Connect other programs": ("mirror", "webhook", "api", "mcp", "transfer"),
     "Watch and diagnose": ("status", "top", "profile", "doctor"),
     "Manage the cluster and its data": ("cluster", "node", "backup", "restore", "tier"),
-    "Set up this command": ("context", "completion", "version"),
+    "Set up this command": ("login", "logout", "whoami", "context", "completion", "version"),
 }
 
 

@@ -62,10 +62,11 @@ class ClientOptions:
     always_tls: bool = False  # without `ca_pem`, the system's CAs are trusted
     server_name: str = ""  # the name in the certificate, if it is not the endpoint's host
     on_warning: Callable[[str], None] | None = None  # is told that the token expires soon
+    token_source: Callable[[], str] | None = None  # asked for each call, in place of `token`
 
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """The credential of a call. A token file is read for each call: it may be replaced."""
-        token = self.token
+        token = self.token_source() if self.token_source else self.token
         if self.token_file is not None:
             try:
                 token = as_utf8(self.token_file.read_bytes()).decode("ascii").strip()

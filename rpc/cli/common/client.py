@@ -20,6 +20,7 @@ from quorepo.rpc.cli.common.failures import (
 )
 from quorepo.rpc.cli.common.options import Settings
 from quorepo.rpc.cli.common.output import note
+from quorepo.rpc.cli.common.saved_login import is_login
 from quorepo.rpc.common.units import DAY_S
 
 if TYPE_CHECKING:
@@ -51,6 +52,8 @@ def api_client(settings: Settings, *, one_node: bool = False) -> Iterator[Client
         failure.next_step = "pass --ca-file FILE with the CA certificates of the cluster"
         raise failure from error
     options = dataclasses.replace(options, one_node=one_node, on_warning=_warning_printer())
+    if is_login(settings.token_file):  # `mcp` and `top` outlive an ID token
+        options = dataclasses.replace(options, token_source=lambda: _token_of_call(settings))
     try:
         with Client.with_options(options) as client:
             yield client
@@ -71,6 +74,15 @@ def _warning_printer() -> Callable[[str], None] | None:
             note(warning)
 
     return print_once
+
+
+def _token_of_call(settings: Settings) -> str:
+    from quorepo import errors
+
+    try:
+        return settings.token()
+    except Failure as error:
+        raise errors.InvalidArgument.unsent(error.cause) from error
 
 
 def failure_of(error: ApiError, settings: Settings) -> Failure:
@@ -98,6 +110,8 @@ def failure_of(error: ApiError, settings: Settings) -> Failure:
                 next_step = ca_file_warning(settings, days=0) or next_step
     elif isinstance(error, errors.Unauthenticated):
         next_step = "export QUOREPO_TOKEN=… or pass --token-file FILE with a token of the node"
+        if is_login(settings.token_file):
+            next_step = "log in again: quorepo login URL"
     elif isinstance(error, errors.NotFound):
         next_step = next_step or _listing_command(error.metadata, cause)
     return Failure(cause, conclusion=conclusion, next_step=next_step, exit_code=exit_code)

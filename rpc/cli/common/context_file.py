@@ -14,6 +14,7 @@ import re
 from pathlib import Path
 
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
+from quorepo.rpc.cli.common.saved_login import is_login
 
 _VERSION = 1
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
@@ -27,6 +28,12 @@ class Context:
     endpoints: tuple[str, ...]
     token_file: str | None = None
     ca_file: str | None = None
+
+    def login_file(self) -> Path | None:
+        """Returns the token file if `quorepo login` saved it, in a folder that `logout` deletes."""
+        path = Path(self.token_file or "")
+        is_ours = path.parent.parent.resolve() == logins_path().resolve()
+        return path if is_ours and is_login(self.token_file) else None
 
     def document(self) -> dict[str, object]:
         """Returns the context as the file stores it and `-o json` shows it."""
@@ -103,6 +110,11 @@ def contexts_path() -> Path:
     base = os.environ.get("XDG_CONFIG_HOME", "")
     folder = Path(base) if Path(base).is_absolute() else Path.home() / ".config"
     return folder / "quorepo" / "contexts.json"
+
+
+def logins_path() -> Path:
+    """Returns the folder that has a subfolder for each login."""
+    return contexts_path().with_name("logins")
 
 
 def load_contexts() -> Contexts:

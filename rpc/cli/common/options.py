@@ -18,6 +18,7 @@ from typing import Any
 import click
 
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
+from quorepo.rpc.cli.common.saved_login import LoginError, current_token, is_login
 from quorepo.rpc.cli.common.unit_options import TIMEOUT
 from quorepo.rpc.common.endpoints import DEFAULT_ENDPOINT, needs_tls, parse_endpoint
 from quorepo.rpc.common.text_files import as_utf8
@@ -52,12 +53,17 @@ class Settings:
         return ", ".join(self.endpoints)
 
     def token(self) -> str:
-        """The access token.
+        """Returns the access token. That of a login is refreshed when due.
 
         Raises:
             Failure: there is none, or its file can't be read.
         """
-        if self.token_file is not None:
+        if self.token_file is not None and is_login(self.token_file):
+            try:
+                token = current_token(Path(self.token_file))
+            except LoginError as error:
+                raise Failure(str(error)) from error
+        elif self.token_file is not None:
             try:
                 token = as_utf8(Path(self.token_file).read_bytes()).decode().strip()
             except (OSError, UnicodeDecodeError) as error:
@@ -74,7 +80,7 @@ class Settings:
                 "the access token contains invalid characters" if token else "no access token",
                 conclusion="nothing was tried",
                 next_step="export QUOREPO_TOKEN=…, pass --token-file FILE, or name a cluster with "
-                "--context (quorepo context list)",
+                "--context (quorepo context list); or run quorepo login URL",
                 exit_code=EXIT_USAGE,
             )
         return token

@@ -1,0 +1,86 @@
+"""A public OpenID Connect client: the device flow (RFC 8628), refresh, and revocation (RFC 7009).
+
+Must not know where tokens are saved. It checks no signature, because the cluster does.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+from urllib.parse import urlencode
+
+from quorepo.rpc.cli.common.failures import EXIT_UNAVAILABLE, Failure
+from quorepo.rpc.cli.common.http_json import Unreachable, request_json
+from quorepo.rpc.cli.common.output import note
+
+_INTERVAL_S = 5  # RFC 8628, section 3.5: the default, and what `slow_down` adds
+
+
+class Refused(Failure):
+    """Raised for an error answer of the provider. `code` is OAuth's, such as `invalid_grant`."""
+
+    def __init__(self, status: int, answer: dict[str, Any]) -> None:
+        self.code = answer.get("error") or f"HTTP {status}"
+        reason = answer.get("error_description") or "no reason given"
+        super().__init__(f"the identity provider answered {self.code} ({reason})")
+
+
+def post(endpoint: str, client_id: str, **form: str) -> dict[str, Any]:
+    """Sends a form to the provider, and returns its answer. Raises Failure."""
+    status, answer = request_json(endpoint, urlencode({"client_id": client_id, **form}).encode())
+    if status >= 500 or status == 429:
+        message = f"the identity provider is unavailable (HTTP {status})"
+        raise Unreachable(message, exit_code=EXIT_UNAVAILABLE)
+    if status != 200 or "error" in answer:
+        raise Refused(status, answer)
+    return answer
+
+
+def discover(issuer: str) -> dict[str, Any]:
+    """Returns a provider's metadata. Raises Failure unless it offers the device flow."""
+    status, metadata = request_json(f"{issuer.rstrip('/')}/.well-known/openid-configuration")
+    if metadata.get("issuer") != issuer:
+        raise Failure(f"{issuer} publishes no OpenID configuration for itself (HTTP {status})")
+    if not metadata.get("device_authorization_endpoint") or not metadata.get("token_endpoint"):
+        raise Failure(f"{issuer} does not offer the device flow", next_step="pass --with-token")
+    return metadata
+
+
+def device_flow(metadata: dict[str, Any], client_id: str, scopes: str) -> dict[str, Any]:
+    """Shows a code, waits until the user approves it in a browser, and returns the tokens."""
+    offer = post(metadata["device_authorization_endpoint"], client_id, scope=scopes)
+    try:
+        page = offer.get("verification_uri_complete") or offer["verification_uri"]
+        deadline_s = time.monotonic() + float(offer["expires_in"])
+        interval_s = max(1.0, float(offer.get("interval", _INTERVAL_S)))
+        form = {
+            "grant_type": "urn:ietf:params:oauth:grant-type:device_code",
+            "device_code": offer["device_code"],
+        }
+        note(f"Open {page} and confirm the code {offer['user_code']}")
+    except (KeyError, TypeError, ValueError) as error:
+        raise Failure(f"the identity provider sent an invalid device code: {error!r}") from error
+    while time.monotonic() < deadline_s:
+        time.sleep(interval_s)
+        try:
+            return post(metadata["token_endpoint"], client_id, **form)
+        except Unreachable as error:
+            note(f"{error.message}; retrying")
+            interval_s += _INTERVAL_S
+        except Refused as error:
+            if error.code == "slow_down":
+                interval_s += _INTERVAL_S
+            elif error.code != "authorization_pending":
+                raise
+    raise Failure("the code expired before it was confirmed")
+
+
+def lifetime_s(tokens: dict[str, Any]) -> float:
+    """Returns how long the ID token of an answer is valid, whatever this machine's clock says."""
+    import jwt
+
+    try:
+        claims = jwt.decode(tokens["id_token"], options={"verify_signature": False})
+        return float(claims["exp"] - claims["iat"]) - 1  # `iat` is rounded down
+    except (KeyError, TypeError, jwt.InvalidTokenError) as error:
+        raise Failure("the identity provider sent no valid ID token") from error

@@ -1,0 +1,1 @@
+"""`quorepo login`, `logout` and `whoami`, and the credential helper for git."""

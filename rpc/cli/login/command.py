@@ -1,0 +1,197 @@
+"""`quorepo login`: gets a token, checks it, and saves it for the command line and for git."""
+
+from __future__ import annotations
+
+import os
+import re
+import ssl
+import sys
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import click
+
+from quorepo.rpc.cli.common import oidc
+from quorepo.rpc.cli.common.context_file import Context, load_contexts
+from quorepo.rpc.cli.common.failures import EXIT_PARTLY, EXIT_USAGE, Failure
+from quorepo.rpc.cli.common.options import Settings, addresses, output_option
+from quorepo.rpc.cli.common.output import emit_done, note
+from quorepo.rpc.cli.common.saved_login import FILE_NAME, SavedLogin, is_login, locked
+from quorepo.rpc.cli.login import git_config
+from quorepo.rpc.cli.login.discovery import Cluster, find_cluster, login_folder
+from quorepo.rpc.common.labels import with_label
+from quorepo.rpc.common.text_files import as_utf8
+
+_OVERRIDES = ("QUOREPO_TOKEN", "QUOREPO_ENDPOINT", "QUOREPO_CONTEXT", "QUOREPO_CA_FILE")
+
+
+@click.command("login")
+@click.argument("address")
+@click.option("--with-token", is_flag=True, help="Use a token even if there is single sign-on.")
+@click.option("--issuer", metavar="NAME", help="The identity provider, if there are several.")
+@click.option("--git/--no-git", default=None, help="Set up git for this URL.  [default: ask]")
+@click.option("--ca-fingerprint", metavar="SHA256", help="Trust the cluster's CA if it matches.")
+@click.option("--ca-file", type=click.Path(dir_okay=False), help="Trust these CA certificates.")
+@click.option("--context", "name", metavar="NAME", help="The context's name.  [default: the host]")
+@click.option(
+    "--endpoint",
+    "endpoints",
+    metavar="HOST:PORT",
+    multiple=True,
+    help="A node's gRPC API; may be repeated.  [default: that of the answering node]",
+)
+@output_option
+def command(
+    address: str,
+    with_token: bool,
+    issuer: str | None,
+    git: bool | None,
+    ca_fingerprint: str | None,
+    ca_file: str | None,
+    name: str | None,
+    endpoints: tuple[str, ...],
+    output: str,
+) -> None:
+    """Logs in to a cluster, and makes it the current context.
+
+    ADDRESS is the cluster's git URL, a clone URL or a host. With single sign-on you confirm a code
+    in a browser. Otherwise the token is read from a prompt or standard input.
+
+    \b
+    Examples:
+      quorepo login https://git.example.com
+      quorepo login git1.example.com --ca-file ca.pem --git --with-token < alice.token
+    """
+    from quorepo.rpc.cli.login.api_access import api_options, check_token
+
+    before = click.get_current_context().obj or {}
+    ca_file, token_file = ca_file or before.get("ca_file"), before.get("token_file")
+    if ca_file and ca_fingerprint:
+        raise click.UsageError("pass --ca-file or --ca-fingerprint, not both")
+    if issuer and (with_token or token_file):
+        raise click.UsageError("pass --issuer or a token, not both")
+    if not ca_fingerprint:
+        ca_file = ca_file or os.environ.get("QUOREPO_CA_FILE") or None
+    given = Settings(
+        addresses(endpoints or before.get("endpoints", ())), token_file, ca_file, "", 0
+    )
+    try:
+        cluster = find_cluster(address, given.ca_pem(), ca_fingerprint)
+    except ssl.SSLError as error:
+        raise Failure(f"cannot load the CA certificates: {error}", exit_code=EXIT_USAGE) from error
+    path = login_folder(cluster.url) / FILE_NAME
+    name = _context_name(cluster, path, name or before.get("cluster"))
+    options = api_options(cluster, given.endpoints)
+    if issuer or (cluster.description.providers and not with_token and not token_file):
+        login = _sign_on(cluster, issuer)
+    else:
+        login = SavedLogin(cluster.url, _read_token(cluster, given))
+    actor, label = check_token(cluster, options, login.token)
+    if git is None:
+        git = git_config.settings_file(path).exists() or _ask_about_git(cluster)
+    api_ca_file = str(path.with_name("api-ca.pem")) if options.ca_pem else None
+    context = Context(name, options.endpoints, str(path), api_ca_file)
+    _save(cluster, login, context, options.ca_pem, git=git)
+    emit_done(
+        {"url": cluster.url, "actor": actor, "label": label, "context": name, "git": git},
+        output,
+        f"logged in to {cluster.url} as {with_label(actor, label)}; using context {name}",
+    )
+    note(f"next: git clone {cluster.url}/PATH" if git else "git was not set up; --git does that")
+    overrides = (*_OVERRIDES, "GIT_SSL_CAINFO") if git and cluster.ca_pem else _OVERRIDES
+    for variable in filter(os.environ.get, overrides):
+        note(f"warning: {variable} is set, and overrides this login")
+
+
+def _context_name(cluster: Cluster, path: Path, wanted: str | None) -> str:
+    """Chooses the name. A URL has one login, which replaces no context of another origin."""
+    contexts = load_contexts()
+    own = [one.name for one in contexts.contexts.values() if one.token_file == str(path)]
+    if own and wanted in (None, *own):
+        return wanted or own[0]
+    if own:
+        next_step = f"omit --context, or run quorepo logout --context {own[0]}"
+        raise Failure(f"context {own[0]!r} is logged in to {cluster.url}", next_step=next_step)
+    name = wanted or re.sub(r"[^a-z0-9.]+", "-", urlsplit(cluster.url).hostname or "").strip("-")
+    if name in contexts.contexts:
+        raise Failure(f"context {name!r} already exists", next_step="pass --context NEW-NAME")
+    contexts.with_context(Context(name, ()), use=True)  # checks the name before the user signs in
+    return name
+
+
+def _read_token(cluster: Cluster, given: Settings) -> str:
+    if is_login(given.token_file):
+        raise Failure("a saved login is only for its own cluster", exit_code=EXIT_USAGE)
+    if given.token_file:
+        return given.token()
+    if sys.stdin.isatty():
+        token: str = click.prompt(f"Token for {cluster.url}", hide_input=True, err=True)
+    else:
+        token = as_utf8(sys.stdin.buffer.read()).decode(errors="replace")
+    if not re.fullmatch(r"[!-~]+", token.strip()):
+        raise Failure("expected one token on standard input", exit_code=EXIT_USAGE)
+    return token.strip()
+
+
+def _sign_on(cluster: Cluster, issuer: str | None) -> SavedLogin:
+    offered = cluster.description.providers
+    chosen = [one for one in offered if issuer in (None, one.name)]
+    if len(chosen) != 1:
+        names = ", ".join(one.name for one in offered) or "none"
+        raise Failure(
+            f"choose an identity provider; {cluster.url} has: {names}",
+            next_step="pass --issuer NAME, or --with-token",
+            exit_code=EXIT_USAGE,
+        )
+    [provider] = chosen
+    note(f"Logging in to {cluster.url} through {provider.url} (for a token, pass --with-token)")
+    metadata = oidc.discover(provider.url)
+    login = SavedLogin(
+        cluster.url,
+        client_id=provider.client_id,
+        token_endpoint=metadata["token_endpoint"],
+        revocation_endpoint=metadata.get("revocation_endpoint", ""),
+    )
+    login.accept(oidc.device_flow(metadata, provider.client_id, provider.scopes))
+    if not login.refresh_token:
+        note("warning: the provider gave no refresh token, so this login expires with its ID token")
+    return login
+
+
+def _ask_about_git(cluster: Cluster) -> bool:
+    question = f"Set up git to use this login for {cluster.url}?"
+    return sys.stdin.isatty() and click.confirm(question, default=True, err=True)
+
+
+def _save(
+    cluster: Cluster, login: SavedLogin, context: Context, api_ca: bytes | None, *, git: bool
+) -> None:
+    """Writes the login's folder and its context. The context goes first, so that `logout` can
+    remove what a failure leaves."""
+    from quorepo.storage.disk.layout import write_durably
+
+    folder, contexts = login_folder(cluster.url), load_contexts()
+    path = folder / FILE_NAME
+    files = {"ca.pem": cluster.ca_pem, "api-ca.pem": api_ca}
+    if contexts.current != context.name:
+        files["previous-context"] = contexts.current.encode()
+    contexts.with_context(context, use=True).save()
+    try:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with locked(path):
+            for name, content in files.items():
+                if content is None:
+                    (folder / name).unlink(missing_ok=True)
+                else:
+                    write_durably(folder / name, content)
+            login.save(path)
+        if git:
+            git_config.configure(path, cluster.url, folder / "ca.pem" if cluster.ca_pem else None)
+        else:
+            git_config.unconfigure(path)
+    except (OSError, Failure) as error:
+        raise Failure(
+            f"the login was only partly saved: {error}",
+            next_step="fix that and log in again, or undo it with quorepo logout",
+            exit_code=EXIT_PARTLY,
+        ) from error

@@ -1,0 +1,189 @@
+"""Finds the cluster behind an address, and decides which CA to trust. It sends no credential."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import hashlib
+import re
+import ssl
+from pathlib import Path
+from urllib.parse import quote, urlsplit
+
+from quorepo.rpc.cli.common.confirm import confirm
+from quorepo.rpc.cli.common.context_file import logins_path
+from quorepo.rpc.cli.common.failures import EXIT_REFUSED, EXIT_UNAVAILABLE, EXIT_USAGE, Failure
+from quorepo.rpc.cli.common.http_json import Unreachable, Untrusted, is_local, request_json
+from quorepo.rpc.cli.common.output import note
+from quorepo.rpc.common.client_tls import client_context
+from quorepo.rpc.common.tokens import LOGIN_PATH
+
+_DEFAULT_PORT = 7420
+_ADDRESS = re.compile(
+    r"(?:(?P<scheme>\w+)://)?(?:[^/]*@)?(?P<host>[\w.-]+|\[[0-9a-f:]+\])"
+    r"(?::(?P<port>\d{1,5})(?![^/]))?(?P<path>[/:][^?#]*)?(?:[?#].*)?",
+    re.IGNORECASE | re.ASCII,
+)
+
+
+@dataclasses.dataclass(frozen=True)
+class Provider:
+    """An identity provider that a cluster offers for single sign-on."""
+
+    name: str
+    url: str
+    client_id: str
+    scopes: str
+
+
+@dataclasses.dataclass(frozen=True)
+class Description:
+    """A node's answer at LOGIN_PATH."""
+
+    git_url: str
+    api_address: str
+    api_tls: bool
+    providers: list[Provider]
+    ca_pem: str | None = None
+
+
+@dataclasses.dataclass(frozen=True)
+class Cluster:
+    """A cluster that has answered at `url`, verified by `ca_pem` or else by the system's CAs."""
+
+    url: str
+    ca_pem: bytes | None
+    description: Description
+
+
+def login_folder(url: str) -> Path:
+    """Returns the folder of a URL's login. No other cluster's token is ever saved there."""
+    return logins_path() / hashlib.sha256(url.encode()).hexdigest()[:32]
+
+
+def candidate_urls(address: str) -> list[list[str]]:
+    """Returns the git URLs that an address may stand for, grouped by server."""
+    match = _ADDRESS.fullmatch(address.strip())
+    if not match or int(match["port"] or 0) > 65535:  # not quoted, because it may hold a token
+        raise Failure("the address is no URL such as https://git.example.com", exit_code=EXIT_USAGE)
+    scheme, host, path = (match["scheme"] or "").lower(), match["host"].lower(), match["path"] or ""
+    port = int(match["port"] or 0)
+    if scheme in ("http", "https"):
+        schemes, ports = [scheme], [port]
+    else:
+        schemes = ["https", "http"] if is_local(f"//{host}") else ["https"]
+        ports = [port] if port and scheme != "ssh" else [0, _DEFAULT_PORT]
+    # `init` and `demo` put the API one port above git's, and SSH five.
+    if scheme == "ssh" and port % 10 == 5:
+        ports = [port - 5]
+    elif port % 10 == 1:
+        ports.append(port - 1)
+    names = [] if scheme == "ssh" or path.startswith(":") else re.findall("/[^/]+", path)
+    # A proxy may add a prefix. Short ones go first, so that no repository's file can answer.
+    prefixes = [quote("".join(names[:count]), "/%") for count in range(len(names) + 1)]
+    origins = [_origin(one, host, number) for number in ports for one in schemes]
+    return [[origin + prefix for prefix in prefixes] for origin in origins]
+
+
+def _origin(scheme: str, host: str, port: int) -> str:
+    is_default = port in (0, 443 if scheme == "https" else 80)
+    return f"{scheme}://{host}" if is_default else f"{scheme}://{host}:{port}"
+
+
+def find_cluster(address: str, ca_pem: bytes | None, fingerprint: str | None) -> Cluster:
+    """Returns the cluster at its public URL. Raises Failure."""
+    problems: list[Failure] = []
+    servers = candidate_urls(address)
+    typed_port = urlsplit(servers[0][0]).port
+    for urls in servers:
+        try:
+            for url in urls:
+                cluster = _ask_trusted(url, ca_pem, fingerprint)
+                if cluster and (not typed_port or _has_port(cluster, typed_port)):
+                    return _at_public_url(cluster)
+            problems.append(Failure(f"{urls[0]} offers no login for this address"))
+        except (Unreachable, Untrusted) as error:
+            problems.append(error)
+    next_step = "pass the URL that git uses; for a cluster older than 0.9, use quorepo context add"
+    if any(isinstance(one, Untrusted) for one in problems):
+        next_step = "check the host name, and pass --ca-file FILE with the CA of the cluster"
+    causes = "; ".join(dict.fromkeys(one.cause for one in problems))
+    raise Failure(causes, next_step=next_step, exit_code=problems[-1].exit_code)
+
+
+def _has_port(cluster: Cluster, port: int) -> bool:
+    """Returns whether git or the API is at `port`. The next port may be another cluster's."""
+    api_address = cluster.description.api_address
+    return urlsplit(cluster.url).port == port or api_address.endswith(f":{port}")
+
+
+def _ask(url: str, ca_pem: bytes | None) -> Cluster | None:
+    import msgspec
+
+    tls = client_context(ca_pem=ca_pem) if ca_pem else None
+    status, answer = request_json(url + LOGIN_PATH, tls=tls)
+    if status >= 500:
+        raise Unreachable(f"{url} is unavailable (HTTP {status})", exit_code=EXIT_UNAVAILABLE)
+    try:
+        return Cluster(url, ca_pem, msgspec.convert(answer, Description))
+    except msgspec.ValidationError:
+        return None
+
+
+def _ask_trusted(url: str, ca_pem: bytes | None, fingerprint: str | None) -> Cluster | None:
+    """Asks with the given CA; else with the last login's, the system's, or a confirmed one."""
+    if ca_pem or url.startswith("http://"):
+        return _ask(url, ca_pem)
+    if not fingerprint:
+        with contextlib.suppress(FileNotFoundError, Untrusted):
+            return _ask(url, (login_folder(url) / "ca.pem").read_bytes())
+        with contextlib.suppress(Untrusted):
+            return _ask(url, None)
+    offered = _offered_ca(url)
+    cluster = _ask(url, ssl.DER_cert_to_PEM_cert(offered).encode() if offered else None)
+    actual = hashlib.sha256(offered).hexdigest() if offered else "none"
+    if cluster and not fingerprint:
+        note(f"{url} uses a CA that this machine does not know. Its SHA-256 fingerprint is")
+        note(f"  {actual}")
+        again = "pass --ca-fingerprint SHA256 or --ca-file FILE, which you get from your admin"
+        confirm("Is that the fingerprint that your admin gave you?", yes=False, again=again)
+    elif cluster and fingerprint and _digits(fingerprint) != actual:
+        raise Failure(f"the CA of {url} has another fingerprint: {actual}", exit_code=EXIT_REFUSED)
+    return cluster
+
+
+def _digits(fingerprint: str) -> str:
+    """Normalizes a fingerprint, also one that openssl printed."""
+    return re.sub(r".*=|sha256|[\s:]", "", fingerprint.lower())
+
+
+def _offered_ca(url: str) -> bytes | None:
+    """Returns, as DER, the one CA of an unverified answer that signed the server's certificate."""
+    unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    unverified.check_hostname, unverified.verify_mode = False, ssl.CERT_NONE
+    _, answer = request_json(url + LOGIN_PATH, tls=unverified)
+    with contextlib.suppress(ssl.SSLError, TypeError, ValueError):  # it offers none
+        unverified.load_verify_locations(cadata=answer.get("ca_pem"))
+    offered = unverified.get_ca_certs(binary_form=True)
+    for one in offered[:-1]:  # several during a rotation
+        with contextlib.suppress(Untrusted):
+            _ask(url, ssl.DER_cert_to_PEM_cert(one).encode())
+            return one
+    return offered[-1] if offered else None
+
+
+def _at_public_url(cluster: Cluster) -> Cluster:
+    """Moves to `advertise.public_url`, which clone URLs and LFS links have.
+
+    Only that URL's own answer counts, or a server could set git's CA and token for any other.
+    """
+    url = candidate_urls(cluster.description.git_url)[0][-1]
+    if url == cluster.url:
+        return cluster
+    if urlsplit(url).scheme == "https" or (is_local(cluster.url) and is_local(url)):
+        for ca_pem in dict.fromkeys([cluster.ca_pem, None]):
+            with contextlib.suppress(Unreachable, Untrusted):
+                if public := _ask(url, ca_pem):
+                    return public
+    note(f"warning: cannot use the cluster's public URL {url}; using {cluster.url}")
+    return cluster

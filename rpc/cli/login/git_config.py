@@ -1,0 +1,71 @@
+"""git's settings for one cluster's URL.
+
+They are in a file that the global configuration includes, so no setting of the user is overwritten.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+from quorepo.rpc.cli.common.failures import Failure
+from quorepo.rpc.cli.login import git_helper
+
+_NO_SUCH_KEY = 5  # an exit code of git config
+
+
+def settings_file(login_file: Path) -> Path:
+    """Returns the path of a login's git settings. The file exists if the user has consented."""
+    return login_file.with_name("gitconfig")
+
+
+def configure(login_file: Path, url: str, ca_file: Path | None) -> None:
+    """Makes git and git-lfs use the login and the CA for `url`. Raises Failure or OSError."""
+    from quorepo.storage.disk.layout import write_durably
+
+    # -E and -P: git runs the helper in a work tree, whose Python files must not be imported.
+    helper = [Path(sys.executable).as_posix(), "-EPm", git_helper.__name__, login_file.as_posix()]
+    lines = [
+        f"[credential {_quoted(url)}]",
+        "\thelper =",  # drops the user's other helpers, which would store the token and replay it
+        f"\thelper = {_quoted('!' + shlex.join(helper))}",
+        "\tuseHttpPath = true",  # or git-lfs would not match a URL with a path
+    ]
+    if ca_file:
+        lines += [f"[http {_quoted(url)}]", f"\tsslCAInfo = {_quoted(ca_file.as_posix())}"]
+    path = settings_file(login_file)
+    _remove_include(path)
+    # The include must follow the user's helpers, but --add would put it into an earlier [include].
+    _git_config("quorepo-login.path", path.as_posix())
+    _git_config("--rename-section", "quorepo-login", "include")
+    write_durably(path, "\n".join([*lines, ""]).encode())
+
+
+def unconfigure(login_file: Path) -> None:
+    """Undoes `configure`, if it was done. Raises Failure or OSError."""
+    path = settings_file(login_file)
+    if path.exists():
+        path.unlink()  # first, because git ignores an include whose file is missing
+        _remove_include(path)
+
+
+def _remove_include(path: Path) -> None:
+    pattern = re.sub(r"[\\.^$*+?(){|\[]", r"\\\g<0>", path.as_posix())  # --fixed-value needs 2.30
+    _git_config("--unset-all", "include.path", f"^{pattern}$", allowed=_NO_SUCH_KEY)
+
+
+def _quoted(value: str) -> str:
+    return '"' + value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n") + '"'
+
+
+def _git_config(*arguments: str, allowed: int = 0) -> None:
+    argv = ["git", "config", "--global", *arguments]
+    try:
+        done = subprocess.run(argv, capture_output=True, text=True, errors="replace", check=False)
+    except OSError as error:
+        raise Failure(f"cannot run git: {error.strerror}") from error
+    if done.returncode not in (0, allowed):
+        raise Failure(f"cannot change git's global configuration: {done.stderr.strip()}")

@@ -1,0 +1,37 @@
+"""`quorepo whoami`: who the cluster takes the caller for."""
+
+from __future__ import annotations
+
+import click
+
+from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.output import emit_done, moment
+from quorepo.rpc.common.labels import with_label
+
+
+@click.command("whoami")
+@common_options
+def command(settings: Settings) -> None:
+    """Asks the cluster for your name, your groups and your token's expiry.
+
+    \b
+    Example:
+      quorepo whoami
+    """
+    with api_client(settings) as client:
+        caller = client.access.caller()
+    expires = moment(caller.expire_time) if caller.expire_time else None
+    document = {
+        "actor": caller.actor,
+        "label": caller.label,
+        "groups": list(caller.groups),
+        "expires": expires,
+        "url": caller.git_url,
+        "context": settings.cluster or None,
+    }
+    lines = [f"{with_label(caller.actor, caller.label)} at {caller.git_url}"]
+    if caller.groups:
+        lines.append(f"groups: {', '.join(caller.groups)}")
+    lines.append(f"current token expires: {expires or 'never'}")
+    emit_done(document, settings.output, "\n".join(lines))
