@@ -9,7 +9,7 @@ import contextlib
 import dataclasses
 import json
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +28,7 @@ class SavedLogin:
 
     url: str
     token: str = ""
+    endpoints: Sequence[str] = ()  # of --endpoint, for the next login
     client_id: str = ""
     token_endpoint: str = ""
     revocation_endpoint: str = ""

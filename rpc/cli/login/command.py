@@ -16,7 +16,14 @@ from quorepo.rpc.cli.common.context_file import Context, load_contexts
 from quorepo.rpc.cli.common.failures import EXIT_PARTLY, EXIT_USAGE, Failure
 from quorepo.rpc.cli.common.options import Settings, addresses, output_option
 from quorepo.rpc.cli.common.output import emit_done, note
-from quorepo.rpc.cli.common.saved_login import FILE_NAME, SavedLogin, is_login, locked
+from quorepo.rpc.cli.common.saved_login import (
+    FILE_NAME,
+    LoginError,
+    SavedLogin,
+    is_login,
+    load_login,
+    locked,
+)
 from quorepo.rpc.cli.login import git_config
 from quorepo.rpc.cli.login.discovery import Cluster, find_cluster, login_folder
 from quorepo.rpc.common.labels import with_label
@@ -81,11 +88,13 @@ def command(
         raise Failure(f"cannot load the CA certificates: {error}", exit_code=EXIT_USAGE) from error
     path = login_folder(cluster.url) / FILE_NAME
     name = _context_name(cluster, path, name or before.get("cluster"))
-    options = api_options(cluster, given.endpoints)
+    endpoints = given.endpoints or _earlier_endpoints(path)
+    options = api_options(cluster, endpoints)
     if issuer or (cluster.description.providers and not with_token and not token_file):
         login = _sign_on(cluster, issuer)
     else:
         login = SavedLogin(cluster.url, _read_token(cluster, given))
+    login.endpoints = endpoints
     actor, label = check_token(cluster, options, login.token)
     if git is None:
         git = git_config.settings_file(path).exists() or _ask_about_git(cluster)
@@ -117,6 +126,13 @@ def _context_name(cluster: Cluster, path: Path, wanted: str | None) -> str:
         raise Failure(f"context {name!r} already exists", next_step="pass --context NEW-NAME")
     contexts.with_context(Context(name, ()), use=True)  # checks the name before the user signs in
     return name
+
+
+def _earlier_endpoints(path: Path) -> tuple[str, ...]:
+    try:
+        return tuple(load_login(path).endpoints)
+    except LoginError:  # the first login, or one that replaces a damaged file
+        return ()
 
 
 def _read_token(cluster: Cluster, given: Settings) -> str:

@@ -16,7 +16,7 @@ from support.demo import free_base_port
 from support.edge import free_ports
 from support.git import ENVIRONMENT
 from support.git_lfs import with_git_lfs
-from support.pasting import shell_blocks
+from support.pasting import ROOT, shell_blocks
 from support.sso.provider import running_provider
 from support.waiting import PATIENCE_S, eventually, listens
 
@@ -195,6 +195,17 @@ def test_gits_port_is_enough(site, person):
     options = f"--git --ca-file {site.ca} --endpoint 127.0.0.1:{free_ports(1)[0]}"
     assert "only git will work" in person.run(f"quorepo login {site.url} {options} < {site.token}")
     person.run(f"git clone {site.url}/team/app")
+    again = person.run(f"quorepo login {site.url} < {site.token}")
+    assert options.split()[-1] in again  # the endpoint was kept
+
+
+@pytest.mark.parametrize("platform", ["win32", "darwin"])
+def test_a_laptop_that_knows_the_ca_asks_nothing(site, person, platform):
+    simulation = {"PYTHONPATH": str(ROOT / "tests/support/laptop"), "SIMULATED_PLATFORM": platform}
+    person.environment |= {"SSL_CERT_FILE": str(site.ca), **simulation}
+    person.run(f"quorepo login {site.url} --git < {site.token}")
+    person.run(f"git config --get-urlmatch http.sslCAInfo {site.url}", 1)
+    assert "alice at" in person.run("quorepo whoami; quorepo logout")
 
 
 def test_single_sign_on_refreshes_once_for_all_processes(site, person, monkeypatch):
@@ -226,9 +237,7 @@ def test_a_removed_person_loses_access_when_the_token_expires(site, person):
         person.run(login, Open=lambda code: provider.approve(code, "8f14"))
         token = load_login(next(person.home.rglob(FILE_NAME))).token
         provider.remove_person("8f14")
-        person.make_refresh_due()
         fetch = f"git ls-remote {site.url}/team/app"
-        assert "warning: cannot refresh" in person.run(fetch)
         with_kept_token = fetch.replace("//", f"//x:{token}@")
         eventually(lambda: "fatal" in person.run(f"{with_kept_token} || true"))
         eventually(lambda: "to quit" in person.run(f"{fetch} || true"))

@@ -26,6 +26,7 @@ from quorepo.rpc.common.tokens import LOGIN_PATH
 def serve(tmp_path, monkeypatch):
     """Starts servers. `answers` has a list of (status, JSON) for each path; the last one stays."""
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "none"))  # loading all CAs is slow
     servers = []
 
     class Handler(BaseHTTPRequestHandler):
@@ -141,13 +142,24 @@ def test_a_failed_refresh_loses_no_refresh_token(serve, tmp_path):
     token = jwt.encode({"iat": 0, "exp": 3600}, "k" * 32)  # the clocks are far apart
     answers = [(503, {}), (200, {"refresh_token": "r2"}), (200, {"id_token": token}), (400, {})]
     server.answers = {"/": answers}
-    SavedLogin("url", "old", "client", server.url, refresh_token="r1").save(path)
+    SavedLogin(
+        "url", "old", client_id="client", token_endpoint=server.url, refresh_token="r1"
+    ).save(path)
     for cause in ("unavailable", "no valid ID token"):
         with pytest.raises(LoginError, match=cause):
             current_token(path)
     assert current_token(path) == token
     assert load_login(path).is_fresh()
     assert load_login(path).refresh_token == "r2"
+
+
+def test_a_valid_token_serves_while_the_provider_is_down(serve, tmp_path, capsys):
+    server, path = serve(), tmp_path / "login"
+    server.answers = {"/": [(503, {})]}
+    provider = {"client_id": "client", "token_endpoint": server.url, "refresh_token": "r"}
+    SavedLogin("url", "old", expires_s=now().timestamp() + 3600, **provider).save(path)
+    assert [current_token(path), current_token(path)] == ["old", "old"]
+    assert capsys.readouterr().err.count("warning") == 1
 
 
 def test_the_credential_helper_imports_nothing_heavy(tmp_path):
