@@ -29,7 +29,7 @@ EXIT_CODES = {
     EXIT_UNKNOWN: "the outcome is not known; repeating with its request id is harmless",
     EXIT_REFUSED: "refused by a safety check or not confirmed; nothing was changed",
     EXIT_FOUND: "a check found a problem; nothing was changed",
-    EXIT_PARTLY: "mirror sync: not in sync; other commands: unfinished; may be partly done",
+    EXIT_PARTLY: "mirror sync, node shrink, user, login, logout: may be only partly done",
     69: "serve: the machine lacks a listener's address",
     70: "serve: a process cannot start",
     74: "serve: I/O error of the disk",
