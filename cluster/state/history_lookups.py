@@ -42,9 +42,8 @@ def transactions_after(
             break
     for index, of_entry in itertools.groupby(rows, lambda row: row[3]):
         entry, timeline = list(of_entry), timeline_of_entry(starts, index)
-        for place, (repository_id, counter, kind, _, time_ms, actor, request_id) in enumerate(
-            entry
-        ):
+        for place, row in enumerate(entry):
+            repository_id, counter, kind, _, time_ms, actor, request_id = row
             values = (index, repository_id, timeline, counter, kind, time_ms, actor, request_id)
             label = label_at(connection, index, actor)
             found.append(TransactionRow(*values, place, place == len(entry) - 1, label))

@@ -7,6 +7,7 @@ import datetime
 import ssl
 import warnings
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
@@ -24,6 +25,7 @@ from quorepo.rpc.config.cluster_config import TlsSection
 from quorepo.rpc.config.listener_config import ListenerTls
 from quorepo.rpc.edge.access.tls import ListenerCertificate
 from quorepo.rpc.edge.http.http_server import start_server
+from quorepo.rpc.edge.http.login_route import _cluster_ca
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.storage.errors import ConfigError
 
@@ -296,3 +298,19 @@ def test_a_moved_link_is_followed(tmp_path):
     certificate.refresh()
     assert not certificate.report().unusable
     assert certificate.report().expires_s > now().timestamp() + 59 * 86400
+
+
+def test_login_gets_the_clusters_ca_only_if_a_listener_uses_it(tmp_path: Path) -> None:
+    listener = Listener(tmp_path, certificate_file="web.pem", key_file="web.key")
+    listener.write_pair(["localhost"])
+    listener.write("ca.pem", authority().certificate_pem + authority().key_pem)
+
+    def published(http, api):
+        sections = {"http": http, "grpc": api, "cluster": listener.cluster}
+        config = {name: SimpleNamespace(tls=tls) for name, tls in sections.items()}
+        return _cluster_ca(SimpleNamespace(**config)).encode()
+
+    assert published(listener.tls, None) == b""
+    assert published(listener.tls, ListenerTls()) == authority().certificate_pem
+    listener.write("web.pem", issue_listener_certificate(authority(), ["a"], now()).certificate_pem)
+    assert published(listener.tls, None) == authority().certificate_pem
