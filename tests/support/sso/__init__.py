@@ -1,0 +1,1 @@
+"""A real provider for single sign-on."""
