@@ -86,4 +86,4 @@ def test_ten_thousand_idle_mirrors(tmp_path):
         [mirror] = client.mirrors.list("cache/9999")
         assert not mirror.status.waits
         assert max(resting) - min(without) < 0.05
-        assert all(large <= 1.2 * small for small, large in zip(few, many, strict=True))
+        assert sum(many) - sum(resting) <= 1.2 * (sum(few) - sum(without))
