@@ -223,6 +223,55 @@ def grants_below(
     return [(GrantRow._make(row[:3]), row[3]) for row in rows]
 
 
+def grantees_around(
+    connection: Connection, path: str, scopes: tuple[str, ...], after: tuple[str, ...], limit: int
+) -> list[tuple[GrantRow, str, str]]:
+    """Returns a page of (grant, its path, user) for the grants on `scopes` and below `path`.
+
+    A group's grant has a row for each member. The order is (subject, scope, user).
+    """
+    start = path.removeprefix("/") if path.endswith("/") else None
+    below = scopes_below(connection, path)
+    grants, only = _source("grants", None if below is None else [*scopes, *below])
+    rows = connection.execute(
+        "SELECT subject, scope, role, coalesce(path, scope) AS shown, coalesce(user, subject) AS n"
+        f" FROM {grants} LEFT JOIN paths ON repository_id = scope"
+        " LEFT JOIN group_members ON group_name = subject"
+        " WHERE (subject, scope) >= (?, ?) AND (subject, scope, n) > (?, ?, ?)"
+        " AND (scope IN (SELECT value FROM json_each(?)) OR substr(shown, 1, length(?)) = ?)"
+        " ORDER BY subject, scope, n LIMIT ?",
+        (*only, *after[:2], *after, json.dumps(scopes), start, start, limit),
+    )
+    return [(GrantRow._make(row[:3]), row[3], row[4]) for row in rows]
+
+
+def admins_on(connection: Connection, scopes: tuple[str, ...]) -> list[str]:
+    """Returns the users and groups that are granted `admin` on exactly these scopes."""
+    grants, only = _source("grants", scopes)
+    query = f"SELECT subject FROM {grants} WHERE role = 'admin'"
+    return [subject for (subject,) in connection.execute(query, only)]
+
+
+def related_names(connection: Connection, subject: str) -> list[str]:
+    """Returns a user with its groups, or a group's members with all of their groups."""
+    members = [row.name for row in users(connection, subject, "", -1)] or [subject]
+    return [name for member in members for name in (member, *groups_of(connection, member))]
+
+
+def folder_policies_around(
+    connection: Connection, kind: str, path: str, scopes: tuple[str, ...]
+) -> list[PolicyRow]:
+    """Returns the policies of a kind on the folders among `scopes` and below `path`."""
+    if path == "/":
+        return policies_on_folders(connection, kind)
+    folders = {scope for scope in scopes if scope.endswith("/")}
+    if path.endswith("/"):
+        query = "SELECT scope FROM policies WHERE kind = ? AND scope > ? AND scope < ?"
+        end = f"{path[:-1]}0"  # "0" follows "/"
+        folders.update(scope for (scope,) in connection.execute(query, (kind, path, end)))
+    return policies_on(connection, kind, tuple(sorted(folders)))
+
+
 def paths_of(connection: Connection, repository_id: str) -> list[str]:
     """The path that a repository has now."""
     query = "SELECT path FROM paths WHERE repository_id = ?"

@@ -37,6 +37,7 @@ _INDEXES = {
     "asked_mirrors": (formats.ACCESS_FORMAT, f"policies (CAST(record AS INT)) {ASKED_MIRRORS}"),
     "sealed_mirrors": (formats.ACCESS_FORMAT, f"policies (scope) {SEALED_MIRRORS}"),
     "troubled_mirrors": (formats.ACCESS_FORMAT, f"policies (scope) {TROUBLED_MIRRORS}"),
+    "lock_owners": (formats.LFS_FORMAT, "lfs_locks (owner)"),
     "access_paths": (formats.ACCESS_FORMAT, "access_history (path)"),
     "former_paths": (
         formats.ACCESS_FORMAT,

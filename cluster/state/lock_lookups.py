@@ -43,6 +43,17 @@ def locks_from(
     return list(map(LockRow._make, connection.execute(query, (repository_id, first_path, limit))))
 
 
+def lock_counts(connection: Connection, owners: set[str]) -> list[tuple[str, str, int]]:
+    """Returns (repository id, owner, count) for the locks of each `NAME` and `NAME:LABEL`."""
+    if not has_format(connection, LFS_FORMAT):
+        return []
+    query = (
+        "SELECT repository_id, owner, count(*) FROM lfs_locks WHERE owner >= ?1"
+        " AND owner < ?1 || ';' AND (owner = ?1 OR owner >= ?1 || ':') GROUP BY 2, 1"
+    )
+    return [row for owner in sorted(owners) for row in connection.execute(query, (owner,))]
+
+
 def locks_fingerprint(connection: Connection, repository_id: str) -> tuple[int, bytes]:
     """A log index since which the repository's locks have not changed, and a digest that is equal
     on all replicas that give this index; empty in an older state.

@@ -54,6 +54,11 @@ class AccessServiceStub:
                 request_serializer=quorepo_dot_v1_dot_access__pb2.ListGrantsRequest.SerializeToString,
                 response_deserializer=quorepo_dot_v1_dot_access__pb2.ListGrantsResponse.FromString,
                 _registered_method=True)
+        self.ListAccess = channel.unary_unary(
+                '/quorepo.v1.AccessService/ListAccess',
+                request_serializer=quorepo_dot_v1_dot_access__pb2.ListAccessRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_access__pb2.ListAccessResponse.FromString,
+                _registered_method=True)
         self.CheckAccess = channel.unary_unary(
                 '/quorepo.v1.AccessService/CheckAccess',
                 request_serializer=quorepo_dot_v1_dot_access__pb2.CheckAccessRequest.SerializeToString,
@@ -134,6 +139,13 @@ class AccessServiceServicer:
 
     def ListGrants(self, request, context):
         """The grants on a path and below it. Needs an admin of the path or above.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListAccess(self, request, context):
+        """Everyone with access to a path or to a part of it, and why. Needs an admin of the path or above.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -232,6 +244,11 @@ def add_AccessServiceServicer_to_server(servicer, server):
                     servicer.ListGrants,
                     request_deserializer=quorepo_dot_v1_dot_access__pb2.ListGrantsRequest.FromString,
                     response_serializer=quorepo_dot_v1_dot_access__pb2.ListGrantsResponse.SerializeToString,
+            ),
+            'ListAccess': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListAccess,
+                    request_deserializer=quorepo_dot_v1_dot_access__pb2.ListAccessRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_access__pb2.ListAccessResponse.SerializeToString,
             ),
             'CheckAccess': grpc.unary_unary_rpc_method_handler(
                     servicer.CheckAccess,
@@ -392,6 +409,33 @@ class AccessService:
             '/quorepo.v1.AccessService/ListGrants',
             quorepo_dot_v1_dot_access__pb2.ListGrantsRequest.SerializeToString,
             quorepo_dot_v1_dot_access__pb2.ListGrantsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListAccess(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.AccessService/ListAccess',
+            quorepo_dot_v1_dot_access__pb2.ListAccessRequest.SerializeToString,
+            quorepo_dot_v1_dot_access__pb2.ListAccessResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -46,6 +46,8 @@ class AccessServiceStub:
     """
     ListGrants: _grpc.UnaryUnaryMultiCallable[_access_pb2.ListGrantsRequest, _access_pb2.ListGrantsResponse]
     """The grants on a path and below it. Needs an admin of the path or above."""
+    ListAccess: _grpc.UnaryUnaryMultiCallable[_access_pb2.ListAccessRequest, _access_pb2.ListAccessResponse]
+    """Everyone with access to a path or to a part of it, and why. Needs an admin of the path or above."""
     CheckAccess: _grpc.UnaryUnaryMultiCallable[_access_pb2.CheckAccessRequest, _access_pb2.CheckAccessResponse]
     """The role of a user on a path, and the grants that decide it. For that user, and for admins of the path or above."""
     GetCaller: _grpc.UnaryUnaryMultiCallable[_access_pb2.GetCallerRequest, _access_pb2.Caller]
@@ -84,6 +86,8 @@ class AccessServiceAsyncStub(AccessServiceStub):
     """
     ListGrants: _aio.UnaryUnaryMultiCallable[_access_pb2.ListGrantsRequest, _access_pb2.ListGrantsResponse]  # type: ignore[assignment]
     """The grants on a path and below it. Needs an admin of the path or above."""
+    ListAccess: _aio.UnaryUnaryMultiCallable[_access_pb2.ListAccessRequest, _access_pb2.ListAccessResponse]  # type: ignore[assignment]
+    """Everyone with access to a path or to a part of it, and why. Needs an admin of the path or above."""
     CheckAccess: _aio.UnaryUnaryMultiCallable[_access_pb2.CheckAccessRequest, _access_pb2.CheckAccessResponse]  # type: ignore[assignment]
     """The role of a user on a path, and the grants that decide it. For that user, and for admins of the path or above."""
     GetCaller: _aio.UnaryUnaryMultiCallable[_access_pb2.GetCallerRequest, _access_pb2.Caller]  # type: ignore[assignment]
@@ -143,6 +147,14 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.ListGrantsResponse, _abc.Awaitable[_access_pb2.ListGrantsResponse]]:
         """The grants on a path and below it. Needs an admin of the path or above."""
+
+    @_abc_1.abstractmethod
+    def ListAccess(
+        self,
+        request: _access_pb2.ListAccessRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_access_pb2.ListAccessResponse, _abc.Awaitable[_access_pb2.ListAccessResponse]]:
+        """Everyone with access to a path or to a part of it, and why. Needs an admin of the path or above."""
 
     @_abc_1.abstractmethod
     def CheckAccess(

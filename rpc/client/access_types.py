@@ -15,6 +15,7 @@ from quorepo.rpc.client.literals import Role, TokenOperation
 __all__ = [
     "AccessChange",
     "AccessCheck",
+    "AccessEntry",
     "AddedIssuer",
     "Binding",
     "Callback",
@@ -50,6 +51,18 @@ class AccessChange:
     warnings: tuple[str, ...] = added(())  # such as of a rule that matches no ref
     matched_refs: int | None = added(None)  # of `rules.set`; None from a node of an older release
     may_match_more: bool = added(False)  # the node stopped counting
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class AccessEntry:
+    """One reason why somebody has access to a path; see `client.access.who`."""
+
+    kind: str
+    name: str
+    operations: tuple[str, ...]
+    path: str
+    subject: str
+    reason: str
 
 
 @with_added_fields

@@ -29,6 +29,7 @@ from aiohttp import web
 from quorepo.cluster.state.changes import Changes
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.config.sections import ApiSection
+from quorepo.rpc.edge.access.access_list import AccessList
 from quorepo.rpc.edge.access.commit_keys import CommitKeys, ServerKeys
 from quorepo.rpc.edge.access.cookies import Cookies
 from quorepo.rpc.edge.access.credential_expiry import expiring_credentials_job
@@ -80,6 +81,7 @@ from quorepo.rpc.edge.grpc.ref_log import RefLog
 from quorepo.rpc.edge.grpc.ref_restore import RefRestores
 from quorepo.rpc.edge.grpc.ref_service import RefService
 from quorepo.rpc.edge.grpc.ref_updates import RefUpdates
+from quorepo.rpc.edge.grpc.removal_warnings import RemovalWarnings
 from quorepo.rpc.edge.grpc.repository_erasure import RepositoryErasures
 from quorepo.rpc.edge.grpc.repository_purge import RepositoryPurges
 from quorepo.rpc.edge.grpc.repository_service import RepositoryService
@@ -580,9 +582,11 @@ class Edge(ReadPath):
 
     def _admin_services(self, config: NodeConfig) -> list[object]:
         integrations = Integrations(self.directory, self.owners)
+        access_list = AccessList(self.directory, self.owners, self.users_file)
         access_calls = AccessCalls(
-            self.access_changes, self.directory, integrations, self.users_file, self.origins
-        )
+            self.access_changes, self.directory, integrations, self.users_file, self.origins,
+            RemovalWarnings(access_list, self.directory, integrations, self.states),
+        )  # fmt: skip
         return [
             AccessService(
                 access_calls, self.core, self.directory, self.guard, self.issuer_keys, self.minter,

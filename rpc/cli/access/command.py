@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+import shlex
 from typing import TYPE_CHECKING
 
 import click
@@ -15,6 +17,7 @@ from quorepo.rpc.cli.access.reports import (
     emit_rows,
     emit_token,
     grant_document,
+    note_remaining,
 )
 from quorepo.rpc.cli.access.rule import rule
 from quorepo.rpc.cli.common.client import api_client
@@ -71,6 +74,7 @@ def grant(name: str, role: Role, path: str, request_id: str | None, settings: Se
         note(f"warning: every user now has the role {role} on {path}; `read` makes it public")
     document = {"name": name, "role": role, "path": path}
     emit_change(change, document, settings.output, f"granted {role} on {path} to {name}")
+    note_remaining(change, name)
 
 
 @command.command("revoke")
@@ -121,6 +125,29 @@ def list_(path: str, name: str, settings: Settings) -> None:
     with api_client(settings) as client:
         documents = [grant_document(found) for found in client.access.list(path, subject=name)]
     emit_rows(documents, settings.output, ("name", "role", "path"))
+    if path != "/" and settings.output == "table":
+        note(f"inherited grants apply too; see quorepo access who {shlex.quote(path)}")
+
+
+@command.command("who")
+@click.argument("path", shell_complete=complete_repository)
+@common_options
+def who(path: str, settings: Settings) -> None:
+    """Shows everyone with access to a path, and why.
+
+    It covers inherited grants, groups, public access, the users file, issuers and their bindings,
+    login callbacks and forges. For a folder, it includes access to anything below it.
+
+    \b
+    Example:
+      quorepo access who team/app
+    """
+    with api_client(settings) as client:
+        documents = [
+            dataclasses.asdict(entry) | {"operations": list(entry.operations)}
+            for entry in sorted(client.access.who(path), key=lambda e: (e.kind, e.name, e.path))
+        ]
+    emit_rows(documents, settings.output, ("kind", "name", "operations", "path", "reason"))
 
 
 @command.command("check")

@@ -25,12 +25,16 @@ def emit_removal(
     change: AccessChange, document: Mapping[str, Any], output: str, sentence: str
 ) -> None:
     """Prints a removal, and warns on standard error of the roles that `document["name"]` keeps."""
-    name = document["name"]
     left = {
         "remaining": [grant_document(grant) for grant in change.remaining],
         "remaining_count": change.remaining_count,
     }
     emit_change(change, {**document, **left}, output, sentence)
+    note_remaining(change, document["name"])
+
+
+def note_remaining(change: AccessChange, name: str) -> None:
+    """Warns on standard error of the roles that a user or group keeps."""
     for grant in change.remaining:
         through = "" if grant.subject == name else f" through {grant.subject}"
         note(f"warning: {name} still has the role {grant.role} on {grant.path}{through}")

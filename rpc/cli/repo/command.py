@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
+import shlex
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypedDict
 
@@ -381,6 +382,11 @@ def rename(path: str, new_path: str, request_id: str | None, settings: Settings)
         renamed = client.repositories.rename(path, new_path, request_id=request_id)
     document = {"repository_id": renamed.repository_id, "path": renamed.path}
     emit_done(document, settings.output, f"renamed {path} to {renamed.path}")
+    if path.strip("/").rpartition("/")[0] != renamed.path.rpartition("/")[0]:
+        note(
+            "warning: its own grants, rules and LFS locks stay, but it now inherits from another "
+            f"folder; see quorepo access who {shlex.quote(renamed.path)}"
+        )
 
 
 @command.command("fork")

@@ -19,6 +19,7 @@ from quorepo.rpc.client.access_arguments import (
 from quorepo.rpc.client.access_types import (
     AccessChange,
     AccessCheck,
+    AccessEntry,
     AddedIssuer,
     Caller,
     Grant,
@@ -87,6 +88,16 @@ class Access:
             pb.ListGrantsResponse,
             lambda: pb.ListGrantsRequest(path=path, subject=subject, page_size=page_size),
             lambda answer: (taken(Grant, grant) for grant in answer.grants),
+        )
+        return Listing(call)
+
+    def who(self, path: str, *, page_size: int = 1000) -> Listing[AccessEntry]:
+        """Lists everyone with access to a path or to a part of it, and why."""
+        call = PagedCall(
+            self._calls,
+            pb.ListAccessResponse,
+            lambda: pb.ListAccessRequest(path=path, page_size=page_size),
+            lambda answer: (taken(AccessEntry, entry) for entry in answer.entries),
         )
         return Listing(call)
 

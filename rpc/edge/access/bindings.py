@@ -45,6 +45,11 @@ def stored_bindings(directory: Directory, issuer: str) -> list[access_pb2.Bindin
     return [access_pb2.Binding.FromString(row.record) for row in own]
 
 
+def conditions_text(binding: access_pb2.Binding) -> str:
+    """Formats a binding's conditions for people."""
+    return ", ".join(f"{c.claim}={'|'.join([*c.values, *c.globs])}" for c in binding.conditions)
+
+
 def bound_limit(directory: Directory, issuer: str, claims: Mapping[str, Any]) -> Limit:
     """Returns the combined rights of the bindings that match the claims. Raises Unauthenticated.
 

@@ -7,13 +7,16 @@ from sqlite3 import Connection
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_lookups import GrantRow
-from quorepo.rpc.edge.request.rights import ANYONE, Resource, deciding_grants
+from quorepo.rpc.edge.request.rights import ANYONE, ROLES, Resource, deciding_grants
 
 
 def reaching(
-    connection: Connection, subject: str, resources: Sequence[Resource]
+    connection: Connection,
+    subject: str,
+    resources: Sequence[Resource],
+    roles: Sequence[str] = ROLES[1:],
 ) -> list[tuple[GrantRow, str]]:
-    """The grants that give a subject a role on these resources or below them, each with its path.
+    """The grants that give a subject one of `roles` on or below these resources, with their paths.
     The subject's own grants come first, and those of `@anyone` last."""
     names = (subject, *access_lookups.groups_of(connection, subject), ANYONE)
     found: dict[GrantRow, str] = {}
@@ -27,7 +30,7 @@ def reaching(
             for grant, path in _grants_of(connection, name, top):
                 if not folders.isdisjoint(Resource(path).scopes):
                     found[grant] = path
-    giving = [(grant, path) for grant, path in found.items() if grant.role != "none"]
+    giving = [(grant, path) for grant, path in found.items() if grant.role in roles]
     return sorted(giving, key=lambda row: (names.index(row[0].subject), row[1]))
 
 

@@ -16,9 +16,11 @@ from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.internal.v1.access_pb2 import AccessResult, ChangeAccess
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges, new_key
+from quorepo.rpc.edge.access.access_list import START
 from quorepo.rpc.edge.access.bindings import (
     check_room,
     checked_binding,
+    conditions_text,
     likely_mistakes,
     stored_bindings,
 )
@@ -41,6 +43,7 @@ from quorepo.rpc.edge.grpc.issuer_checks import (
     set_login,
     unnamed_changes,
 )
+from quorepo.rpc.edge.grpc.removal_warnings import Loss, RemovalWarnings
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Origins
@@ -63,6 +66,7 @@ from quorepo.v1 import access_pb2, access_pb2_grpc
 
 _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
 _REMAINING_MAX = 100
+_ENTRY_BYTES = 1024
 
 
 class _Request(Protocol):
@@ -94,7 +98,9 @@ class AccessCalls:
         integrations: Integrations,
         users_file: UsersFile,
         origins: Origins,
+        removals: RemovalWarnings,
     ) -> None:
+        self.removals = removals
         self._access_changes = access_changes
         self._directory = directory
         self._integrations = integrations
@@ -102,26 +108,32 @@ class AccessCalls:
         self._origins = origins
 
     async def commit(
-        self, request: _Request, context: Context, change: ChangeAccess
+        self, request: _Request, context: Context, change: ChangeAccess, loss: Loss | None = None
     ) -> tuple[access_pb2.AccessChange, AccessResult]:
-        """Makes the caller's change, and waits until every node that answers has it."""
+        """Makes the caller's change, and waits until every node that answers has it.
+
+        With a `loss`, the answer warns of what remains and of what is left without an owner.
+        """
+        if loss:
+            await self.removals.prepare(loss)
         origin = self._origins.of(request)
         result = await self._access_changes.propose(
             change, origin, time_left_s(context, PROPOSE_TIMEOUT_S)
         )
         behind = await self._access_changes.nodes_behind(result.log_index)
-        return access_pb2.AccessChange(nodes_behind=behind), result
+        warnings = await self.removals.after(loss) if loss else []
+        return access_pb2.AccessChange(nodes_behind=behind, warnings=warnings), result
 
     async def is_applied(self, request: _Request) -> bool:
         """Returns whether this node has applied an earlier attempt of the request."""
         return bool(await self._access_changes.actors_of(self._origins.of(request)))
 
     async def commit_demotion(
-        self, request: _Request, context: Context, change: ChangeAccess, subject: str
+        self, request: _Request, context: Context, change: ChangeAccess, loss: Loss
     ) -> tuple[access_pb2.AccessChange, AccessResult]:
         """Commits a change of the subject's rights, and warns of each integration that it stops."""
-        running = await self._integrations.running_for(subject)
-        answer, result = await self.commit(request, context, change)
+        running = await self._integrations.running_for(loss.subject)
+        answer, result = await self.commit(request, context, change, loss)
         with after_commit("which integrations it stops"):
             answer.warnings.extend(self._integrations.stopped(running))
         return answer, result
@@ -131,17 +143,17 @@ class AccessCalls:
         request: _Request,
         context: Context,
         change: ChangeAccess,
-        subject: str,
+        loss: Loss,
         remaining: Callable[[Connection], list[tuple[GrantRow, str]]],
     ) -> access_pb2.AccessChange:
         """Commits a change that takes a right away. The answer names what the subject keeps."""
-        answer, result = await self.commit_demotion(request, context, change, subject)
-        with after_commit(f"what {subject!r} keeps"):
+        answer, result = await self.commit_demotion(request, context, change, loss)
+        with after_commit(f"what {loss.subject!r} keeps"):
             rows = await self._directory.many_rows(remaining)
         for grant, path in rows[:_REMAINING_MAX]:
             answer.remaining.add(subject=grant.subject, role=role_message(grant.role), path=path)
         answer.remaining_count, answer.revoked_count = len(rows), result.revoked
-        answer.in_users_file = subject in self._users_file.users.roles
+        answer.in_users_file = loss.subject in self._users_file.users.roles
         return answer
 
     def in_place_of_stored(self, kind: str, scope: str, name: str = "") -> entries.SetPolicy:
@@ -206,8 +218,11 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         grant = self._grant(request.subject, resource, role_of(request.role))
         warning = self._access_calls.unknown_subject(grant.subject)
         calls, change = self._access_calls, ChangeAccess(set_grant=grant)
-        if grant.role != "admin" and role_on(self._directory, grant.subject, resource) == "admin":
-            answer, _ = await calls.commit_demotion(request, context, change, grant.subject)
+        higher = ROLES[ROLES.index(role_of(request.role)) + 1 :]
+        if grant.role == "none" or role_on(self._directory, grant.subject, resource) in higher:
+            left = partial(reaching, subject=grant.subject, resources=[resource], roles=higher)
+            loss = Loss(grant.subject, resource)
+            answer = await calls.commit_removal(request, context, change, loss, left)
         else:
             answer, _ = await calls.commit(request, context, change)
         answer.warnings.extend(filter(None, [warning]))
@@ -250,7 +265,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
     ) -> access_pb2.AccessChange:
         left = partial(reaching, subject=request.subject, resources=[resource])
         return await self._access_calls.commit_removal(
-            request, context, change, request.subject, left
+            request, context, change, Loss(request.subject, resource), left
         )
 
     def _grant(self, subject: str, resource: Resource, role: str) -> entries.SetGrant:
@@ -287,6 +302,28 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         if len(rows) > size:
             last, _path = rows[size - 1]
             answer.next_page_token = key.token(f"{last.subject} {last.scope}".encode())
+        return answer
+
+    async def ListAccess(
+        self, request: access_pb2.ListAccessRequest, context: Context
+    ) -> access_pb2.ListAccessResponse:
+        """Returns a page of those who have access to a path or below it, and why."""
+        resource = await self._guard.administered(caller(), request.path or "/")
+        key = PageKey("access", resource.path)
+        after = (*key.key(request.page_token).decode(errors="replace").split("\n"), *START)[:3]
+        left = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
+        answer, access_list = (
+            access_pb2.ListAccessResponse(),
+            self._access_calls.removals.access_list,
+        )
+        async for position, entry in access_list.entries(resource, after):
+            if entry is None:
+                continue
+            answer.entries.append(entry)
+            left -= 1 + entry.ByteSize() // _ENTRY_BYTES  # a binding's claims can be long
+            if left <= 0:
+                answer.next_page_token = key.token("\n".join(position).encode())
+                break
         return answer
 
     async def CheckAccess(
@@ -366,7 +403,14 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
             replace=request.replace,
             summary=issuer.url or f"{', '.join(issuer.operations)} below {', '.join(issuer.below)}",
         )
-        change = await self._commit(request, context, ChangeAccess(set_issuer=stored))
+        lost = [
+            path
+            for old in replaced
+            for path in old.below
+            if path not in issuer.below or set(old.operations).difference(issuer.operations)
+        ]
+        loss = Loss(issuer.name, paths=lost) if lost else None
+        change = await self._commit(request, context, ChangeAccess(set_issuer=stored), loss)
         for old in replaced:
             change.warnings.extend(unnamed_changes(issuer, request.issuer, old))
         return access_pb2.AddIssuerResponse(issuer=issuer, change=change)
@@ -400,16 +444,17 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         binding = checked_binding(request.binding, "".join(urls))
         check_room(self._directory, name, binding)
         warnings = list(likely_mistakes(self._directory, binding, "".join(urls)))
-        claims = (f"{c.claim}={'|'.join([*c.values, *c.globs])}" for c in binding.conditions)
         policy = entries.SetPolicy(
             kind=BINDING,
             scope="/",
             name=f"{name}/{binding.name}",
             record=binding.SerializeToString(),
             summary=f"{', '.join(binding.operations)} on {', '.join(binding.repositories)} "
-            f"for {', '.join(claims)}",
+            f"for {conditions_text(binding)}",
         )
-        answer = await self._commit(request, context, ChangeAccess(set_policy=policy))
+        is_same = binding in stored_bindings(self._directory, name)
+        loss = None if is_same else await self._loss_of(name, binding.name)
+        answer = await self._commit(request, context, ChangeAccess(set_policy=policy), loss)
         answer.warnings.extend(warnings)
         return answer
 
@@ -421,7 +466,17 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         issuer = checked_name(request.issuer_name, "an issuer")
         name = f"{issuer}/{checked_name(request.binding_name, 'a binding')}"
         policy = entries.SetPolicy(kind=BINDING, scope="/", name=name)
-        return await self._commit(request, context, ChangeAccess(set_policy=policy))
+        loss = await self._loss_of(issuer, request.binding_name)
+        return await self._commit(request, context, ChangeAccess(set_policy=policy), loss)
+
+    async def _loss_of(self, issuer: str, binding: str = "") -> Loss | None:
+        """Returns the loss of an issuer's paths, or of one binding's; None if there are none."""
+        await self._states.confirm_directory()
+        paths = [path for stored in self._stored(issuer) for path in stored.below]
+        for each in stored_bindings(self._directory, issuer):
+            if binding in ("", each.name):
+                paths += each.repositories
+        return Loss(issuer, paths=paths) if paths else None
 
     async def ListIssuers(
         self, request: access_pb2.ListIssuersRequest, context: Context
@@ -452,6 +507,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
                 f"this ends only tokens whose claim 'sub' itself begins with '{name}:'; for a name "
                 "from the audit, repeat the command without that part"
             )
+        answer.warnings.append(f"the tokens that {name!r} signs from now on still give access")
         return answer
 
     async def RemoveIssuer(
@@ -461,19 +517,21 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         await self._guard.authorize("admin")
         name = checked_name(request.issuer_name, "an issuer")
         change = ChangeAccess(set_issuer=entries.SetIssuer(name=name))
-        return await self._commit(request, context, change)
+        return await self._commit(request, context, change, await self._loss_of(name))
 
     async def RotateSigningKey(
         self, request: access_pb2.RotateSigningKeyRequest, context: Context
     ) -> access_pb2.AccessChange:
         """Replaces the signing key, as is needed after the theft of a disk or of the state."""
         await self._guard.authorize("admin")
-        return await self._commit(request, context, new_key(replace=True))
+        answer = await self._commit(request, context, new_key(replace=True))
+        answer.warnings.append("the tokens of users and issuers stay valid, and can mint again")
+        return answer
 
     async def _commit(
-        self, request: _Request, context: Context, change: ChangeAccess
+        self, request: _Request, context: Context, change: ChangeAccess, loss: Loss | None = None
     ) -> access_pb2.AccessChange:
-        return (await self._access_calls.commit(request, context, change))[0]
+        return (await self._access_calls.commit(request, context, change, loss))[0]
 
 
 def checked_subject(subject: str) -> str:

@@ -16,6 +16,7 @@ from quorepo.rpc.edge.grpc.access_service import AccessCalls
 from quorepo.rpc.edge.grpc.conversions import PageKey, page_size
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.grpc.removal_warnings import Loss
 from quorepo.rpc.edge.imports.fetching import check_url
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Resource
@@ -64,9 +65,9 @@ class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
         policy.summary = ", ".join([callback.url, *flags])
         owner = self._owners.record(caller(), "callback", resource)
         policy.record = record_of(callback, request.secret, owner)
-        return (await self._access_calls.commit(request, context, ChangeAccess(set_policy=policy)))[
-            0
-        ]
+        loss = None if callback.authenticates else self._loss(resource)
+        change = ChangeAccess(set_policy=policy)
+        return (await self._access_calls.commit(request, context, change, loss))[0]
 
     async def RemoveCallback(
         self, request: callback_pb2.RemoveCallbackRequest, context: Context
@@ -74,9 +75,14 @@ class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
         """Removes a callback. Fails if there is none, so that a mistyped path is noticed."""
         resource = await self._guard.administered(caller(), request.path)
         policy = self._policy(resource, authenticates=False)
-        return (await self._access_calls.commit(request, context, ChangeAccess(set_policy=policy)))[
-            0
-        ]
+        change = ChangeAccess(set_policy=policy)
+        return (await self._access_calls.commit(request, context, change, self._loss(resource)))[0]
+
+    def _loss(self, resource: Resource) -> Loss | None:
+        """Returns what the users of the path's login callback lose with it, if there is one."""
+        if any(one.authenticates for one in callbacks_on(self._directory, resource.scopes[:1])):
+            return Loss(resource.path, resource, paths=[resource.path])
+        return None
 
     def _policy(self, resource: Resource, authenticates: bool) -> SetPolicy:
         scope = resource.scopes[0]

@@ -16,12 +16,14 @@ from quorepo.internal.v1.webhook_pb2 import StoredWebhook
 from quorepo.rpc.edge.access.grants import administers
 from quorepo.rpc.edge.access.mirror_records import decoded
 from quorepo.rpc.edge.access.owners import Kind, Owners, owner_name
+from quorepo.rpc.edge.access.ref_rules import RULE
 from quorepo.rpc.edge.callbacks.records import Callback
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.webhooks.records import shown_url
 from quorepo.storage.errors import PermissionDenied
+from quorepo.v1.rule_pb2 import Rule
 from quorepo.v1.user_pb2 import Integration
 
 KINDS: tuple[Kind, ...] = get_args(Kind)
@@ -45,7 +47,7 @@ class Found(NamedTuple):
 
 
 class _OwnerIndex:
-    """Finds integrations by owner, which SQL cannot do because it is inside their records.
+    """Finds integrations by owner and rules by pusher, which SQL cannot read from their records.
 
     It reads all of them once, and then follows the history. Blocks; any thread may call it.
     """
@@ -55,11 +57,14 @@ class _OwnerIndex:
         self._log_index = 0
         self._lock = threading.Lock()
 
-    def find(self, state: Connection, users: set[str]) -> list[Found]:
+    def scopes(self, state: Connection, users: set[str]) -> set[str]:
         with self._lock:
             if applied_index_in(state) > self._log_index:  # another thread may be ahead
                 self._follow(state)
-            scopes = {scope for user in users for scope in self._scopes.get(user, ())}
+            return {scope for user in users for scope in self._scopes.get(user, ())}
+
+    def find(self, state: Connection, users: set[str]) -> list[Found]:
+        scopes = self.scopes(state, users)
         found = (one for kind in KINDS for one in _on(state, kind, scopes))
         return [one for one in found if one.owner and owner_name(one.owner) in users]
 
@@ -72,6 +77,12 @@ class _OwnerIndex:
             for one in _on(state, kind, None if changes is None else scopes):
                 if one.owner:
                     self._scopes.setdefault(owner_name(one.owner), set()).add(one.row.scope)
+        changed = [one.scope for one in changes or () if one.action == f"{RULE} set"]
+        pages = access_lookups.policy_scope_pages(state, RULE) if changes is None else [changed]
+        for page in pages:
+            for row in access_lookups.policies_on(state, RULE, tuple(page)):
+                for pusher in Rule.FromString(row.record).pushers:
+                    self._scopes.setdefault(pusher.partition(":")[0], set()).add(row.scope)
         self._log_index = applied
 
 
@@ -89,6 +100,13 @@ class Integrations:
     async def of_user(self, user: str) -> list[Found]:
         """Returns the integrations that this user set up."""
         return await self._find(lambda state: self._by_owner.find(state, {user}))
+
+    async def rules_naming(self, names: set[str]) -> list[tuple[str, PolicyRow]]:
+        """Returns (path, rule) for all rules that may have one of these pushers, on any path."""
+        rows = await self._directory.many_rows(
+            lambda state: policies_with_paths(state, RULE, self._by_owner.scopes(state, names))
+        )
+        return [(path, row) for path, row in rows if path]
 
     async def around(self, resource: Resource, kinds: Sequence[Kind]) -> list[Found]:
         """Returns the integrations on a resource, above it and below it."""

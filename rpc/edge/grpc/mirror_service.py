@@ -18,7 +18,12 @@ from quorepo.rpc.config.sections import ImportsSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.grants import role_on
 from quorepo.rpc.edge.access.guard import Guard
-from quorepo.rpc.edge.access.mirror_records import FolderOptions, MirrorRecord, is_sealed
+from quorepo.rpc.edge.access.mirror_records import (
+    FolderOptions,
+    MirrorRecord,
+    is_below_seal,
+    is_sealed,
+)
 from quorepo.rpc.edge.access.owners import Owners, owner_name
 from quorepo.rpc.edge.access.ref_patterns import checked_patterns
 from quorepo.rpc.edge.access.ref_rules import rules_for
@@ -28,6 +33,7 @@ from quorepo.rpc.edge.grpc.access_service import AccessCalls
 from quorepo.rpc.edge.grpc.conversions import PageKey, page_size
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.grpc.removal_warnings import Loss
 from quorepo.rpc.edge.imports.fetching import Source, check_url
 from quorepo.rpc.edge.mirrors.forge_sessions import VERDICT_S
 from quorepo.rpc.edge.mirrors.permits import Permits
@@ -178,7 +184,9 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
         policy.name = _only(resource, found).name if found else request.url[:200]
         warnings = self._check_unsealing(resource) if found and policy.name == PULL else []
         change = ChangeAccess(set_policy=policy)
-        answer = (await self.access_calls.commit(request, context, change))[0]
+        is_cache = resource.path.endswith("/") and is_below_seal(self.directory, resource.path)
+        loss = Loss(resource.path, resource, paths=[resource.path]) if is_cache else None
+        answer = (await self.access_calls.commit(request, context, change, loss))[0]
         answer.warnings.extend(warnings)
         return answer
 

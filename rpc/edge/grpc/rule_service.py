@@ -29,6 +29,7 @@ from quorepo.rpc.edge.grpc.integrations import KINDS, Integrations
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.grpc.path_usage import PathUsage
 from quorepo.rpc.edge.grpc.read_messages import fitting
+from quorepo.rpc.edge.grpc.removal_warnings import Loss
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.rights import NAME, Resource, normalize_scope
@@ -106,8 +107,13 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
             if row.name == pattern and (dropped := _dropped(row.record, rule)):
                 report.warnings.append(f"this replaces the former rule, and so drops: {dropped}")
         report.warnings.extend(filter(None, map(self._unknown_pusher, rule.pushers)))
+        former = (rule_at(resource, row).pushers for row in stored if row.name == pattern)
+        loss = None
+        if rule.pushers and any(set(pushers).difference(rule.pushers) for pushers in former):
+            # Any remaining pusher finds the rule.
+            loss = Loss(rule.pushers[0].partition(":")[0], resource, "pushers")
         answer, _ = await self._access_calls.commit(
-            request, context, ChangeAccess(set_policy=policy)
+            request, context, ChangeAccess(set_policy=policy), loss
         )
         answer.MergeFrom(report)
         if kinds := [kind for kind in KINDS if getattr(rule, f"no_{kind}s")]:

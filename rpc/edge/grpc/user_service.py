@@ -40,6 +40,7 @@ from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, timestamp
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.integrations import Integrations
 from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.grpc.removal_warnings import Loss
 from quorepo.rpc.edge.health.node_reports import NodeReports
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import States
@@ -207,7 +208,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         change: entries.ChangeAccess,
     ) -> access_pb2.AccessChange:
         await self._refuse_file_user(request)
-        answer, _ = await self._access_calls.commit(request, context, change)
+        answer, _ = await self._access_calls.commit(request, context, change, Loss(request.user))
         with after_commit("which integrations it stops"):
             owned = await self._integrations.of_user(request.user)
             answer.warnings.extend(self._integrations.stopped(owned))
@@ -215,10 +216,10 @@ class UserService(user_pb2_grpc.UserServiceServicer):
 
     async def _commit_sparing(
         self, request: _Removing | user_pb2.DisableUserRequest, context: Context,
-        change: entries.ChangeAccess,
+        change: entries.ChangeAccess, loss: Loss | None = None,
     ) -> access_pb2.AccessChange:  # fmt: skip
         """Commits a revocation, and warns of the user's integrations, which a thief may use."""
-        answer, _ = await self._access_calls.commit(request, context, change)
+        answer, _ = await self._access_calls.commit(request, context, change, loss)
         with after_commit("which integrations the user owns"):
             if owned := await self._integrations.of_user(request.user):
                 answer.warnings.append(
@@ -337,7 +338,8 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         if member.is_member:
             return (await self._access_calls.commit(request, context, change))[0]
         left = partial(reaching_as_group, user=member.user, group=member.group)
-        return await self._access_calls.commit_removal(request, context, change, member.user, left)
+        loss = Loss(member.user)
+        return await self._access_calls.commit_removal(request, context, change, loss, left)
 
     async def ListGroups(
         self, request: user_pb2.ListGroupsRequest, context: Context
@@ -443,12 +445,18 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         await self._authorize_for(request.user)
         removal = entries.RemoveCredential(user=request.user, kind=kind, id=_id(request.id, kind))
         change = entries.ChangeAccess(remove_credential=removal)
+        loss = Loss(request.user, what="credential")
         if kind == "token":  # a key opens only git
-            return await self._commit_sparing(request, context, change)
-        answer, _ = await self._access_calls.commit(request, context, change)
-        with after_commit("which integrations it stops"):  # it may be the last valid credential
-            owned = await self._integrations.of_user(request.user)
-            answer.warnings.extend(self._integrations.stopped(owned))
+            answer = await self._commit_sparing(request, context, change, loss)
+        else:
+            answer, _ = await self._access_calls.commit(request, context, change, loss)
+            with after_commit("which integrations it stops"):  # it may be the last valid credential
+                owned = await self._integrations.of_user(request.user)
+                answer.warnings.extend(self._integrations.stopped(owned))
+        with after_commit("which credentials remain"):
+            logins = ", ".join(self._access_calls.removals.logins_of(request.user))
+        state = f"can still log in with {logins}" if logins else "can no longer log in"
+        answer.warnings.append(f"{request.user!r} {state}")
         return answer
 
     def _user(self, row: UserRow) -> user_pb2.User:

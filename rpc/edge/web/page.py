@@ -38,6 +38,7 @@ class Page:
     urls: Urls
     # For an error page: the repository, once the visitor is known to read it.
     way_back: str = dataclasses.field(default="", kw_only=True)
+    may_see_cluster: bool = dataclasses.field(default=False, kw_only=True)
 
     @property
     def target(self) -> str:

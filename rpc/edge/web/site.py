@@ -191,6 +191,7 @@ class Site:
                 raise
         else:
             page.identity = await self._cookies.holder(request.cookies)
+        page.may_see_cluster = bool(page.identity.user) and self._guard.may(page.identity, "read")
         with self._auditor.visit(page.identity, action, "http", client, None) as visit:
             visit.phases.arrived(arrived, request.headers.get("traceparent"))
             visit.is_read = bool(path)  # as with monitoring, no repository is handed out
@@ -237,6 +238,7 @@ class Site:
             view=self._visible_refs.shown_to(page.identity, view),
             name=name,
             rest=rest,
+            may_see_cluster=page.may_see_cluster,
             may_write=self._guard.may(page.identity, "write", resource),
             is_public=is_public(self._directory, resource),
             end_s=ends_ms.get(view.repository_id, 0) / 1000,

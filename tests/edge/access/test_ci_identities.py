@@ -244,7 +244,8 @@ def test_the_audit_names_a_refused_job_only_if_its_signature_holds(api, client, 
 
 def test_a_binding_that_will_hardly_match_gets_a_warning(client, ci, team, app, monkeypatch):
     def warnings(claims, path=app):
-        return client.access.bind(ci.name, "b", claims=OURS | claims, repositories=path).warnings
+        change = client.access.bind(ci.name, "b", claims=OURS | claims, repositories=path)
+        return tuple(each for each in change.warnings if "is still open to" not in each)
 
     assert "does not know this issuer" in warnings({})[0]
     monkeypatch.setattr(owner_claims, "_KNOWN_HOSTS", ["127.0.0.1"])
@@ -281,7 +282,8 @@ def test_a_replacement_resets_nothing_in_silence(api, client, ci, team, app):
 
 def test_a_revocation_with_the_name_from_the_audit_works_or_warns(api, client, ci, team, app):
     token, name = ci.token(), Platform(api, team).name
-    assert client.access.revoke_issued(ci.name, sub=f"{ci.name}:{GITHUB['sub']}").warnings == ()
+    [warning] = client.access.revoke_issued(ci.name, sub=f"{ci.name}:{GITHUB['sub']}").warnings
+    assert "from now on" in warning
     assert "revoked" in refusal(api, app, token)
     assert "without that part" in client.access.revoke_issued(name, sub=f"{name}:ann").warnings[0]
 

@@ -96,7 +96,7 @@ def test_a_groups_demotion_names_what_stops_and_health_counts_it(
     assert admin.access.revoke(lead.user, team).warnings == ()
     before = count()
     warnings = admin.access.revoke(group, team).warnings
-    assert [each.split()[1] for each in warnings] == ["callback", "webhook"]
+    assert [each.split()[1] for each in warnings if " stops" in each] == ["callback", "webhook"]
     assert count() == before + 1
     admin.callbacks.remove(team)
     assert count() == before
@@ -105,7 +105,7 @@ def test_a_groups_demotion_names_what_stops_and_health_counts_it(
 def test_with_fail_open_pushes_go_on_without_it(admin, tenant, lead, forge, app, push):
     push("main", token=lead.token)
     tenant.callbacks.set(app, forge.url, secret=SECRET, fail_open=True)
-    [warning] = admin.users.remove(lead.user).warnings
+    *_, warning = admin.users.remove(lead.user).warnings
     assert "pushes go on without it" in warning
     assert "is stopped; going on without it" in push("main:next").stderr
     assert forge.asked == []

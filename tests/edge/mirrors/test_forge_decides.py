@@ -1,10 +1,12 @@
 """A folder in which the forge decides: each threat of rpc/edge/mirrors/DESIGN.md."""
 
 import base64
+import contextlib
 import hashlib
 import itertools
 import json
 import logging
+import random
 import shutil
 import subprocess
 import threading
@@ -12,7 +14,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from support.access import add_user, grant, listed, mint, reading, revoke_token, unique
+from support.access import add_user, create, grant, listed, mint, reading, revoke_token, unique
 from support.callbacks import SECRET, serving_hook
 from support.cli import runner as cli_runner
 from support.edge import TOKEN
@@ -32,7 +34,8 @@ from quorepo import errors
 from quorepo.rpc.edge.access.users_file import FileUsers, TokenDigest
 from quorepo.rpc.edge.mirrors import forge_sessions, refusal_budget
 from quorepo.rpc.edge.mirrors.cache_filling import CacheFills
-from quorepo.storage.errors import Unavailable
+from quorepo.rpc.edge.request.rights import ANONYMOUS, ROLES
+from quorepo.storage.errors import Unauthenticated, Unavailable
 from quorepo.types import MirrorFolder
 from quorepo.v1 import user_pb2
 
@@ -115,6 +118,54 @@ def forge(api, old, team, monkeypatch):
     made = Forge(api, old, team)
     made.add()
     return made
+
+
+def test_the_list_of_who_has_access_agrees_with_the_guard(forge, api, client, team):
+    assert b"PACK" in forge.fetch().body
+    chance, edge, plain = random.Random(1), forge.node.edge, f"{team}/a/plain"
+    create(api, plain)
+    users, groups = [add_user(api) for _ in range(3)], [f"@{team}-1", f"@{team}-2"]
+    names, paths = [user.user for user in users], [f"{team}/", f"{team}/a/", plain, forge.path]
+    issuer = Platform(api, team, operations=["write"])
+    tokens = {"admin": TOKEN, **IN_FILE, **{user.user: user.token for user in users}}
+    tokens[issuer.name] = issuer.token(repositories=paths[:1], operations=["write", "delete"])
+    client.rules.set(f"{team}/a/", "*", no_callbacks=True, close_past=True)
+
+    async def decided(path):
+        callers, resource = {"@anyone": ANONYMOUS}, edge.directory.resource(path)
+        for name, token in tokens.items():
+            with contextlib.suppress(Unauthenticated):  # disabled
+                callers[name] = await edge.logins.by_header(f"Bearer {token}")
+        return {
+            name: (
+                {
+                    a
+                    for a in ("read", "write", "delete", "admin")
+                    if edge.guard.may(who, a, resource)
+                },
+                edge.guard.administers(who, resource),
+            )
+            for name, who in callers.items()
+        }
+
+    for step in range(40):
+        subject = chance.choice([*names, *groups, "@anyone"])
+        roles = ROLES[:2] if subject == "@anyone" else ROLES
+        grant(api, subject, chance.choice(roles), chance.choice(paths))
+        if step % 10 == 0:
+            client.users.add_to_group(chance.choice(groups), chance.choice(names))
+        if step == 30:
+            client.users.disable(names[0])
+        for path in (plain, forge.path) if step % 2 else ():
+            entries, expected = list(client.access.who(path)), forge.node.do(decided(path))
+            assert any(each.kind == "forge" for each in entries) == (path == forge.path)
+            assert {each.name for each in entries} & set(tokens) <= set(expected)
+            for name, rights in expected.items():
+                shown = {op for e in entries if e.name in (name, "@anyone") for op in e.operations}
+                assert (shown - {"grant"}, bool(shown & {"grant", "admin"})) == rights, (step, name)
+    assert list(client.access.who(plain, page_size=1)) == list(client.access.who(plain))
+    assert "is still open to" in client.mirrors.remove(f"{team}/").warnings[0]
+    assert all(each.kind != "forge" for each in client.access.who(forge.path))
 
 
 def later(monkeypatch, seconds):

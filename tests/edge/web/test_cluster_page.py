@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from support.access import add_user, grant, revoke
+from support.access import add_user, create, grant, revoke
 from support.edge import TOKEN
 from support.pages import Browser
 
@@ -29,7 +29,12 @@ def test_the_page_needs_a_sign_in_even_where_all_is_public(api):
 
 
 def test_the_admin_of_a_folder_may_not_see_the_page(api, team):
-    assert signed_in(api, add_user(api, "admin", f"{team}/").token).get(PAGE).status == 403
+    browser = signed_in(api, add_user(api, "admin", f"{team}/").token)
+    assert browser.get(PAGE).status == 403
+    create(api, f"{team}/app")
+    for target in ("/", f"/{team}/app.git/", PAGE):
+        assert ">Cluster</a>" not in browser.get(target).text
+        assert ">Cluster</a>" in signed_in(api, TOKEN).get(target).text
 
 
 @pytest.mark.parametrize("role", ["read", "write", "admin"])

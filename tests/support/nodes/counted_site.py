@@ -257,7 +257,7 @@ def manage_access(site):
     for method, fields in FIELDS.items():
         if (name := method.partition("/")[2]) not in site.meter.work:
             ask(name, **fields(site.demo, f"{OWN}new"))
-    for name in ("Grants", "Rules", "Callbacks", "Webhooks", "Mirrors"):
+    for name in ("Access", "Grants", "Rules", "Callbacks", "Webhooks", "Mirrors"):
         ask(f"List{name}", path=OWN)
     for name in ("ListRepositories", "ListDeletedRepositories", "ListUsers", "ListGroups"):
         ask(name, page_size=10)

@@ -80,6 +80,7 @@ READS = {
     *("WebhookService/ListWebhooks", "WebhookService/GetDeliveries"),
     "CallbackService/ListCallbacks",
     "MirrorService/ListMirrors",
+    "AccessService/ListAccess",
     *(f"AccessService/{name}" for name in ("ListGrants", "CheckAccess", "ListIssuers")),
     *(f"ClusterService/{name}" for name in ("GetStatus", "ListNodes", "GetNode", "ListJoinTokens")),
     *("ClusterService/GetMembershipChange", "ClusterService/ListMembershipChanges"),

@@ -1,0 +1,150 @@
+"""Lists who has access to a path, and why.
+
+It only finds the candidates. Their rights come from `may`, which the guard uses too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import AsyncIterator, Iterable, Iterator
+from typing import get_args
+
+from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.access_lookups import GrantRow, folder_policies_around
+from quorepo.cluster.state.access_schema import MIRROR
+from quorepo.rpc.edge.access.bindings import conditions_text, stored_bindings
+from quorepo.rpc.edge.access.grants import grants_on, may
+from quorepo.rpc.edge.access.mirror_records import decoded, is_sealed, nearest_folder
+from quorepo.rpc.edge.access.owners import Owners
+from quorepo.rpc.edge.access.signed_tokens import Reach
+from quorepo.rpc.edge.access.users_file import UsersFile
+from quorepo.rpc.edge.callbacks.records import KIND, Callback
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.rights import ALLOWED, ANYONE, Action, Identity, Resource, highest
+from quorepo.v1.access_pb2 import AccessEntry, Issuer
+
+Position = tuple[str, ...]  # a grant's subject, its scope and a user; other entries begin with ""
+START: Position = ("", "", "")
+_BATCH = 1000
+
+
+def overlap(one: Resource, other: Resource) -> Resource | None:
+    """Returns the resource that lies within the other, if either does."""
+    if other.path in (one.path, *Resource(one.path).scopes):
+        return one
+    return other if one.path in Resource(other.path).scopes else None
+
+
+@dataclasses.dataclass
+class AccessList:
+    """Finds the users and outside services that have access to a resource or to a part of it."""
+
+    directory: Directory
+    owners: Owners
+    users_file: UsersFile
+
+    async def entries(
+        self, resource: Resource, after: Position = START
+    ) -> AsyncIterator[tuple[Position, AccessEntry | None]]:
+        """Yields each candidate after a position, with its entry; None if it has no access."""
+        if not after[0]:
+            others = [*self._file_users(resource), *await self.external(resource)]
+            by_position = {("", f"{one.kind} {one.name}", one.path): one for one in others}
+            for position in sorted(each for each in by_position if each > after):
+                yield position, by_position[position]
+        read, lookup = self.directory.many_rows, access_lookups.grantees_around
+        while rows := await read(lookup, resource.path, resource.scopes, after, _BATCH):
+            for grant, path, name in rows:
+                after = (grant.subject, grant.scope, name)
+                yield after, self._granted(resource, grant, path, name)
+                await asyncio.sleep(0)
+
+    def identity(self, name: str) -> Identity | None:
+        """Returns the identity of a user or of `@anyone`; None if it is disabled or unknown."""
+        if role := self.users_file.users.roles.get(name):
+            return Identity(name, role, name, meets_seals=True)
+        users = self.directory.rows(access_lookups.user, name)
+        if name == ANYONE or any(not user.disabled for user in users):
+            return Identity(name, "none", name, is_replicated=True)
+        return None
+
+    async def external(self, resource: Resource) -> list[AccessEntry]:
+        """Returns the bindings, issuers, login callbacks and forges that admit unnamed callers."""
+        directory, found = self.directory, list[AccessEntry]()
+        for issuer in map(Issuer.FromString, await directory.many_rows(access_lookups.issuers)):
+            reason = "whoever it signs a token for"
+            entry = AccessEntry(kind="issuer", name=issuer.name, reason=reason)
+            found += self._limited(entry, resource, issuer.below, issuer.operations)
+            for binding in stored_bindings(directory, issuer.name):
+                reason = f"tokens with {conditions_text(binding)}"
+                if binding.refs:
+                    reason += f"; they change only {', '.join(binding.refs)}"
+                name = f"{issuer.name}/{binding.name}"
+                entry = AccessEntry(kind="binding", name=name, reason=reason)
+                found += self._limited(entry, resource, binding.repositories, binding.operations)
+                await asyncio.sleep(0)
+        around = resource.path, resource.scopes
+        for row in await directory.many_rows(folder_policies_around, KIND, *around):
+            callback = Callback.of(row)
+            if callback.authenticates and not self.owners.why_stopped(callback, resource.path):
+                entry = AccessEntry(kind="callback", name=row.scope, reason="whoever it accepts")
+                found += self._limited(entry, resource, [row.scope], ALLOWED["admin"] - {"admin"})
+        if resource.path.endswith("/") or is_sealed(directory, resource):
+            nearest = nearest_folder(directory, resource.path)
+            for row in await directory.many_rows(folder_policies_around, MIRROR, *around):
+                mirror = decoded(row.record)
+                if mirror.forge_decides and (mirror == nearest or row.scope not in resource.scopes):
+                    entry = AccessEntry(kind="forge", name=row.scope, path=row.scope)
+                    entry.operations.append("read")
+                    entry.reason = "whoever the forge admits; its copies ignore roles below admin"
+                    found.append(entry)
+        return found
+
+    def _limited(
+        self, entry: AccessEntry, resource: Resource, paths: Iterable[str], most: Iterable[str]
+    ) -> Iterator[AccessEntry]:
+        """Yields a copy of the entry for each of a token's paths that overlaps the resource."""
+        for path in paths:
+            if part := overlap(resource, Resource(path)):
+                reach = Reach.model_validate({"repositories": (path,), "operations": tuple(most)})
+                caller = Identity(entry.name, limits=(reach.limit(),), is_replicated=True)
+                if allowed := self._allowed(caller, self.directory.resource(part.path)):
+                    copy = AccessEntry(path=path, operations=allowed)
+                    copy.MergeFrom(entry)
+                    yield copy
+
+    def _file_users(self, resource: Resource) -> Iterator[AccessEntry]:
+        for name, role in self.users_file.users.roles.items():
+            if allowed := self._allowed(self.identity(name), resource, role):
+                why = f"role {role} in auth.tokens_file"
+                yield AccessEntry(kind="file", name=name, operations=allowed, path="/", reason=why)
+
+    def _granted(
+        self, resource: Resource, grant: GrantRow, path: str, name: str
+    ) -> AccessEntry | None:
+        identity = self.identity(name)
+        if identity is None:
+            return None
+        part = resource if grant.scope in resource.scopes else self.directory.resource(path)
+        entry = AccessEntry(kind="user", name=name, path=path, subject=grant.subject)
+        entry.reason = f"{grant.subject} is granted {grant.role}"
+        if grant in grants_on(self.directory, name, part):
+            entry.operations.extend(self._allowed(identity, part, grant.role))
+        elif grant.role == "admin":  # see `administers`
+            entry.operations.append("grant")
+            entry.reason += ", and so can change the narrower grant"
+        if name == ANYONE:
+            entry.kind = "public"
+            if "read" in entry.operations:
+                entry.reason += "; reading needs no credential"
+        is_exception = part != resource and grant.role == "none"
+        return entry if entry.operations or is_exception else None
+
+    def _allowed(self, who: Identity | None, resource: Resource, role: str = "admin") -> list[str]:
+        """Returns the actions of a role that the guard allows this caller."""
+        actions = ALLOWED[highest([role])]
+        if resource.repository_id:
+            actions -= {"create"}
+        wanted = (action for action in get_args(Action) if action in actions)
+        return [action for action in wanted if who and may(self.directory, who, action, resource)]
