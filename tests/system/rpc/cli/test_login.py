@@ -176,7 +176,8 @@ def test_git_and_lfs_are_set_up_for_one_url_and_logout_undoes_it(site, tmp_path)
     person.run(f"""
         quorepo repo create team/large
         git init -b main work; cd work; git lfs track '*.bin'
-        echo large > a.bin; echo 'raise SystemExit(1)' > json.py; git add .; git commit -m first
+        echo large > a.bin; git add .; git commit -m first
+        (mkdir json; cd json; echo 'raise SystemExit(1)' > __init__.py)  # not for the helper
         git push {site.url}/team/large main
         git clone {site.url}/team/large copy; cmp a.bin copy/a.bin""")
     assert "password=other" in person.run("echo url=https://other.invalid | git credential fill")
