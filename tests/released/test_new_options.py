@@ -29,6 +29,7 @@ RANGE = diff_pb2.DiffRange(base=b"main")
 ROWS = {
     "moment GetRepository": lambda client: client.repositories.get("app.git/at/1.1"),
     "follow": lambda client: list(client.commits.list("app", paths=["file0"], follow=True)),
+    "expiring users": lambda client: list(client.users.expiring()),
     "past_open": lambda client: client.repositories.update("app", past_open=True),
     "quota": lambda client: client.rules.set("/", "*", no_force=True, max_repositories=1),
     "also_read": lambda client: client.access.mint_token("fork", write=True, also_read="app"),
