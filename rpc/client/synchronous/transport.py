@@ -53,8 +53,11 @@ class _Endpoint:
     answered: bool = False  # at any time: then it comes back, most likely
     nothing_there: bool = False  # for certain
     wrong_port: tuple[str, str] | None = None  # message and next step
+    probes: int = 0  # that have ended
+    probing: threading.Lock = dataclasses.field(default_factory=threading.Lock)
 
     def learned(self, *, serves: bool, answers: bool) -> None:
+        self.probes += 1
         self.serves, self.answers = serves, answers
         self.answered = self.answered or answers
         self.known_until = time.monotonic() + (_HEALTH_INTERVAL_S if serves else _DOWN_S)
@@ -334,7 +337,9 @@ class Transport:
             time_left_s = min(attempts.time_left_s(), began + limit_s - time.monotonic())
             if time_left_s <= _NOBODY_DELAY_S:
                 raise attempts.gave_up(_nobody(candidates, unready_will_do))
-            time.sleep(_NOBODY_DELAY_S)
+            next_probe_s = min(e.known_until for e in candidates) - time.monotonic()
+            delay_s = min(next_probe_s, time_left_s - _NOBODY_DELAY_S)
+            time.sleep(max(delay_s, _NOBODY_DELAY_S))
 
     def _in_turn(self) -> list[_Endpoint]:
         with self._lock:
@@ -368,10 +373,21 @@ class Transport:
         return endpoint.answers
 
     def _check(self, endpoint: _Endpoint, time_left_s: float) -> None:
+        """Updates an endpoint's health. Concurrent calls share one probe, because a thousand
+        probes time out in the node's queue, and make it look dead."""
+        if time_left_s < _HEALTH_TIMEOUT_S:  # a running probe may outlast this call
+            self._probe(endpoint, time_left_s)
+            return
+        probes = endpoint.probes
+        with endpoint.probing:
+            if endpoint.probes == probes:
+                self._probe(endpoint, _HEALTH_TIMEOUT_S)
+
+    def _probe(self, endpoint: _Endpoint, timeout_s: float) -> None:
         stub: Any = health_pb2_grpc.HealthStub(endpoint.channel)
         request = health_pb2.HealthCheckRequest(service="readiness")
         try:
-            answer = stub.Check(request, timeout=max(0.01, min(_HEALTH_TIMEOUT_S, time_left_s)))
+            answer = stub.Check(request, timeout=max(0.01, timeout_s))
         except grpc.RpcError as raised:
             failed: Any = raised
             details = failed.details() or ""

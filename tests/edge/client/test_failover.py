@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import datetime
 import hashlib
@@ -678,3 +679,13 @@ def test_a_called_push_that_breaks_off_has_an_unknown_outcome():
         with pytest.raises(errors.OutcomeUnknown) as caught:
             list(client.call([transfer_pb2.ReceivePackRequest(header={"repository": "a"})]))
         assert caught.value.request_id == node.requests[0].header.request_id != ""
+
+
+async def test_concurrent_calls_share_one_health_probe() -> None:
+    with running(1) as [node]:
+        probes = []
+        node.health.asked = lambda: probes.append(None)
+        async with aio.Client(node.address, token="t") as client:
+            await asyncio.gather(*(client.refs.get("a", "HEAD") for _ in range(30)))
+    assert len(node.requests) == 30
+    assert len(probes) < 5  # a busy machine may miss a probe's deadline
