@@ -214,6 +214,10 @@ class ReplicaUpkeep:
         """Starts a pass over the packs, or reports its progress. Raises Unavailable."""
         if self.scrub is None:
             raise Unavailable("this node is still starting")
+        # A pass over a state that is empty, or about to be replaced, would prove nothing.
+        is_empty = any(not store.applied_index for store in self._stores.values())
+        if is_empty or self.installs_snapshot():
+            raise Unavailable("this node is still catching up, so it cannot be verified")
         answer = await self.scrub.verify(request)
         if request.fingerprints:
             found = await asyncio.to_thread(fingerprints, self._layouts, request)

@@ -273,7 +273,7 @@ class VerifyResponse(_message.Message):
 
     @_builtins.property
     def unreachable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """members that did not answer"""
+        """members that were not verified: they did not answer, or were catching up"""
 
     def __init__(
         self,

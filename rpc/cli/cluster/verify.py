@@ -32,7 +32,7 @@ def verify(context: click.Context, /, settings: Settings, no_wait: bool, show: b
     interrupted command does not end the pass.
 
     Exit codes: 0 everything is intact or was repaired, 6 some packs are still damaged or missing, 3
-    a member did not answer.
+    a member was not verified, because it did not answer or was still catching up.
 
     \b
     Examples:
@@ -75,7 +75,7 @@ def verify(context: click.Context, /, settings: Settings, no_wait: bool, show: b
             what = "LFS file" if fault["lfs_file"] else "pack"
             say(f"{name}: {what} {fault['digest']} of {where} was {fault['kind']}; {end}")
         for name in document["unreachable"]:
-            say(f"{name}: does not answer; its packs were not looked at")
+            say(f"{name}: NOT verified: it does not answer, or was still catching up")
 
     emit(document, settings.output, lines)
     if any(not fault["healed"] for _, fault in faults):

@@ -102,6 +102,24 @@ def slow_snapshots(tmp_path: Path) -> Iterator[Demo]:
         yield demo
 
 
+def test_verify_says_that_a_node_which_installs_a_snapshot_was_not_verified(
+    slow_snapshots: Demo, work: WorkTree
+) -> None:
+    demo = slow_snapshots
+    leader = demo.leader(STORAGE)
+    away = next(name for name in demo.nodes if name != leader)
+    demo.kill(away)
+    had = metric(demo, leader, "raft_commit_index", group="1")
+    push_some(demo, work, leader, "snap/repo", PUSHES, size_bytes=200_000)
+    wait_until_cut(demo, leader, had)
+    demo.restart(away, QUOREPO_RAFT__SNAPSHOT_BYTES_PER_S="10000")
+    arriving = demo.nodes[away].data_dir / "groups" / str(STORAGE) / "snapshot.tmp"
+    eventually(arriving.exists, what=f"a snapshot comes to {away}")
+    verified = demo.cli("cluster", "verify", node=leader, check=False)
+    assert f"{away}: NOT verified" in verified.stdout
+    assert verified.returncode == 3
+
+
 @pytest.mark.parametrize("kills", [4, pytest.param(16, marks=pytest.mark.slow)])
 def test_receiver_and_source_killed_in_the_middle_again_and_again(
     slow_snapshots: Demo, work: WorkTree, tmp_path: Path, kills: int
