@@ -892,12 +892,15 @@ class PurgeRepositoryRequest(_message.Message):
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
+    FORKS_AFTER_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     repository_id: _builtins.str
     path: _builtins.str
     """instead of the id, if only one deleted repository had this path"""
     dry_run: _builtins.bool
+    forks_after: _builtins.str
+    """for the next page of `forks`: the last one's id; nodes before 0.9.0 ignore it"""
     def __init__(
         self,
         *,
@@ -905,10 +908,11 @@ class PurgeRepositoryRequest(_message.Message):
         repository_id: _builtins.str = ...,
         path: _builtins.str = ...,
         dry_run: _builtins.bool = ...,
+        forks_after: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "path", b"path", "repository_id", b"repository_id", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "forks_after", b"forks_after", "path", b"path", "repository_id", b"repository_id", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1042,6 +1046,7 @@ class PruneRepositoryRequest(_message.Message):
     UNNAMED_LFS_FILES_FIELD_NUMBER: _builtins.int
     ERASE_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
+    FORKS_AFTER_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     path: _builtins.str
@@ -1056,6 +1061,10 @@ class PruneRepositoryRequest(_message.Message):
     """
     dry_run: _builtins.bool
     """only with `erase`: fill in `erasure`, and change nothing"""
+    forks_after: _builtins.str
+    """For the next page of `erasure.forks`: the last one's id. The answer then tells only of forks.
+    Nodes before 0.9.0 ignore it.
+    """
     def __init__(
         self,
         *,
@@ -1065,10 +1074,11 @@ class PruneRepositoryRequest(_message.Message):
         unnamed_lfs_files: _builtins.bool = ...,
         erase: _builtins.bool = ...,
         dry_run: _builtins.bool = ...,
+        forks_after: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_s", b"_grace_s", "grace_s", b"grace_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_s", b"_grace_s", "dry_run", b"dry_run", "erase", b"erase", "grace_s", b"grace_s", "path", b"path", "request_id", b"request_id", "unnamed_lfs_files", b"unnamed_lfs_files"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_s", b"_grace_s", "dry_run", b"dry_run", "erase", b"erase", "forks_after", b"forks_after", "grace_s", b"grace_s", "path", b"path", "request_id", b"request_id", "unnamed_lfs_files", b"unnamed_lfs_files"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_s: _TypeAlias = _typing.Literal["grace_s"]  # noqa: Y015
     _WhichOneofArgType__grace_s: _TypeAlias = _typing.Literal["_grace_s", b"_grace_s"]  # noqa: Y015

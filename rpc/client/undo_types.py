@@ -49,7 +49,7 @@ class SharingFork:
 class Purge:
     """The result or plan of permanently removing a deleted repository.
 
-    `forks` is cut at 1000; `fork_count` counts all.
+    `forks` is cut at 1000, except in a dry run; `fork_count` counts all.
     """
 
     repository_id: str
@@ -64,7 +64,7 @@ class Purge:
 class Erasure:
     """The result or plan of permanently removing a repository's unreachable objects.
 
-    Each of `refs` loses an earlier value. `refs` and `forks` are cut at 1000.
+    Each of `refs` loses an earlier value. It is cut at 1000, as is `forks` except in a dry run.
     """
 
     unreachable_objects: int

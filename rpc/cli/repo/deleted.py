@@ -234,8 +234,8 @@ def tell_forks(plan: Purge | Erasure, what: str) -> None:
     for fork in plan.forks:
         deleted = f" (deleted, {fork.repository_id})" if fork.deleted else ""
         click.echo(f"{fork.path}{deleted} shares its objects and {what}", err=True)
-    if more := plan.fork_count - len(plan.forks):
-        click.echo(f"{more} more repositories share its objects", err=True)
+    if (more := plan.fork_count - len(plan.forks)) > 0:
+        note(f"{more} more repositories share its objects; nodes from 0.9.0 on name them all")
 
 
 def _tell_copies(plan: Purge) -> None:

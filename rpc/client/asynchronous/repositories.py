@@ -6,7 +6,7 @@ import hashlib
 import itertools
 from collections.abc import AsyncIterator, Sequence
 from datetime import UTC, datetime
-from typing import Literal
+from typing import Any, Literal
 
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.access_arguments import mint_options, ref_patterns
@@ -337,11 +337,10 @@ class Repositories:
             dry_run=dry_run,
         )
         answer: pb.PurgeRepositoryResponse = await self._calls.unary(request)
-        forks = tuple(SharingFork(f.repository_id, f.path, f.deleted) for f in answer.forks)
         return Purge(
             answer.repository_id,
             answer.path,
-            forks,
+            await self._forks(request, answer),
             answer.fork_count,
             answer.has_backup,
             codecs.revision(answer.revision),
@@ -414,12 +413,26 @@ class Repositories:
             told.unreachable_objects,
             tuple(name.decode("utf-8", "surrogateescape") for name in told.refs),
             told.ref_count,
-            tuple(SharingFork(f.repository_id, f.path, f.deleted) for f in told.forks),
+            await self._forks(request, told),
             told.fork_count,
             told.has_backup,
             told.has_tier,
             codecs.pack_change(answer.revision, answer.change),
         )
+
+    async def _forks(self, request: Any, first: Any) -> tuple[SharingFork, ...]:
+        """Returns the forks that a purge or an erasure names; of a dry run, all their pages."""
+        forks = list(first.forks)
+        has_more = request.dry_run and len(forks) < first.fork_count
+        while has_more:
+            request.request_id, request.forks_after = "", forks[-1].repository_id
+            answer = await self._calls.unary(request)
+            page = getattr(answer, "erasure", answer).forks
+            # Nodes before 0.9.0 repeat the first page.
+            new = [fork for fork in page if fork.repository_id > request.forks_after]
+            forks += new
+            has_more = bool(new)
+        return tuple(SharingFork(f.repository_id, f.path, f.deleted) for f in forks)
 
     def list_deleted(
         self, below: str = "", *, page_size: int = 1000, consistency: Consistency | None = None

@@ -42,7 +42,8 @@ class RepositoryErasures:
         Only for an admin of `/`. Must not be cancelled. Raises as `Pruning.prune`.
         """
         view = await self.reads.open(normalize_path(request.path))
-        erasure, last = await self._describe(view), origin.at(Step.END_RETENTION)
+        erasure = await self._describe(view, request.forks_after)
+        last = origin.at(Step.END_RETENTION)
         # A repeated request must not take what has become unreachable since.
         kept = await self.reads.results.of(last)
         if request.dry_run or (kept is not None and check_result(kept)):
@@ -71,7 +72,10 @@ class RepositoryErasures:
         )
         check_result(await self.core.propose(view.group, command, PROPOSE_TIMEOUT_S))
 
-    async def _describe(self, view: RepositoryView) -> Erasure:
+    async def _describe(self, view: RepositoryView, forks_after: str) -> Erasure:
+        copies = await self.purges.describe(view.group, view.row, forks_after)
+        if forks_after:
+            return Erasure(forks=copies.forks, fork_count=copies.fork_count)
         states, key = self.reads.states, view.repository_id
         former = await states.in_group(view.group, lambda state: former_tips(state, key))
 
@@ -83,7 +87,6 @@ class RepositoryErasures:
             await states.in_thread(job), view.describe(), self.limits.worker_timeout_s
         )
         refs = sorted({name for name, oid in former if oid in lost})
-        copies = await self.purges.describe(view.group, view.row)
         return Erasure(
             unreachable_objects=objects,
             refs=refs[:_REFS_MAX],

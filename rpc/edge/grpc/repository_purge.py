@@ -53,7 +53,7 @@ class RepositoryPurges:
             raise InvalidArgument("PurgeRepository needs either `repository_id` or `path`")
         await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
         group, row = await self._tombstone(request, origin)
-        response = await self.describe(group, row)
+        response = await self.describe(group, row, request.forks_after)
         if not request.dry_run:
             command = origin.command()
             command.purge_repository.repository_id = row.repository_id
@@ -99,11 +99,12 @@ class RepositoryPurges:
             )
         raise NotFound(f"there is no deleted repository {name!r}", next_step="quorepo repo deleted")
 
-    async def describe(self, group: int, row: RepositoryRow) -> PurgeRepositoryResponse:
-        """Names a repository, and the others that keep copies of its objects."""
+    async def describe(self, group: int, row: RepositoryRow, after: str) -> PurgeRepositoryResponse:
+        """Names a repository, and a page of the others that keep copies of its objects."""
         forks = await self._reads.states.in_group(
             group, lambda state: sharing_repositories(state, row.repository_id)
         )
+        page = [fork for fork in forks if fork[0] > after][:_FORKS_MAX]
 
         def named(directory: Connection) -> list[PurgeRepositoryResponse.Fork]:
             return [
@@ -112,7 +113,7 @@ class RepositoryPurges:
                     path=deleted_path or next(iter(paths_of(directory, fork)), ""),
                     deleted=deleted_path is not None,
                 )
-                for fork, deleted_path in forks[:_FORKS_MAX]
+                for fork, deleted_path in page
             ]
 
         return PurgeRepositoryResponse(

@@ -20,6 +20,7 @@ import quorepo
 from quorepo import errors
 from quorepo.cluster.state import machine_erasure
 from quorepo.rpc.edge.events.event_cursors import WHOLE, Cursor, Mark
+from quorepo.rpc.edge.grpc import repository_purge
 from quorepo.rpc.edge.grpc.conversions import PageKey
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import Unavailable
@@ -89,6 +90,27 @@ def begin_timeline(api, number):
 def events(client, count, cursor=b""):
     stream = client.events.watch(cursor=cursor, from_beginning=True, timeout_s=30)
     return list(itertools.islice(stream, count))
+
+
+@pytest.mark.usefixtures("tag")
+def test_dry_runs_name_the_forks_of_all_pages(api, client, run, monkeypatch):
+    raise_level(api.under_test)
+    monkeypatch.setattr(repository_purge, "_FORKS_MAX", 2)
+    paths = [f"team/fork{number}" for number in range(5)]
+    for source, path in itertools.pairwise([APP, *paths]):
+        client.repositories.fork(source, path)
+    client.repositories.delete(paths[1])
+    erasure = run(f"repo prune {APP} --erase --dry-run -o json")
+    client.repositories.delete(APP)
+    for plan in (erasure, run(f"repo purge {APP} --dry-run -o json")):
+        assert sorted(fork["path"] for fork in plan["forks"]) == paths
+
+    def as_an_old_node(purges, group, row, _after):
+        return describe(purges, group, row, "")
+
+    describe = repository_purge.RepositoryPurges.describe
+    monkeypatch.setattr(repository_purge.RepositoryPurges, "describe", as_an_old_node)
+    assert "3 more repositories" in run(f"repo purge {APP}", False)
 
 
 @pytest.mark.usefixtures("tag")
