@@ -27,7 +27,7 @@ from quorepo.v1 import common_pb2 as quorepo_dot_v1_dot_common__pb2
 from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16quorepo/v1/event.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorepo/v1/common.proto\x1a\x18quorepo/v1/options.proto\"j\n\x0cWatchRequest\x12\x14\n\x06\x63ursor\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x00\x12\x16\n\x0e\x66rom_beginning\x18\x02 \x01(\x08\x12\x12\n\nrepository\x18\x03 \x01(\t\x12\x18\n\nref_prefix\x18\x04 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\"\xbf\x01\n\rWatchResponse\x12\x14\n\x06\x63ursor\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x00\x12\x36\n\x08progress\x18\x02 \x01(\x0b\x32\".quorepo.v1.WatchResponse.ProgressH\x00\x12\"\n\x05\x65vent\x18\x03 \x01(\x0b\x32\x11.quorepo.v1.EventH\x00\x1a\x34\n\x08Progress\x12(\n\x04time\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.TimestampB\x06\n\x04kind\"\xec\x05\n\x05\x45vent\x12$\n\x04kind\x18\x01 \x01(\x0e\x32\x16.quorepo.v1.Event.Kind\x12\r\n\x05group\x18\x02 \x01(\r\x12\r\n\x05index\x18\x03 \x01(\x04\x12(\n\x04time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\x15\n\rrepository_id\x18\x07 \x01(\t\x12\x0c\n\x04path\x18\x08 \x01(\t\x12&\n\x08revision\x18\t \x01(\x0b\x32\x14.quorepo.v1.Revision\x12\x30\n\x0bref_changes\x18\n \x03(\x0b\x32\x1b.quorepo.v1.Event.RefChange\x12\x11\n\tcontinued\x18\x0b \x01(\x08\x12\x1c\n\x14source_repository_id\x18\x0c \x01(\t\x12\x12\n\x04head\x18\r \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x10\n\x08old_path\x18\x0e \x01(\t\x12\x10\n\x08new_path\x18\x0f \x01(\t\x12\x13\n\x0b\x61\x63tor_label\x18\x10 \x01(\t\x1a\x41\n\tRefChange\x12\x12\n\x04name\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x0f\n\x07old_oid\x18\x02 \x01(\t\x12\x0f\n\x07new_oid\x18\x03 \x01(\t\"\x91\x02\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x1b\n\x17KIND_REPOSITORY_CREATED\x10\x01\x12\x15\n\x11KIND_REFS_CHANGED\x10\x02\x12\x1b\n\x17KIND_REPOSITORY_DELETED\x10\x03\x12\x1d\n\x19KIND_REPOSITORY_UNDELETED\x10\x04\x12\x1a\n\x16KIND_REPOSITORY_FORKED\x10\x05\x12\x15\n\x11KIND_HEAD_CHANGED\x10\x06\x12\x1b\n\x17KIND_REPOSITORY_UPDATED\x10\x07\x12\x16\n\x12KIND_PACKS_CHANGED\x10\x08\x12\x1b\n\x17KIND_REPOSITORY_RENAMED\x10\t2]\n\x0c\x45ventService\x12M\n\x05Watch\x12\x18.quorepo.v1.WatchRequest\x1a\x19.quorepo.v1.WatchResponse\"\r\x90\x02\x01\xe2\x84\x1c\x06\x08\x01\x10\x00 \x01\x30\x01\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16quorepo/v1/event.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorepo/v1/common.proto\x1a\x18quorepo/v1/options.proto\"\x81\x01\n\x0cWatchRequest\x12\x14\n\x06\x63ursor\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x00\x12\x16\n\x0e\x66rom_beginning\x18\x02 \x01(\x08\x12\x12\n\nrepository\x18\x03 \x01(\t\x12\x18\n\nref_prefix\x18\x04 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x15\n\rrepository_id\x18\x05 \x01(\t\"\xd6\x01\n\rWatchResponse\x12\x14\n\x06\x63ursor\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x00\x12\x36\n\x08progress\x18\x02 \x01(\x0b\x32\".quorepo.v1.WatchResponse.ProgressH\x00\x12\"\n\x05\x65vent\x18\x03 \x01(\x0b\x32\x11.quorepo.v1.EventH\x00\x1aK\n\x08Progress\x12(\n\x04time\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x15\n\rrepository_id\x18\x02 \x01(\tB\x06\n\x04kind\"\xec\x05\n\x05\x45vent\x12$\n\x04kind\x18\x01 \x01(\x0e\x32\x16.quorepo.v1.Event.Kind\x12\r\n\x05group\x18\x02 \x01(\r\x12\r\n\x05index\x18\x03 \x01(\x04\x12(\n\x04time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\x15\n\rrepository_id\x18\x07 \x01(\t\x12\x0c\n\x04path\x18\x08 \x01(\t\x12&\n\x08revision\x18\t \x01(\x0b\x32\x14.quorepo.v1.Revision\x12\x30\n\x0bref_changes\x18\n \x03(\x0b\x32\x1b.quorepo.v1.Event.RefChange\x12\x11\n\tcontinued\x18\x0b \x01(\x08\x12\x1c\n\x14source_repository_id\x18\x0c \x01(\t\x12\x12\n\x04head\x18\r \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x10\n\x08old_path\x18\x0e \x01(\t\x12\x10\n\x08new_path\x18\x0f \x01(\t\x12\x13\n\x0b\x61\x63tor_label\x18\x10 \x01(\t\x1a\x41\n\tRefChange\x12\x12\n\x04name\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x0f\n\x07old_oid\x18\x02 \x01(\t\x12\x0f\n\x07new_oid\x18\x03 \x01(\t\"\x91\x02\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x1b\n\x17KIND_REPOSITORY_CREATED\x10\x01\x12\x15\n\x11KIND_REFS_CHANGED\x10\x02\x12\x1b\n\x17KIND_REPOSITORY_DELETED\x10\x03\x12\x1d\n\x19KIND_REPOSITORY_UNDELETED\x10\x04\x12\x1a\n\x16KIND_REPOSITORY_FORKED\x10\x05\x12\x15\n\x11KIND_HEAD_CHANGED\x10\x06\x12\x1b\n\x17KIND_REPOSITORY_UPDATED\x10\x07\x12\x16\n\x12KIND_PACKS_CHANGED\x10\x08\x12\x1b\n\x17KIND_REPOSITORY_RENAMED\x10\t2]\n\x0c\x45ventService\x12M\n\x05Watch\x12\x18.quorepo.v1.WatchRequest\x1a\x19.quorepo.v1.WatchResponse\"\r\x90\x02\x01\xe2\x84\x1c\x06\x08\x01\x10\x00 \x01\x30\x01\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -47,18 +47,18 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EVENT'].fields_by_name['head']._serialized_options = b'\340\204\034\001'
   _globals['_EVENTSERVICE'].methods_by_name['Watch']._loaded_options = None
   _globals['_EVENTSERVICE'].methods_by_name['Watch']._serialized_options = b'\220\002\001\342\204\034\006\010\001\020\000 \001'
-  _globals['_WATCHREQUEST']._serialized_start=122
-  _globals['_WATCHREQUEST']._serialized_end=228
-  _globals['_WATCHRESPONSE']._serialized_start=231
-  _globals['_WATCHRESPONSE']._serialized_end=422
-  _globals['_WATCHRESPONSE_PROGRESS']._serialized_start=362
-  _globals['_WATCHRESPONSE_PROGRESS']._serialized_end=414
-  _globals['_EVENT']._serialized_start=425
-  _globals['_EVENT']._serialized_end=1173
-  _globals['_EVENT_REFCHANGE']._serialized_start=832
-  _globals['_EVENT_REFCHANGE']._serialized_end=897
-  _globals['_EVENT_KIND']._serialized_start=900
-  _globals['_EVENT_KIND']._serialized_end=1173
-  _globals['_EVENTSERVICE']._serialized_start=1175
-  _globals['_EVENTSERVICE']._serialized_end=1268
+  _globals['_WATCHREQUEST']._serialized_start=123
+  _globals['_WATCHREQUEST']._serialized_end=252
+  _globals['_WATCHRESPONSE']._serialized_start=255
+  _globals['_WATCHRESPONSE']._serialized_end=469
+  _globals['_WATCHRESPONSE_PROGRESS']._serialized_start=386
+  _globals['_WATCHRESPONSE_PROGRESS']._serialized_end=461
+  _globals['_EVENT']._serialized_start=472
+  _globals['_EVENT']._serialized_end=1220
+  _globals['_EVENT_REFCHANGE']._serialized_start=879
+  _globals['_EVENT_REFCHANGE']._serialized_end=944
+  _globals['_EVENT_KIND']._serialized_start=947
+  _globals['_EVENT_KIND']._serialized_end=1220
+  _globals['_EVENTSERVICE']._serialized_start=1222
+  _globals['_EVENTSERVICE']._serialized_end=1315
 # @@protoc_insertion_point(module_scope)

@@ -29,6 +29,7 @@ class WatchRequest(_message.Message):
     FROM_BEGINNING_FIELD_NUMBER: _builtins.int
     REPOSITORY_FIELD_NUMBER: _builtins.int
     REF_PREFIX_FIELD_NUMBER: _builtins.int
+    REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     cursor: _builtins.bytes
     """of the last message that was handled; empty: see from_beginning"""
     from_beginning: _builtins.bool
@@ -37,6 +38,10 @@ class WatchRequest(_message.Message):
     """only events of the repository that has this path now; empty: all"""
     ref_prefix: _builtins.bytes
     """only changes of refs with this prefix; empty: all"""
+    repository_id: _builtins.str
+    """To resume a watch of `repository`: the id that its first message gave. The watch then follows that
+    repository, whatever its path is now. Nodes before 0.9.0 ignore it.
+    """
     def __init__(
         self,
         *,
@@ -44,10 +49,11 @@ class WatchRequest(_message.Message):
         from_beginning: _builtins.bool = ...,
         repository: _builtins.str = ...,
         ref_prefix: _builtins.bytes = ...,
+        repository_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "from_beginning", b"from_beginning", "ref_prefix", b"ref_prefix", "repository", b"repository"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "from_beginning", b"from_beginning", "ref_prefix", b"ref_prefix", "repository", b"repository", "repository_id", b"repository_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -64,6 +70,9 @@ class WatchResponse(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
         TIME_FIELD_NUMBER: _builtins.int
+        REPOSITORY_ID_FIELD_NUMBER: _builtins.int
+        repository_id: _builtins.str
+        """of the watched repository; empty: all, or a node before 0.9.0"""
         @_builtins.property
         def time(self) -> _timestamp_pb2.Timestamp:
             """of the last log entry that was looked at"""
@@ -72,10 +81,11 @@ class WatchResponse(_message.Message):
             self,
             *,
             time: _timestamp_pb2.Timestamp | None = ...,
+            repository_id: _builtins.str = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["repository_id", b"repository_id", "time", b"time"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

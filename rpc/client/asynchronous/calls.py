@@ -164,7 +164,7 @@ class Calls:
                 stream = self.exchange(asked, None, timeout_s=left_s)
                 async with contextlib.aclosing(stream) as answers:
                     async for answer in answers:
-                        asked.cursor = answer.cursor or asked.cursor
+                        requests.resume_after(asked, answer)
                         yield answer
             except ApiError as error:
                 if deadline is not None and error.code == "DEADLINE_EXCEEDED":

@@ -128,7 +128,9 @@ class EventStream:
 
     def progress(self) -> event_pb2.WatchResponse:
         """The message that says only how far the stream has come."""
-        progress = event_pb2.WatchResponse.Progress(time=_timestamp(self._time_ms))
+        progress = event_pb2.WatchResponse.Progress(
+            time=_timestamp(self._time_ms), repository_id=self._only
+        )
         return event_pb2.WatchResponse(cursor=self.cursor.packed(), progress=progress)
 
     async def next_page(self) -> AsyncIterator[event_pb2.WatchResponse]:
@@ -199,6 +201,14 @@ class EventStream:
             lambda: self._storage.read(lambda s: self._directory.read(partial(function, s)))
         )
 
+    async def _look_up(self, function: Callable[[Connection, Connection], _T]) -> _T:
+        """Like `read`, for a few rows by key: a thread would cost more than the lookup."""
+        ask = self._reads.states.right_now
+        async with self._turns:
+            await asyncio.sleep(0)  # a replay must not hold the event loop
+            found = ask(GROUP_STORAGE, lambda s: ask(GROUP_DIRECTORY, partial(function, s)))
+        return await self.read(function) if found is None else found
+
     def _advance(self, group: int, index: int, position: int = WHOLE) -> None:
         mark = Mark(index, position, timeline_of_entry(self._timelines[group], index))
         if group == GROUP_STORAGE:
@@ -213,7 +223,7 @@ class EventStream:
     async def _tell(
         self, change: TransactionRow | PathChange
     ) -> AsyncIterator[event_pb2.WatchResponse]:
-        now = await self.read(partial(current_location, change))
+        now = await self._look_up(partial(current_location, change))
         if isinstance(change, TransactionRow) and change.counter < now.shown_from:
             return
         paths = self._event_paths.shown(self._who(), change, now)

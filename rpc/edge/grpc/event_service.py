@@ -15,6 +15,7 @@ import resource
 from collections.abc import AsyncGenerator, AsyncIterator
 from functools import partial
 
+from quorepo.cluster.state.access_lookups import paths_of
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
@@ -22,15 +23,18 @@ from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.events.event_feed import EventFeed
 from quorepo.rpc.edge.events.event_paths import EventPaths
 from quorepo.rpc.edge.events.event_stream import EventStream
+from quorepo.rpc.edge.events.watch_admission import WatchAdmission
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
+from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.slots import OwnSlots
 from quorepo.rpc.edge.request.visits import current_visit, user_served
-from quorepo.storage.errors import LimitExceeded, Unavailable
+from quorepo.storage.errors import LimitExceeded, RepositoryNotFound, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.names import normalize_path
 from quorepo.storage.workers.shares import Shares, user_of
@@ -69,6 +73,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         self._at_most = min(api.watchers_max, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
         self._watchers = Shares(self._at_most)
         self._turns = OwnSlots(_READS_PER_USER)
+        self._admission = WatchAdmission()
         metrics.watchers.set_function(lambda: self._watchers.taken)
         metrics.watch_lag_entries.set_function(self._feed.lag_entries)
 
@@ -76,8 +81,10 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         self, request: event_pb2.WatchRequest, context: Context
     ) -> AsyncIterator[event_pb2.WatchResponse]:
         """Streams events until the client leaves or the node stops."""
-        if request.repository:
-            await self._guard.authorize("read", request.repository)
+        with self._guard.idle(lambda: None):  # or all that wait are reviewed again and again
+            await self._admission.wait(user_of(user_served()))
+        await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+        stream = await self._open(request)
         if not self._watchers.take(user := user_served()):
             is_capped = self._at_most < self._api.watchers_max
             why = "half its limit of open files" if is_capped else "api.watchers_max"
@@ -90,8 +97,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         log.info("watch begins", extra=watch)
         sent = 0
         try:
-            await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
-            async with contextlib.aclosing(self._watch(request)) as responses:
+            async with contextlib.aclosing(self._watch(request, stream)) as responses:
                 async for response in responses:
                     if response.HasField("event"):
                         self._metrics.watch_events.inc()
@@ -101,19 +107,38 @@ class EventService(event_pb2_grpc.EventServiceServicer):
             self._watchers.give_back(user)
             log.info("watch ends", extra={"fields": {**watch["fields"], "events": sent}})
 
-    async def _watch(
-        self, request: event_pb2.WatchRequest
-    ) -> AsyncGenerator[event_pb2.WatchResponse, None]:
+    async def _open(self, request: event_pb2.WatchRequest) -> EventStream:
+        """Authorizes a watch, and returns its stream at the requested start."""
         visit = current_visit()
         assert visit is not None, "every protocol serves its requests inside a visit"
+        path = await self._present_path(request) if request.repository_id else request.repository
+        if path:
+            await self._guard.authorize("read", path)
         reads, only = self._reads, ""
-        if request.repository:
-            path = normalize_path(request.repository)
-            only = (await reads.open(path, consistency="local")).repository_id
+        if path:
+            only = (await reads.open(normalize_path(path), consistency="local")).repository_id
+            if request.repository_id not in ("", only):
+                raise Unavailable("the repository was renamed meanwhile", next_step="try again")
             visit.counters.clear()  # a watch reads no pack, and would keep merged ones for ever
         turns = self._turns.mine(user_of(user_served()))
         stream = self._new_stream(request, only, lambda: visit.identity, turns)
         await stream.begin()
+        return stream
+
+    async def _present_path(self, request: event_pb2.WatchRequest) -> str:
+        """Returns the path of a resumed watch's repository, if the caller may read it there."""
+        asked, key = normalize_path(request.repository), request.repository_id
+        states = self._reads.states
+        for path in await states.quickly(GROUP_DIRECTORY, lambda state: paths_of(state, key)):
+            if self._guard.may(caller(), "read", Resource(path, key)):
+                return path
+        raise RepositoryNotFound(asked)
+
+    async def _watch(
+        self, request: event_pb2.WatchRequest, stream: EventStream
+    ) -> AsyncGenerator[event_pb2.WatchResponse, None]:
+        visit = current_visit()
+        assert visit is not None, "every protocol serves its requests inside a visit"
         feed, now = self._feed, asyncio.get_running_loop().time
         with feed.watching(stream) as watcher:
             yield stream.progress()
@@ -130,7 +155,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
                     continue
                 with self._guard.idle(partial(feed.check_topics, watcher)):
                     while not await feed.wait(watcher, said + heartbeat_s):
-                        if not only:  # its topics depend on its rights
+                        if not request.repository:  # its topics depend on its rights
                             visit.identity = self._guard.again(visit.identity, 0)
                         feed.skip(watcher)
                         yield stream.progress()

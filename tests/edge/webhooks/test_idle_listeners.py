@@ -1,5 +1,6 @@
 """Idle watchers and webhooks cost no work, miss no event, and stop when their rights end."""
 
+import asyncio
 import contextlib
 import itertools
 
@@ -12,11 +13,15 @@ from support.levels import raise_level
 from support.waiting import PATIENCE_S, eventually
 from support.webhook_receiver import SECRET, receiving
 
+from quorepo import errors
 from quorepo.cluster.state import history_lookups
 from quorepo.rpc.edge.access import guard
 from quorepo.rpc.edge.events.event_cursors import parsed
 from quorepo.rpc.edge.events.event_stream import EventStream
+from quorepo.rpc.edge.events.watch_admission import WatchAdmission
+from quorepo.rpc.edge.grpc import event_service
 from quorepo.rpc.edge.webhooks import checkpoints, dispatch, outbox, records, routing
+from quorepo.storage.errors import Unavailable
 from quorepo.v1.audit_pb2 import ListAuditRecordsRequest
 from quorepo.v1.audit_pb2_grpc import AuditServiceStub
 from quorepo.v1.event_pb2 import WatchRequest
@@ -119,6 +124,74 @@ def test_an_idle_watcher_gets_the_events_of_a_new_group(api, client, team, watch
     client.users.add_to_group(group=f"@{team}", user=user.user)
     create(api, f"{team}/app")
     assert events(call)[0].path == f"{team}/app"
+
+
+@pytest.mark.parametrize("error", [Unavailable("no leader"), ValueError("a bug")])
+def test_watchers_miss_nothing_while_the_feed_fails(api, team, watch, monkeypatch, caplog, error):
+    async def fail(stream, *arguments, **options):
+        await skim(stream, *arguments, **options)
+        raise error
+
+    skim = EventStream.skim
+    pass_others(api, [call := watch(mint(api, f"{team}/"))])
+    monkeypatch.setattr(EventStream, "skim", fail)
+    create(api, f"{team}/during")
+    assert events(call)[0].path == f"{team}/during"
+    assert ("could not follow" in caplog.text) == isinstance(error, ValueError)
+    monkeypatch.undo()
+    pass_others(api, [call])
+    create(api, f"{team}/after")
+    assert events(call)[0].path == f"{team}/after"
+
+
+async def test_a_crowd_of_watches_opens_slowly_while_it_arrives_and_lets_other_users_pass():
+    admission, crowd = WatchAdmission(), []
+    for _ in range(120):
+        crowd.append(asyncio.create_task(admission.wait("ada")))
+        await asyncio.sleep(0.001)
+    assert crowd[0].done()
+    await admission.wait("bob")
+    assert sum(task.done() for task in crowd) < 5
+    await crowd[5]
+    for task in crowd:
+        task.cancel()
+    await admission.wait("ada")
+
+
+@pytest.mark.parametrize("is_old_node", [False, True])
+def test_a_reconnect_never_follows_another_repository(api, client, team, monkeypatch, is_old_node):
+    async def disconnect():
+        for visit in list(api.under_test.edge.guard.visits):
+            visit.end(Unavailable("this node is stopping", next_step="resume"))
+
+    def without_id(service, request):
+        request.ClearField("repository_id")
+        return real(service, request)
+
+    real = event_service.EventService._open
+    if is_old_node:
+        monkeypatch.setattr(event_service.EventService, "_open", without_id)
+    create(api, path := f"{team}/app")
+    stream = client.events.watch(path, from_beginning=True, timeout_s=PATIENCE_S)
+    with contextlib.closing(stream):
+        next(stream)
+        api.under_test.do(disconnect())
+        rename(api, path, f"{team}/new")
+        create(api, path)
+        if is_old_node:
+            with pytest.raises(errors.NotFound, match="no longer at"):
+                next(stream)
+        else:
+            assert next(stream).new_path == f"{team}/new"
+
+
+def test_a_resumed_watch_does_not_learn_a_path_that_it_may_not_read(api, client, team, watch):
+    key = client.repositories.create(path := f"{team}/app").repository_id
+    rename(api, path, f"hidden-{path}")
+    with pytest.raises(grpc.RpcError) as caught:
+        watch(mint(api, f"{team}/"), repository=path, repository_id=key)
+    assert caught.value.code().name == "NOT_FOUND"
+    assert "hidden" not in f"{caught.value.details()} {caught.value.trailing_metadata()}"
 
 
 def test_idle_watchers_end_with_their_rights(api, client, team, watch, monkeypatch):
