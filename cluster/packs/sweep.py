@@ -402,7 +402,7 @@ class Sweeper:
         while page := list(itertools.islice(retired, _PAGE_ITEMS)):
             purges, old = (
                 purged_among(connection, page),
-                deleted_before(connection, page, horizon_ms),
+                set(deleted_before(connection, page, horizon_ms)),
             )
             purged = {key for key, index in purges.items() if index <= first_index}
             waiting.update(purges, old)

@@ -23,16 +23,6 @@ def least_recently_read(directory: Connection, folder: str, now_ms: int, idle_ms
     return [row[0] for row in rows]
 
 
-def is_being_evicted(directory: Connection, repository_id: str) -> bool:
-    """Whether a cache has marked the repository, and has not yet released its path."""
-    query = (
-        "SELECT 1 FROM policies JOIN paths ON repository_id = scope"
-        " WHERE kind = ? AND scope = ? AND instr(record, ?)"
-    )
-    values = MIRROR_STATE, repository_id, b'"is_evicted":true'
-    return directory.execute(query, values).fetchone() is not None
-
-
 def evicted(storage: Connection) -> list[tuple[str, int, int]]:
     """Returns the id, log time and log index of each eviction whose rows are still retained."""
     return storage.execute(

@@ -29,12 +29,10 @@ from quorepo.cluster.state.access_schema import (
 from quorepo.cluster.state.commands import ROLES, rejection
 from quorepo.cluster.state.credential_lookups import login_period
 from quorepo.cluster.state.effects import Applied, Context
-from quorepo.cluster.state.eviction_lookups import is_being_evicted
 from quorepo.cluster.state.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
 from quorepo.cluster.state.machine_level import level_reached
 from quorepo.cluster.state.migrations import migrate
-from quorepo.internal.v1 import access_pb2, log_pb2
-from quorepo.internal.v1.webhook_pb2 import StoredWebhook
+from quorepo.internal.v1 import access_pb2, log_pb2, webhook_pb2
 from quorepo.storage.errors import FatalError
 
 
@@ -49,9 +47,19 @@ def change_access(context: Context, command: access_pb2.ChangeAccess) -> Applied
     policy = command.set_policy
     is_setting = policy.record and policy.kind != MIRROR_STATE
     scope = policy.scope if is_setting else command.set_grant.scope
-    if scope and is_being_evicted(context.connection, scope):  # the setting would be lost
+    if scope and _is_being_evicted(context, scope):  # the setting would be lost
         return _missing("a cache is evicting the repository; fetch it, and try again")
     return _KINDS[kind](context, getattr(command, kind))
+
+
+def _is_being_evicted(context: Context, repository_id: str) -> bool:
+    """Whether a cache has marked the repository, and has not yet released its path."""
+    query = (
+        "SELECT 1 FROM policies JOIN paths ON repository_id = scope"
+        " WHERE kind = ? AND scope = ? AND instr(record, ?)"
+    )
+    values = MIRROR_STATE, repository_id, b'"is_evicted":true'
+    return context.connection.execute(query, values).fetchone() is not None
 
 
 def end_grants(context: Context, repository_id: str) -> None:
@@ -268,7 +276,7 @@ def _set_policy(context: Context, command: access_pb2.SetPolicy) -> Applied:
         return settled
     if command.unique_url:
         for row in access_lookups.policies_on(context.connection, WEBHOOK, (command.scope,)):
-            url = StoredWebhook.FromString(row.record).url.partition("?")[0]
+            url = webhook_pb2.StoredWebhook.FromString(row.record).url.partition("?")[0]
             if url == command.unique_url and row.name != command.name:
                 return _exists(f"webhook {row.name} on {path!a} already has this URL")
     key = (command.kind, command.scope, command.name)

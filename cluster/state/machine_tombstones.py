@@ -46,10 +46,10 @@ def tombstones_after(connection: Connection, after: str, limit: int) -> list[str
     return [key for (key,) in rows]
 
 
-def deleted_before(connection: Connection, among: list[str], horizon_ms: int) -> set[str]:
+def deleted_before(connection: Connection, among: list[str], horizon_ms: int) -> list[str]:
     """Returns which of these repositories were deleted at or before a log time."""
     query = f"SELECT repository_id {_AMONG} WHERE deleted_ms <= ?"
-    return {key for (key,) in connection.execute(query, (json.dumps(among), horizon_ms))}
+    return [key for (key,) in connection.execute(query, (json.dumps(among), horizon_ms))]
 
 
 def unemptied(

@@ -54,6 +54,7 @@ QUOREPO_IMPORTS = {
     "quorepo.cluster.state.access_schema",
     "quorepo.cluster.state.actor_labels",
     "quorepo.cluster.state.commands",
+    "quorepo.cluster.state.credential_lookups",
     "quorepo.cluster.state.effects",
     "quorepo.cluster.state.expiry_lookups",
     "quorepo.cluster.state.formats",
