@@ -38,6 +38,7 @@ import sqlite3
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import TypeVar
 
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.deletion_pause import DeletionPause
@@ -73,6 +74,8 @@ from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
 
 _INTERVAL_S = 600.0
 _UPLOAD_AGE_S_MIN = 3600.0
@@ -210,9 +213,14 @@ class Sweeper:
 
     async def _sweep_evicted(self, group: int) -> int:
         """Removes the files of the repositories that caches have evicted, without a retention."""
-        layout, store = self._layouts[group], self._stores[group]
+        layout = self._layouts[group]
+
+        def read(query: Callable[[sqlite3.Connection], _T]) -> Awaitable[_T]:
+            # A snapshot may replace the store whenever the lock is free.
+            return asyncio.to_thread(self._stores[group].read, "reading evictions of", query)
+
         async with self._locks[group]:
-            rows = set(await asyncio.to_thread(store.read, "reading evictions of", evicted))
+            rows = set(await read(evicted))
         done = self._swept_evictions[group] = rows & self._swept_evictions.get(group, set())
         if rows == done or self._settled_index is None:
             return 0
@@ -228,7 +236,7 @@ class Sweeper:
             return list(itertools.chain(*found.values()))
 
         async with self._locks[group]:
-            found = await asyncio.to_thread(store.read, "reading evicted files of", look)
+            found = await read(look)
         if not found:
             return 0
         # Only up to the entries that brought the files, which have mostly left the log already.
@@ -236,7 +244,7 @@ class Sweeper:
         pin = self._member_pin((await asyncio.wrap_future(self._host.extents()))[group])
         await self.cut_behind(group, {digest for item in found for digest in item.digests}, pin)
         async with self._locks[group]:
-            found = await asyncio.to_thread(store.read, "reading evicted files of", look)
+            found = await read(look)
             return await self._sweep_found(group, found)
 
     def _times(self, group: int) -> tuple[int, float]:

@@ -66,6 +66,7 @@ class SweptReplica:
         votes = VoteFile(self.folder / "vote")
         self.replica_log = GroupLog(self.journal, GROUP, votes)
         self.store = cast(WatchedStore, WatchedStore.open(self.layout))
+        self.stores = {GROUP: self.store}
         self.held = DurablePacks()
         self.tombstones = TombstoneWatch()
 
@@ -112,7 +113,7 @@ class SweptReplica:
             sweeper = Sweeper(
                 host=cast(Any, self),
                 layouts={GROUP: self.layout},
-                stores={GROUP: self.store},
+                stores=self.stores,
                 locks={GROUP: asyncio.Lock()},
                 held=self.held,
                 wanted=lambda group: self.wanted,

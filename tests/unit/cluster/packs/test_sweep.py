@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import time
 from collections.abc import Iterator, Sequence
@@ -531,3 +532,17 @@ def test_an_eviction_has_no_retention_and_keeps_the_later_log(replica: Replica) 
     replica.member_needs = later.index
     assert (replica.sweep(), file.exists()) == (1, False)
     assert replica.replica_log.first_index == later.index
+
+
+def test_a_snapshot_may_replace_the_store_during_the_sweep_of_an_eviction(replica: Replica) -> None:
+    replica.stage(1)
+    replica.commit(transaction(update("refs/heads/main", 1), packs=[pack(1)]))
+    replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY, evict=True))
+    replica.stores[GROUP] = former = copy.copy(replica.store)
+
+    async def install(_group):
+        former.read, replica.stores[GROUP] = None, replica.store
+        return replica.store.sync()
+
+    replica._settled_index = install
+    assert replica.sweep() == 1
