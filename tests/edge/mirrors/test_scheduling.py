@@ -1,5 +1,6 @@
 """A tick reads and visits only the mirrors that have changed or are due, and misses none."""
 
+import functools
 import math
 import time
 
@@ -60,7 +61,8 @@ def test_only_a_changed_mirror_is_read(api, client, team, tick):
     assert tick() == ({new}, {new})
     [mirror] = mirrors._catalog.mirrors[key]
     for result, troubled in ("it failed", [new]), (runner.Outcome(), []):
-        api.under_test.do(mirrors._note(mirror, result))  # as another node would
+        change = functools.partial(mirrors._with_result, mirror, result)
+        api.under_test.do(mirrors.folders.note(mirror, change))  # as another node would
         assert (*tick(), mirrors.troubled_paths) == ({new}, set(), troubled)
 
 

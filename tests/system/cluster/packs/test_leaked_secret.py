@@ -67,6 +67,7 @@ def test_the_page_removes_a_secret_from_nodes_tier_and_backup(tmp_path, work):
     rewrite, plan, erase, expire, purge = (b for _, b in shell_blocks("docs/leaked-secret.md"))
     tier, backup = tmp_path / "tier", tmp_path / "backup"
     options = [f"--set={store.name}.url={store.as_uri()}" for store in (tier, backup)]
+    options.append("--set=tier.free_bytes_min=1MiB")  # the default evicts on a fairly full disk
     with Demo(tmp_path / "demo", *options, "--set=storage.sweep_interval_s=0.5") as demo:
         demo.cli("tier", "enable", "--yes")
         url, commit = demo.url("n1", APP), leak(demo, work, tmp_path)
