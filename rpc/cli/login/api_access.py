@@ -47,7 +47,7 @@ def check_token(cluster: Cluster, options: ClientOptions, token: str) -> tuple[s
     except errors.Unavailable as error:
         problem = split_message(error)[0]
     except errors.ApiError as error:
-        raise Failure(f"{cluster.url} refused the token: {split_message(error)[0]}") from error
+        raise _refused(cluster, split_message(error)[0]) from error
     # Often only git's port is open to laptops, and git needs no more.
     status, answer = request_json(
         f"{cluster.url}/quorepo.v1.AccessService/GetCaller",
@@ -57,8 +57,12 @@ def check_token(cluster: Cluster, options: ClientOptions, token: str) -> tuple[s
     )
     advice = "log in with --endpoint HOST:PORT of an API that this machine can reach"
     if answer.get("code") == "unauthenticated":
-        raise Failure(f"{cluster.url} refused the token: {answer.get('message')}")
+        raise _refused(cluster, answer.get("message", ""))
     if status != 200 or "actor" not in answer:
         raise Failure(problem, next_step=advice, exit_code=EXIT_UNAVAILABLE)
     note(f"warning: only git will work ({problem}); for quorepo's commands, {advice}")
     return answer["actor"], answer.get("label", "")
+
+
+def _refused(cluster: Cluster, why: str) -> Failure:
+    return Failure(f"{cluster.url} refused the token: {why}", next_step="ask your admin for access")

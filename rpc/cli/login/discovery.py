@@ -105,8 +105,13 @@ def find_cluster(address: str, ca_pem: bytes | None, fingerprint: str | None) ->
         except (Unreachable, Untrusted) as error:
             problems.append(error)
     next_step = "pass the URL that git uses; for a cluster older than 0.9, use quorepo context add"
-    if any(isinstance(one, Untrusted) for one in problems):
-        next_step = "check the host name, and pass --ca-file FILE with the CA of the cluster"
+    if untrusted := [one for one in problems if isinstance(one, Untrusted)]:
+        problems = [*untrusted]  # the server was found, so the other attempts say nothing
+        next_step = "use the host name in the server's certificate"
+        if not (ca_pem or fingerprint):
+            next_step += ", and pass --ca-file FILE with the CA of the cluster"
+    elif servers[0][0].startswith("http://"):
+        next_step = f"try https://, and {next_step}"
     causes = "; ".join(dict.fromkeys(one.cause for one in problems))
     raise Failure(causes, next_step=next_step, exit_code=problems[-1].exit_code)
 
@@ -148,7 +153,11 @@ def _ask_trusted(url: str, ca_pem: bytes | None, fingerprint: str | None) -> Clu
         again = "pass --ca-fingerprint SHA256 or --ca-file FILE, which you get from your admin"
         confirm("Is that the fingerprint that your admin gave you?", yes=False, again=again)
     elif cluster and fingerprint and _digits(fingerprint) != actual:
-        raise Failure(f"the CA of {url} has another fingerprint: {actual}", exit_code=EXIT_REFUSED)
+        raise Failure(
+            f"the CA of {url} has another fingerprint: {actual}",
+            next_step="do not trust it unless your admin confirms that one",
+            exit_code=EXIT_REFUSED,
+        )
     return cluster
 
 

@@ -5,6 +5,8 @@ They are in a file that the global configuration includes, so no setting of the 
 
 from __future__ import annotations
 
+import contextlib
+import os
 import re
 import shlex
 import subprocess
@@ -14,7 +16,8 @@ from pathlib import Path
 from quorepo.rpc.cli.common.failures import Failure
 from quorepo.rpc.cli.login import git_helper
 
-_NO_SUCH_KEY = 5  # an exit code of git config
+_NO_SUCH_KEY = 1  # an exit code of git config --get
+_HEADER = b"[include]\n"
 
 
 def settings_file(login_file: Path) -> Path:
@@ -54,18 +57,41 @@ def unconfigure(login_file: Path) -> None:
 
 def _remove_include(path: Path) -> None:
     pattern = re.sub(r"[\\.^$*+?(){|\[]", r"\\\g<0>", path.as_posix())  # --fixed-value needs 2.30
-    _git_config("--unset-all", "include.path", f"^{pattern}$", allowed=_NO_SUCH_KEY)
+    setting = "include.path", f"^{pattern}$"
+    origin = _git_config("--show-origin", "--null", "--get", *setting, allowed=_NO_SUCH_KEY)
+    if origin:
+        file = Path(origin.removeprefix("file:").partition("\0")[0]).resolve()
+        before = file.read_bytes()
+        _git_config("--unset-all", *setting)
+        _remove_empty_header(file, before)
+
+
+def _remove_empty_header(file: Path, before: bytes) -> None:
+    """Removes the header above the line that was just unset. git keeps it next to a comment."""
+    from dulwich.file import FileLocked, GitFile
+
+    after = file.read_bytes()
+    start = os.path.commonprefix([before, after])  # noqa: RUF071 (these are no paths)
+    rest = after[len(start) :]
+    if start.endswith(b"\n" + _HEADER) and re.match(rb"(\s|[#;].*\n)*(\[|\Z)", rest):
+        # If another program is writing the file, the harmless header stays.
+        with contextlib.suppress(FileLocked), GitFile(file, "wb", mask=file.stat().st_mode) as new:
+            now = file.read_bytes()
+            new.write(start.removesuffix(_HEADER) + rest if now == after else now)
 
 
 def _quoted(value: str) -> str:
     return '"' + value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n") + '"'
 
 
-def _git_config(*arguments: str, allowed: int = 0) -> None:
+def _git_config(*arguments: str, allowed: int = 0) -> str:
     argv = ["git", "config", "--global", *arguments]
     try:
-        done = subprocess.run(argv, capture_output=True, text=True, errors="replace", check=False)
+        done = subprocess.run(
+            argv, capture_output=True, encoding="utf-8", errors="surrogateescape", check=False
+        )
     except OSError as error:
         raise Failure(f"cannot run git: {error.strerror}") from error
     if done.returncode not in (0, allowed):
         raise Failure(f"cannot change git's global configuration: {done.stderr.strip()}")
+    return done.stdout

@@ -17,7 +17,7 @@ from quorepo.cluster.peer.authority import fingerprint, issue_listener_certifica
 from quorepo.rpc.cli.common import http_json, oidc
 from quorepo.rpc.cli.common.failures import Failure
 from quorepo.rpc.cli.common.saved_login import LoginError, SavedLogin, current_token, load_login
-from quorepo.rpc.cli.login import discovery, git_helper
+from quorepo.rpc.cli.login import discovery, git_config, git_helper
 from quorepo.rpc.cli.login.api_access import api_options
 from quorepo.rpc.common.tokens import LOGIN_PATH
 
@@ -168,3 +168,17 @@ def test_the_credential_helper_imports_nothing_heavy(tmp_path):
     done = subprocess.run(argv, input="", capture_output=True, text=True, check=True)
     assert done.stdout == "username=quorepo\npassword=secret\n"
     assert not {"click", "ssl", "filelock", "grpc", "asyncio"} & set(done.stderr.split())
+
+
+@pytest.mark.parametrize("own", ["[a]\n\tb = c\n# mine\n", "[include]\n\tpath = x\n", ""])
+def test_logins_and_a_logout_leave_gits_configuration_as_it_was(tmp_path, monkeypatch, own):
+    real, link = tmp_path / "dötfile", tmp_path / "link"
+    real.write_text(own)
+    real.chmod(0o600)
+    link.symlink_to(real)
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", str(link))
+    for _ in range(3):
+        git_config.configure(tmp_path / "login", "https://git.example.com", None)
+    assert real.read_text().count("gitconfig") == 1
+    git_config.unconfigure(tmp_path / "login")
+    assert (real.read_text(), real.stat().st_mode & 0o777, link.is_symlink()) == (own, 0o600, True)
