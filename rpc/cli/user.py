@@ -149,10 +149,9 @@ def _compare_user(
     user = client.users.get(name)
     # `user.role` also counts the grants of groups.
     roles = (grant.role for grant in client.access.list(subject=name) if grant.path == "/")
-    comparison: Comparison = {
-        "--role": (next(roles, None), role),
-        "disabled": (user.disabled, False),
-    }
+    comparison: dict[str, tuple[object, object]] = {"disabled": (user.disabled, False)}
+    if role:  # without it, a later line of the script may grant one
+        comparison["--role"] = next(roles, None), role
     for first in user.tokens:
         if first.create_time == user.create_time:
             requested_s = None if ttl_s == math.inf else ttl_s or TOKEN_TTL_S

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 import click
 
 from quorepo.rpc.cli.common.failures import Failure
+from quorepo.rpc.common.units import DAY_S
 
 _Made = TypeVar("_Made")
 _Found = TypeVar("_Found")
@@ -81,7 +82,7 @@ def _shown(value: object) -> str:
     if isinstance(value, set):
         value = " ".join(sorted(value))
     if isinstance(value, int | float):
-        return f"{value:.12g}s"
+        return f"{value / DAY_S:.5g}d" if value >= DAY_S else f"{value:.12g}s"
     return str(value or "unset")
 
 

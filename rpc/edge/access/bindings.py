@@ -154,7 +154,7 @@ def likely_mistakes(
     if not is_known(issuer_url):
         yield (
             "quorepo does not know this issuer's claims; if strangers get tokens from it too, "
-            "check that the binding has a claim that only your jobs can have"
+            "check that the binding has a claim that only your own jobs or people can have"
         )
     for each in binding.conditions:
         if each.claim.startswith("/"):

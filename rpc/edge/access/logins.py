@@ -284,7 +284,7 @@ class Logins:
             if isinstance(claims, Job):
                 raise PermissionDenied(
                     "a token that gets its rights from bindings cannot mint",
-                    next_step="pass on the job's own token",
+                    next_step="use that token itself, or mint as a user of the cluster",
                 )
             maker, maker_id = claims, _key_id(key)
         return Minted(

@@ -264,9 +264,15 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         resource: Resource,
     ) -> access_pb2.AccessChange:
         left = partial(reaching, subject=request.subject, resources=[resource])
-        return await self._access_calls.commit_removal(
-            request, context, change, Loss(request.subject, resource), left
-        )
+        try:
+            return await self._access_calls.commit_removal(
+                request, context, change, Loss(request.subject, resource), left
+            )
+        except NotFound as error:  # "has no grant" must not read as "has no access"
+            for grant, path in (await self._directory.many_rows(left))[:1]:
+                remains = f"access remains, because {grant.subject} has {grant.role} on {path}"
+                error.next_step = "; ".join(filter(None, [error.next_step, remains]))
+            raise
 
     def _grant(self, subject: str, resource: Resource, role: str) -> entries.SetGrant:
         """Returns the checked change that sets a grant. An empty role removes the grant."""
@@ -452,8 +458,9 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
             summary=f"{', '.join(binding.operations)} on {', '.join(binding.repositories)} "
             f"for {conditions_text(binding)}",
         )
-        is_same = binding in stored_bindings(self._directory, name)
-        loss = None if is_same else await self._loss_of(name, binding.name)
+        loss = await self._loss_of(name, binding.name)
+        if binding in stored_bindings(self._directory, name):
+            loss = None
         answer = await self._commit(request, context, ChangeAccess(set_policy=policy), loss)
         answer.warnings.extend(warnings)
         return answer

@@ -11,13 +11,13 @@ import pytest
 import urllib3
 from support import cli
 from support.access import add_user, mint
-from support.pages import Browser
 from support.edge import TOKEN
 from support.git import refs_of
 from support.grpc_api import serving_api
 from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.oidc import serving_provider
+from support.pages import Browser
 from support.sso.provider import running_provider
 
 import quorepo

@@ -145,3 +145,11 @@ def test_a_lower_grant_names_higher_roles_and_an_incomplete_check(
     incomplete, remaining = done.stderr.splitlines()
     assert "is incomplete" in incomplete
     assert remaining == f"warning: {name} still has the role admin on {app}"
+
+
+def test_revoking_a_grant_that_does_not_exist_names_the_remaining_access(api, client, team):
+    user = add_user(api, "read", f"{team}-other/").user
+    client.users.add_to_group(f"@{team}", user)
+    grant(api, f"@{team}", "write", f"{team}/")
+    with pytest.raises(errors.NotFound, match=f"because @{team} has write on {team}/"):
+        client.access.revoke(user, f"{team}/")

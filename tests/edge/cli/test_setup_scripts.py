@@ -84,15 +84,15 @@ def test_the_second_run_of_the_manuals_script_changes_nothing(run, client, url):
 # A command; its options; the same in another spelling; other options; what differs then.
 CASES = {
     "user": (
-        "user add {team}-2", "--role read", "--role READ --ttl 365d", "--ttl 1d --label x",
-        "--role is read, not unset; --label is unset, not x; --ttl is 3153",
+        "user add {team}-2", "--role read", "--ttl 365d", "--role WRITE --ttl 1d --label x",
+        "--role is read, not write; --label is unset, not x; --ttl is 365d, not 1d",
     ),
     "key": ("user key add {team} alice.pub", "--label a", "--label=a", "--label b", "is a, not b"),
     "repository": (
         "repo create", "{team}/new --default-branch dev --expires-in 1d",
         "{team}/new.git --default-branch refs/heads/dev --expires-in 24h",
         "{team}/new --object-format sha256",
-        "--object-format is sha1, not sha256; --expires-in is 86400s, not never",
+        "--object-format is sha1, not sha256; --expires-in is 1d, not never",
     ),
     "fork": (
         "repo fork --expires-in 1h", "{team}/app {team}/new", "{team}/app.git {team}/new",
