@@ -64,6 +64,7 @@ def test_a_drill_has_what_the_rules_ask_for(drill):
     asked -= {f"quorepo_{name}_bytes" for name in ("disk_free", "state", "tier_stored")}
     asked.remove("quorepo_disk_free_inodes")
     asked.remove("quorepo_fronts")  # no drill has any
+    asked.remove("quorepo_credentials_expiring")  # no drill has a token in its last weeks
     # A drill is played back in 1970, so its dates cannot be compared with the clock.
     asked.remove("quorepo_background_job_success_timestamp_seconds")
     assert asked - written <= {"quorepo_health_problems", *NOT_IN_A_DEMO}
