@@ -82,6 +82,7 @@ def test_all_nodes_go_back_with_all_that_was_written_meanwhile(former, tmp_path,
             pusher.wait_for_another()
             maintain(demo, work, tmp_path / "dead")
             assert "is held by n1, n2, n3" in demo.cli("status").stdout
+            demo.cli("repo", "optimize", PATH)  # the erasure has left no merged packs of "kept"
             demo.cli("backup", "now", "--base")
             if not has_tier:
                 demo.kill("n1")

@@ -72,6 +72,7 @@ def test_no_listing_is_missing_here(client: quorepo.Client) -> None:
     paged -= {"access.list", "users.list", "users.groups"}  # in test_client_access.py
     paged -= {"rules.list", "callbacks.list"}  # in test_rule_commands.py, test_callback_commands.py
     paged -= {"mirrors.list", "webhooks.list"}  # in tests/edge/mirrors and tests/edge/webhooks
+    paged -= {"access.who", "users.expiring"}  # in tests/edge/access
     # Those two are in test_client_imports.py and tests/edge/audit/test_audit.py.
     assert paged == {*LISTINGS, "imports.pages", "audit.pages"}
 
