@@ -25,6 +25,8 @@ from quorepo.storage.upkeep.upkeep_plan import INHERITED_FACTOR, REPACK_BYTES_MI
 PACKS_MIN: Final = 8
 _PAGE = 500
 _SEARCHED_MIN = 2000  # repositories in one search: about 20 ms
+# The first round is faster, because a restart repeats it. It must not take the CPU from requests.
+_FIRST_SEARCHED_MIN, _ASSUMED_REPOSITORIES = 10_000, 1_000_000
 
 
 class DueRepositories:
@@ -40,7 +42,11 @@ class DueRepositories:
         self._followed_index: int | None = None  # log index
         self._after = ""  # the repository id that the round has come to
         self._seen: set[str] = set()  # in this round
-        self._searched_max: float = math.inf  # the first round is one search
+        self._searched_max = max(_FIRST_SEARCHED_MIN, self._share_of(_ASSUMED_REPOSITORIES))
+
+    def _share_of(self, repositories: int) -> float:
+        settings = self._storage_config
+        return 2 * repositories * settings.consolidation_interval_s / settings.prune_interval_s
 
     def is_crowded(self, use: PackUse) -> bool:
         return self._surplus(use) > 0
@@ -120,9 +126,7 @@ class DueRepositories:
                 if use.oldest_ms < old_ms:
                     yield use
             if len(page) < _PAGE:
-                settings = self._storage_config
-                part = 2 * settings.consolidation_interval_s / settings.prune_interval_s
-                self._searched_max = max(_SEARCHED_MIN, part * len(self._seen))
+                self._searched_max = max(_SEARCHED_MIN, self._share_of(len(self._seen)))
                 forget(self._seen)
                 self._after, self._seen = "", set()
                 return
