@@ -111,3 +111,11 @@ async def test_after_a_start_each_repository_has_one_turn_a_day_for_a_repack(sta
         due.to_repack.clear()
     assert (by_hour[0], max(map(len, by_hour)) < 10) == ([], True)
     assert sorted(one for ids in by_hour for one in ids) == IDS
+
+
+async def test_the_first_round_of_a_large_site_takes_several_searches(state, monkeypatch):
+    monkeypatch.setattr(due_repositories, "_FIRST_SEARCHED_MIN", 20)
+    monkeypatch.setattr(due_repositories, "_ASSUMED_REPOSITORIES", 100)
+    due = DueRepositories(state.reader, StorageSection())
+    [_ async for _ in due.search(lambda known: None, 0)]
+    assert (state.read, due.is_between_rounds) == (20, False)
