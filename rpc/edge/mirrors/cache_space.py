@@ -116,14 +116,16 @@ class CacheSpace:
         """Returns the job that renews the leases of long reads, and clears outdated warnings."""
 
         async def step() -> None:
-            if not self._directory.is_in_use:
-                return
             of = self._folders.permits.of_repository
             read = {key for visit in self.visits if visit.via != "mirror" for key in visit.counters}
+            folders = [path for path in troubled_paths() if path.endswith("/")]
+            # An idle node must not read the state on its loop, which a hanging disk would block.
+            if not (read or folders) or not self._directory.is_in_use:
+                return
             # Also without eviction, which an admin may turn on during the read.
             caches = [mirror for key in read for mirror in of(key) if mirror.is_cache]
             await asyncio.gather(*map(self.eviction.renew, caches))
-            for folder in [m for path in troubled_paths() if path.endswith("/") for m in of(path)]:
+            for folder in [m for path in folders for m in of(path)]:
                 if not self._was_full(folder, _FULL_MS):
                     await self._folders.note(folder, lambda s: replace(s, warning="", full_ms=0))
 
