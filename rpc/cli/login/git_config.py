@@ -71,7 +71,7 @@ def _remove_empty_header(file: Path, before: bytes) -> None:
     from dulwich.file import FileLocked, GitFile
 
     after = file.read_bytes()
-    start = os.path.commonprefix([before, after])  # noqa: RUF071 (these are no paths)
+    start = after[: len(os.path.commonprefix([before, after]))]  # noqa: RUF071 (these are no paths)
     rest = after[len(start) :]
     if start.endswith(b"\n" + _HEADER) and re.match(rb"(\s|[#;].*\n)*(\[|\Z)", rest):
         # If another program is writing the file, the harmless header stays.
