@@ -65,7 +65,7 @@ class Front(ReadPath):
         self.ssh_routing = SshRouting(self.ssh_commands, handover, link, self._sources)
         calls = FrontCalls(
             link, ProcessActivity(self.guard, config.node), logins,
-            Readers(self.states, self.guard.visits), self.reads, refusals, self.stale_reads,
+            Readers(self.states, self.guard.contexts), self.reads, refusals, self.stale_reads,
             self.trail, self.metrics,
         )
         self.handlers: Handlers = {**calls.handlers, messages.ChannelData: self.ssh_routing.write}

@@ -313,7 +313,7 @@ class EdgeMetrics:
             "Requests of known callers that lacked a right, by the action that they wanted.",
             "action",
         )
-        self.visits_ended = self._counter(
+        self.requests_ended = self._counter(
             "quorepo_access_ended",
             "Requests and connections that were ended because their credential or grant ended.",
         )

@@ -5,9 +5,9 @@
 Each part gets the parts that it calls, and the sections of the configuration that it reads, as
 arguments of its constructor. So it can call only parts that `Edge` makes before it. The protocols
 (`http/`, `ssh/`, `grpc/`, `web/`) call these parts, and no part calls a protocol. A few calls go
-the other way: a visit asks the guard (`Authorizer` in `request/visits.py`), `reads` asks `past` for
-a moment, `reads` and `loads` tell `derivation` of new packs, `refused_logins` tells `auditor`, and
-`sender` asks `owners` whether a callback is stopped.
+the other way: a context asks the guard (`Authorizer` in `request/request_context.py`), `reads` asks
+`past` for a moment, `reads` and `loads` tell `derivation` of new packs, `refused_logins` tells
+`auditor`, and `sender` asks `owners` whether a callback is stopped.
 
 Each value that changes while the node runs has one owner: `users_file` the users of the file,
 `fsck` the rules for new objects, `clock` the time, and `failures` the way to end the process.
@@ -132,9 +132,9 @@ from quorepo.rpc.edge.reads.visible_commits import VisibleCommits
 from quorepo.rpc.edge.request.client_address import TrustedProxies
 from quorepo.rpc.edge.request.failures import exit_at_once
 from quorepo.rpc.edge.request.phases import Phase
+from quorepo.rpc.edge.request.request_context import cpu_account, user_served
 from quorepo.rpc.edge.request.slots import PushSlots, RequestSlots
 from quorepo.rpc.edge.request.uploads import remove_abandoned_uploads
-from quorepo.rpc.edge.request.visits import cpu_account, user_served
 from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
 from quorepo.rpc.edge.upkeep.consolidation import Upkeep
 from quorepo.rpc.edge.upkeep.derivation import Derivation
@@ -384,7 +384,7 @@ class Edge(ReadPath):
         )
         eviction = Eviction(self.folders, sessions, self.clock, self.metrics)
         self.cache_space = CacheSpace(
-            eviction, self.quotas, self.guard.visits, self.clock, config.git
+            eviction, self.quotas, self.guard.contexts, self.clock, config.git
         )
         self.logins.ask_forge = ForgeLogins(self.folders, sessions, self.cache_space).identify
         fills = CacheFills(self.folders, self.pulls, self.cache_space, self.clock, self.failures)
@@ -657,7 +657,7 @@ class Edge(ReadPath):
             self.retentions.job(), self.node_reports.job(),
             self.owners.job(), self.cache_space.job(lambda: self.mirror_runner.troubled_paths),
             expiring_credentials_job(self.directory, self.metrics),
-            readers_job(self.core, self.states, self.guard.visits, self.fronts.readers),
+            readers_job(self.core, self.states, self.guard.contexts, self.fronts.readers),
         ]
 
     def vital_jobs(self) -> list[BackgroundJob]:

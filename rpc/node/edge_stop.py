@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from quorepo.rpc.edge.audit.auditor import AuditedVisit
+from quorepo.rpc.edge.audit.auditor import AuditedRequest
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S
 from quorepo.rpc.edge.fronts.servers import READS_GRACE_S
 from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
@@ -96,8 +96,8 @@ class EdgeStop:
             await _wait(failed, _LOOK_INTERVAL_S)
 
     def _writes(self) -> int:
-        visits = (visit for visit in self.edge.guard.visits if isinstance(visit, AuditedVisit))
-        running = sum(visit.is_change or visit.fills_cache for visit in visits)
+        contexts = (ctx for ctx in self.edge.guard.contexts if isinstance(ctx, AuditedRequest))
+        running = sum(ctx.is_change or ctx.fills_cache for ctx in contexts)
         return running + len(self.edge.ssh_commands.lfs_uploads)
 
     async def _hand_over(self) -> None:

@@ -15,8 +15,8 @@ from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.users_file import FileUsers, load_ssh_keys
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.http.http_server import start_server
+from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.edge.request.visits import Visit
 from quorepo.rpc.edge.wiring import Edge, open_edge
 from support.fake_core import FakeCore
 from support.fake_tier import EVICTS, evict_after_every_request
@@ -77,7 +77,7 @@ class EdgeUnderTest:
 
         async def hold() -> None:
             async with contextlib.AsyncExitStack() as stack:
-                with Visit(self.edge.guard, Identity(user)):
+                with RequestContext(self.edge.guard, Identity(user)):
                     for _ in range(count):
                         await stack.enter_async_context(slots.take())
                 await ended.wait()

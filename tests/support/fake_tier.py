@@ -16,7 +16,7 @@ from quorepo.cluster.tier.eviction import prepare_listings
 from quorepo.cluster.tier.storing import next_batch
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.edge.reads.loads import Loads
-from quorepo.rpc.edge.request.visits import Visit
+from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.wiring import Edge
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.packs.pack_set import PackSetDescription
@@ -124,10 +124,10 @@ def evict_after_every_request(edge: Edge, tier: FakeTier) -> None:
     """Evicts the repositories of ended requests whenever no request and no spawned work runs."""
     used: set[str] = set()
 
-    class Visits(set[Visit]):
-        def discard(self, visit: Visit) -> None:  # type: ignore[override]
-            super().discard(visit)
-            used.update(visit.used.values())
+    class Contexts(set[RequestContext]):
+        def discard(self, ctx: RequestContext) -> None:  # type: ignore[override]
+            super().discard(ctx)
+            used.update(ctx.used.values())
             if any(other._task is not None for other in self) or edge.tasks._running:
                 return
             for repository_id in list(used):
@@ -149,4 +149,4 @@ def evict_after_every_request(edge: Edge, tier: FakeTier) -> None:
     loop = asyncio.get_running_loop()
     edge.loads.is_leased = is_leased  # type: ignore[method-assign]
     edge.loads.is_on = True
-    edge.guard.visits = Visits()
+    edge.guard.contexts = Contexts()

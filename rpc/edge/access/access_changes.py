@@ -106,7 +106,7 @@ class AccessChanges:
         result = check_result(await self._core.propose(GROUP_DIRECTORY, command, timeout_s))
         if not result.HasField("access"):
             raise Rejected("the request id is that of another request; nothing was changed")
-        if origin.visit is not None and origin.visit.identity.is_replicated:
+        if origin.ctx is not None and origin.ctx.identity.is_replicated:
             with contextlib.suppress(Unavailable):  # it would say that nothing happened
                 if await self.actors_of(origin) - {None, origin.actor}:
                     raise foreign_request()
@@ -179,7 +179,7 @@ class AccessChanges:
         Raises:
             OutcomeUnknown: the repository exists and the grant may not; a repeat makes it.
         """
-        identity = None if origin.visit is None else origin.visit.identity
+        identity = None if origin.ctx is None else origin.ctx.identity
         if identity is None or not identity.is_replicated or identity.limits:
             return
         grant = SetGrant(subject=identity.account, scope=resource.repository_id, role="admin")

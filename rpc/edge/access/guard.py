@@ -33,6 +33,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.record import current_change
+from quorepo.rpc.edge.request.request_context import RequestContext, current_request
 from quorepo.rpc.edge.request.rights import (
     ALLOWED,
     ANYONE,
@@ -45,7 +46,6 @@ from quorepo.rpc.edge.request.rights import (
     normalize_scope,
 )
 from quorepo.rpc.edge.request.usage import RecentUsage
-from quorepo.rpc.edge.request.visits import Visit, current_visit
 from quorepo.storage.errors import (
     NotFound,
     PermissionDenied,
@@ -78,29 +78,29 @@ class Guard:
         self._reads = reads
         self._metrics = metrics
 
-        self.visits: set[Visit] = set()
-        self._idle: dict[Visit, Callable[[], None]] = {}
-        self._rechecks = Rechecks[Visit](directory, logins.users_file)
+        self.contexts: set[RequestContext] = set()
+        self._idle: dict[RequestContext, Callable[[], None]] = {}
+        self._rechecks = Rechecks[RequestContext](directory, logins.users_file)
         self.usage_by_repository, self.usage_by_user = RecentUsage(), RecentUsage()
 
     async def authorize(self, action: Action, path: str | None = None) -> None:
-        """Checks that the current visit may do `action` on a repository; without a path, on `/`.
+        """Checks that the current request may do `action` on a repository; without a path, on `/`.
 
         Raises: InvalidArgument for a wrong path, and what `require` raises.
         """
-        visit = current_visit()
-        assert visit is not None, "every protocol serves its requests inside a visit"
+        ctx = current_request()
+        assert ctx is not None, "every protocol serves its requests inside a context"
         if path and AT in path and action != "create" and current_change() is None:
-            path, visit.moment = split_address(path)
+            path, ctx.moment = split_address(path)
             await self.authorize(action, path)
             if (resource := self._directory.resource(path)).repository_id:
                 await self.authorize_past(resource)
             return
         if path:
-            visit.name_repository(path)
+            ctx.name_repository(path)
             if AT in path:
                 normalize_path(path)  # refuses every change of the past
-        identity = visit.identity
+        identity = ctx.identity
         if identity.reads_all and action in ALLOWED[identity.role]:
             return  # a user of the file, who needs no directory
         path = "/" if path is None else normalize_path(path)
@@ -111,7 +111,7 @@ class Guard:
         ):
             preview_id = identity.revalidator.preview.repository_id
             self.require(identity, action, Resource(path, preview_id))
-            visit.allowed[path] = {action: preview_id}  # so the real repository stays shut
+            ctx.allowed[path] = {action: preview_id}  # so the real repository stays shut
             return
         if not (identity.is_replicated or directory.is_in_use):
             raise self._refusal(identity, action, Resource(path))
@@ -132,25 +132,25 @@ class Guard:
                     self._absent(path) if identity.user else self._for_stranger(identity, resource)
                 )
         if action != "read":
-            visit.needs.append((action, resource))
+            ctx.needs.append((action, resource))
         if action != "create":
-            visit.allowed.setdefault(path, {})[action] = resource.repository_id
+            ctx.allowed.setdefault(path, {})[action] = resource.repository_id
 
     async def authorize_past(self, resource: Resource) -> None:
-        """Checks that the current visit may read a repository as of a moment. Raises as `require`.
+        """Checks that the current request may read a repository as of a moment. Raises as `require`.
 
         The past leads to what a force push took back, so it is for writers unless it was opened.
         """
-        visit = current_visit()
-        assert visit is not None, "every protocol serves its requests inside a visit"
-        identity = visit.identity
+        ctx = current_request()
+        assert ctx is not None, "every protocol serves its requests inside a context"
+        identity = ctx.identity
         if "write" in ALLOWED[identity.role] and identity.reads_all:
             return  # a user of the file, who needs no directory
         if self._directory.is_due or not self._may_read_past(identity, resource):
             await self._directory.confirm()  # another node may have opened it a moment ago
         if not self._may_read_past(identity, resource):
             raise self._past_refusal(identity, resource)
-        visit.pasts |= {resource}
+        ctx.pasts |= {resource}
 
     def _may_read_past(self, identity: Identity, resource: Resource) -> bool:
         return self.may(identity, "read" if self.is_past_open(resource) else "write", resource)
@@ -305,67 +305,67 @@ class Guard:
         return self._directory.level
 
     def job(self) -> BackgroundJob:
-        """Returns the job that ends the visits whose credential or right to read has ended."""
+        """Returns the job that ends the requests whose credential or right to read has ended."""
         return BackgroundJob("revocations", self._review_all, _REVIEW_INTERVAL_S, is_vital=True)
 
     @contextlib.contextmanager
     def idle(self, on_review: Callable[[], None]) -> Iterator[None]:
         """Marks the current request as sending no data, so that only a change of its rights causes
         a review. Leaving the block revalidates the credential, and raises as `Logins`."""
-        visit = current_visit()
-        assert visit is not None, "every protocol serves its requests inside a visit"
-        self._idle[visit] = on_review
+        ctx = current_request()
+        assert ctx is not None, "every protocol serves its requests inside a context"
+        self._idle[ctx] = on_review
         try:
             yield
         finally:
-            del self._idle[visit]
-            self._rechecks.discard(visit)
-        visit.identity = self._logins.again(visit.identity)
+            del self._idle[ctx]
+            self._rechecks.discard(ctx)
+        ctx.identity = self._logins.again(ctx.identity)
 
-    def _hold(self, visit: Visit) -> None:
-        who, scopes = visit.identity, list[str]()
+    def _hold(self, ctx: RequestContext) -> None:
+        who, scopes = ctx.identity, list[str]()
         if who.revalidator is not None:  # a callback's answer can change at any time
             return
-        for path, actions in visit.allowed.items():
+        for path, actions in ctx.allowed.items():
             key = actions.get("read", "")
             scopes += Resource((self.paths_of(key) or [path])[0], key).scopes
         subject = who.account or (who.minted_by or who.user).partition(":")[0]
-        self._rechecks.hold(visit, subject, scopes, who.expires_ms)
+        self._rechecks.hold(ctx, subject, scopes, who.expires_ms)
 
     async def _review_all(self) -> None:
         self._rechecks.pop_due()
-        due = self.visits.difference(self._rechecks.held.keys_of)
-        for number, visit in enumerate(sorted(due, key=self._idle.__contains__), 1):
+        due = self.contexts.difference(self._rechecks.held.keys_of)
+        for number, ctx in enumerate(sorted(due, key=self._idle.__contains__), 1):
             if number % _REVIEWED_AT_ONCE == 0:
                 await asyncio.sleep(0)
-            if visit not in self.visits:
+            if ctx not in self.contexts:
                 continue
             try:
-                self._review(visit)
-                if on_review := self._idle.get(visit):
+                self._review(ctx)
+                if on_review := self._idle.get(ctx):
                     on_review()
-                    self._hold(visit)
+                    self._hold(ctx)
             except QuorepoError as error:
-                if visit.end(error):
-                    self._metrics.visits_ended.inc()
-                    log_fields = fields(user=visit.identity.user, why=error.message)
+                if ctx.end(error):
+                    self._metrics.requests_ended.inc()
+                    log_fields = fields(user=ctx.identity.user, why=error.message)
                     log.info("access ended", extra=log_fields)
 
-    def _review(self, visit: Visit) -> None:
-        """Raises if a running visit has lost its credential or a right to read.
+    def _review(self, ctx: RequestContext) -> None:
+        """Raises if a running request has lost its credential or a right to read.
 
         A write that lost its grant runs on: it is refused with a message before it is proposed.
         """
-        visit.identity = self._logins.again(visit.identity, visit.overtime_ms)
-        for path, actions in visit.allowed.items():
+        ctx.identity = self._logins.again(ctx.identity, ctx.overtime_ms)
+        for path, actions in ctx.allowed.items():
             if (repository_id := actions.get("read")) is not None:
                 now = self.paths_of(repository_id) or [path]
-                if not self.may(visit.identity, "read", Resource(now[0], repository_id)):
-                    raise self._refusal(visit.identity, "read", Resource(path))
-        for resource in visit.pasts:
+                if not self.may(ctx.identity, "read", Resource(now[0], repository_id)):
+                    raise self._refusal(ctx.identity, "read", Resource(path))
+        for resource in ctx.pasts:
             now = self.paths_of(resource.repository_id) or [resource.path]
-            if not self._may_read_past(visit.identity, Resource(now[0], resource.repository_id)):
-                raise self._past_refusal(visit.identity, resource)
+            if not self._may_read_past(ctx.identity, Resource(now[0], resource.repository_id)):
+                raise self._past_refusal(ctx.identity, resource)
 
     def _new_path(self, identity: Identity, path: str) -> str:
         with contextlib.suppress(Unavailable):  # the error is right without the advice
@@ -392,8 +392,8 @@ class Guard:
         )
 
     def _refusal(self, identity: Identity, action: Action, resource: Resource) -> QuorepoError:
-        if (visit := current_visit()) is not None:
-            visit.lacked[resource.path] = action
+        if (ctx := current_request()) is not None:
+            ctx.lacked[resource.path] = action
         if not identity.user:
             return self._for_stranger(identity, resource)
         self._metrics.access_refusals.labels(action).inc()

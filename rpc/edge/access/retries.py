@@ -22,8 +22,8 @@ from quorepo.rpc.edge.core_client.rejections import RequestExpired, foreign_requ
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Origin, Step, parse_request_id
+from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.edge.request.visits import Visit
 from quorepo.rpc.request_ids import made_at_ms
 from quorepo.storage.errors import (
     AppliedBefore,
@@ -53,13 +53,15 @@ class Retries:
     reads: Reads
     visible_repositories: VisibleRepositories
 
-    async def serve(self, handler: Callable[[], Awaitable[_T]], request: Any, visit: Visit) -> _T:
+    async def serve(
+        self, handler: Callable[[], Awaitable[_T]], request: Any, ctx: RequestContext
+    ) -> _T:
         """Runs the handler of a request with a client's id, and again if it refuses a retry.
 
         The earlier attempt may have been applied while the handler ran, so the second run can give
         the first answer. If that run refuses too, this raises AppliedBefore.
         """
-        await self.refuse_forgotten(visit.identity, request.request_id)
+        await self.refuse_forgotten(ctx.identity, request.request_id)
         is_second_run = False
         while True:
             try:
@@ -71,10 +73,10 @@ class Retries:
                 with contextlib.suppress(Unavailable):  # the refusal stands
                     if not isinstance(error, NotFound | PermissionDenied | InvalidArgument):
                         await self.reads.states.confirm_directory()  # it may rest on a peer's state
-                    found = await self._applied(visit.identity, request.request_id)
+                    found = await self._applied(ctx.identity, request.request_id)
                 if found and not is_second_run:
                     is_second_run = True
-                elif any(_is_retry_of(one, request, visit) for one in found):
+                elif any(_is_retry_of(one, request, ctx) for one in found):
                     raise _applied_before(error) from error
                 else:
                     raise
@@ -139,7 +141,7 @@ class Retries:
 
     async def leave_receipt(self, origin: Origin, path: str) -> None:
         """Stores a result for a finished request whose step ids a retry cannot derive."""
-        if origin.visit is None or not origin.visit.has_proposed:
+        if origin.ctx is None or not origin.ctx.has_proposed:
             return
         try:
             view = await self.reads.open(path, consistency="local")
@@ -152,8 +154,8 @@ class Retries:
 
     async def may_have_answer(self, origin: Origin, repository_id: str) -> bool:
         """Returns whether the caller may read an answer's repository, or made the request."""
-        if origin.visit is None or self.visible_repositories.may_read(
-            origin.visit.identity, repository_id
+        if origin.ctx is None or self.visible_repositories.may_read(
+            origin.ctx.identity, repository_id
         ):
             return True
         await self.reads.states.confirm()
@@ -168,7 +170,7 @@ class Retries:
         try:
             applied = await self.reads.results.applied(origin)
             found = [one.result for one in applied if one.repository_id == repository_id]
-            is_foreign = origin.visit and found and all(map(origin.visit.is_foreign, found))
+            is_foreign = origin.ctx and found and all(map(origin.ctx.is_foreign, found))
             if is_foreign or not await self.may_have_answer(origin, repository_id):
                 raise foreign_request()
         except Unavailable as error:  # as it is, this would say that nothing happened
@@ -178,13 +180,13 @@ class Retries:
             ) from error
 
 
-def _is_retry_of(stored: StoredResult, request: Any, visit: Visit) -> bool:
+def _is_retry_of(stored: StoredResult, request: Any, ctx: RequestContext) -> bool:
     """Returns whether the result belongs to this very request, and to the same repository.
 
     For a new repository at the old path it is a new request. A fork's result is not its source's.
     """
-    is_elsewhere = stored.scope and visit.used and stored.scope not in visit.used.values()
-    return stored.result.asker.request_digest == visit.request_digest and (
+    is_elsewhere = stored.scope and ctx.used and stored.scope not in ctx.used.values()
+    return stored.result.asker.request_digest == ctx.request_digest and (
         not is_elsewhere or hasattr(request, "new_path")
     )
 

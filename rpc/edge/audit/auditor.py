@@ -15,9 +15,9 @@ from quorepo.rpc.edge.audit.trail import Trail
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.phases import Ended
 from quorepo.rpc.edge.request.record import Change
+from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Identity, Resource, normalize_scope
 from quorepo.rpc.edge.request.timings import Timings, read_outcome
-from quorepo.rpc.edge.request.visits import Visit
 from quorepo.storage.errors import (
     CancelledByAdmin,
     InvalidArgument,
@@ -33,7 +33,7 @@ _ACTIONS = {"git-upload-pack": "fetch", "git-receive-pack": "push", "git-upload-
 _NO_REPOSITORY = {"": ""}
 
 
-class AuditedVisit(Visit):
+class AuditedRequest(RequestContext):
     """A request context that audits the request's read or refusal, and reports its timing."""
 
     __slots__ = ("_auditor", "_is_read_due", "is_change", "is_read")
@@ -48,7 +48,7 @@ class AuditedVisit(Visit):
         change: Change | None,
     ) -> None:
         """`action`: git's service or the API method's action. `change`: None for a read."""
-        Visit.__init__(self, auditor.guard, identity)
+        RequestContext.__init__(self, auditor.guard, identity)
         self._auditor = auditor
         self.action, self.via = _ACTIONS.get(action, action), via
         self.client = client
@@ -78,7 +78,7 @@ class AuditedVisit(Visit):
             elif self.used or kind is None:
                 self.note_read()
             self._tell_timing(None, error or self.failure)
-        Visit.__exit__(self, kind, *exception)
+        RequestContext.__exit__(self, kind, *exception)
 
     def note_read(self) -> None:
         """Counts the read, once. A request that may last for days calls this at its start."""
@@ -90,7 +90,7 @@ class AuditedVisit(Visit):
     def _tell_timing(self, change: Change | None, error: object = None) -> None:
         """Reports the finished request for traces and the log of slow requests.
 
-        A change ends with its record, which may outlast the visit; a read ends with `error`.
+        A change ends with its record, which may outlast the request; a read ends with `error`.
         """
         if not self._auditor.timings.want(self.phases):
             return
@@ -191,11 +191,11 @@ class Auditor:
     timings: Timings
     trail: Trail
 
-    def visit(
+    def request_context(
         self, identity: Identity, action: str, via: str, client: str, change: Change | None
-    ) -> AuditedVisit:
+    ) -> AuditedRequest:
         """Creates the audited context in which one request is served."""
-        return AuditedVisit(self, identity, action, via, client, change)
+        return AuditedRequest(self, identity, action, via, client, change)
 
     def login_refused(self, via: str, client: str, path: str, why: str, user: str) -> None:
         """Counts a refused login."""

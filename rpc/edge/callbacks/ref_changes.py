@@ -106,9 +106,9 @@ class Callbacks:
                     return f"declined, because {error.message}: {error.next_step}"
                 raise
             answer = Answer(allow=True, message=f"warning: {error.message}; going on without it")
-        message, visit = answer.message or "", origin.visit
-        if message and visit is not None and message not in visit.messages:
-            visit.messages += (message,)
+        message, ctx = answer.message or "", origin.ctx
+        if message and ctx is not None and message not in ctx.messages:
+            ctx.messages += (message,)
         if answer.allow:
             return ""
         why = " ".join(message.split())[:_REASON_CHARACTERS_MAX]

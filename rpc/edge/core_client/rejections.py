@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.request.visits import current_visit
+from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.storage.errors import (
     AlreadyExists,
     InvalidArgument,
@@ -131,8 +131,8 @@ def check_result(result: log_pb2.Result) -> log_pb2.Result:
 
 def with_paths(message: str) -> str:
     """Returns a message of apply, which knows only ids, with the paths that the caller named."""
-    visit = current_visit()
-    for path, repository_id in list(visit.used.items()) if visit else ():
+    ctx = current_request()
+    for path, repository_id in list(ctx.used.items()) if ctx else ():
         if message.startswith(start := f"repository {repository_id!a} "):
             return f"repository {path!r} {message.removeprefix(start)}"
     return message

@@ -22,8 +22,8 @@ from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.core_client.rejections import MembersTooOld
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.origin import Clock
+from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Identity, Proof
-from quorepo.rpc.edge.request.visits import current_visit
 from quorepo.storage.errors import PermissionDenied, Rejected
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
@@ -59,9 +59,9 @@ class BundleUrls:
         """The query for the current caller; None if the cluster has no key and cannot make one now,
         or if another node could not judge the caller again, as with a guest of a private
         repository."""
-        visit = current_visit()
-        assert visit is not None, "every protocol serves its requests inside a visit"
-        proof = visit.identity.proof
+        ctx = current_request()
+        assert ctx is not None, "every protocol serves its requests inside a context"
+        proof = ctx.identity.proof
         if proof is None and not self._visible_repositories.may_read(ANONYMOUS, repository_id):
             return None
         query = {"expires": str(self._clock.now_ms() // 1000 + int(self._limits.bundle_url_s))}

@@ -29,8 +29,8 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.reply import FilePart
+from quorepo.rpc.edge.request.request_context import RequestContext, note_repository
 from quorepo.rpc.edge.request.rights import ANONYMOUS
-from quorepo.rpc.edge.request.visits import Visit, note_repository
 from quorepo.storage.errors import (
     DamagedPack,
     NotFound,
@@ -136,9 +136,9 @@ class Bundles:
         )
         if holder is None:
             self._auditor.bundle_read(client, path)
-            with Visit(self._guard, ANONYMOUS) as visit:  # for the running requests
-                visit.action, visit.via, visit.client = "bundle", "http", client
-                visit.name_repository(path)
+            with RequestContext(self._guard, ANONYMOUS) as ctx:  # for the running requests
+                ctx.action, ctx.via, ctx.client = "bundle", "http", client
+                ctx.name_repository(path)
                 async with self._file(view, digest) as file:
                     yield file
             return
@@ -146,7 +146,9 @@ class Bundles:
         if self._directory.is_due and not is_file_user:
             await self._directory.confirm()
         try:
-            with self._auditor.visit(self._logins.again(holder), "bundle", "http", client, None):
+            with self._auditor.request_context(
+                self._logins.again(holder), "bundle", "http", client, None
+            ):
                 await self._guard.authorize("read", path)
                 if view is not None:
                     note_repository(path, view.repository_id, view.row.counter)

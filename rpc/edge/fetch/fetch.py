@@ -52,8 +52,8 @@ from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.phases import Phase, spent_s
 from quorepo.rpc.edge.request.reply import Liveness, Reply
+from quorepo.rpc.edge.request.request_context import current_request, error_to_tell, note_failure
 from quorepo.rpc.edge.request.uploads import Incoming
-from quorepo.rpc.edge.request.visits import current_visit, error_to_tell, note_failure
 from quorepo.rpc.edge.shared_calls import Tell
 from quorepo.storage.errors import (
     DamagedPack,
@@ -179,16 +179,16 @@ class Fetches:
     async def _unconfirmed(self, path: str, version: int) -> RepositoryView | None:
         """Returns this node's view for the capabilities, if the client's next command can get the
         read index. A node that may have no majority must say so here, where balancers see it."""
-        visit = current_visit()
-        if not (visit and visit.conversation and visit.conversation.begin()):
+        ctx = current_request()
+        if not (ctx and ctx.conversation and ctx.conversation.begin()):
             return None
         if version == 2:
-            visit.conversation.greeted_at = time.monotonic() - visit.phases.age_s()
+            ctx.conversation.greeted_at = time.monotonic() - ctx.phases.age_s()
         is_fresh = time.monotonic() < self.reads.states.confirmations.fresh_until
         if version != 2 or not is_fresh or path != path_of(path):
             return None
         view = await self.reads.find(path, consistency="local")
-        visit.conversation.owes_confirmation = view is not None
+        ctx.conversation.owes_confirmation = view is not None
         return view
 
     async def send_capabilities(self, path: str, capabilities: bytes, reply: Reply) -> None:
@@ -389,8 +389,8 @@ async def _forge_refs(cache: Cache, prefixes: Sequence[bytes], tell: Tell | None
 
 def _owes_confirmation() -> bool:
     """Notes a command; returns whether it must get the read index that the capabilities skipped."""
-    visit = current_visit()
-    if visit is None or (conversation := visit.conversation) is None:
+    ctx = current_request()
+    if ctx is None or (conversation := ctx.conversation) is None:
         return False
     conversation.begin()
     owes, conversation.owes_confirmation = conversation.owes_confirmation, False
@@ -645,14 +645,14 @@ class _Fetch:
         a job was queued for them. Some readers get them only for minutes."""
         if self._view.address != self._view.path:
             return []  # a moment has only its own refs
-        visit = current_visit()
-        assert visit is not None, "every protocol serves its requests inside a visit"
-        since_ms = self._fetches.guard.readable_since_ms(visit.identity, self._view)
+        ctx = current_request()
+        assert ctx is not None, "every protocol serves its requests inside a context"
+        since_ms = self._fetches.guard.readable_since_ms(ctx.identity, self._view)
         grace_s = self._fetches.storage_config.prune_grace_s
         others = set(self._request.wants[:_FORMER_WANTS_MAX])
         named_after = partial(self._fetches.reads.named_before, self._view, others, grace_s)
         former = await named_after(since_ms)
-        if since_ms and not visit.identity.user and await named_after(0) != former:
+        if since_ms and not ctx.identity.user and await named_after(0) != former:
             raise _CredentialWanted(
                 "no ref reaches this commit any more, so it needs a credential",
                 next_step="use the token of a user who has a grant on the repository",
@@ -663,12 +663,12 @@ class _Fetch:
         """Returns recent former tips if a partial clone asks for files, because somebody may have
         force-pushed since the clone began. This lookup cannot wait for a refusal, which reads
         every tree of the history."""
-        request, reads, visit = self._request, self._fetches.reads, current_visit()
-        if not (request.filter and request.wants and visit) or view.address != view.path:
+        request, reads, ctx = self._request, self._fetches.reads, current_request()
+        if not (request.filter and request.wants and ctx) or view.address != view.path:
             return []
         if await self._off_loop(lambda: request.wants[0] in view.git_view().tips()):
             return []
-        since_ms = self._fetches.guard.readable_since_ms(visit.identity, view)
+        since_ms = self._fetches.guard.readable_since_ms(ctx.identity, view)
         grace_s = min(_CHECKOUT_GRACE_S, self._fetches.storage_config.prune_grace_s)
         former = await reads.named_before(view, None, grace_s, since_ms)
         # An early prune may have taken some.

@@ -7,7 +7,7 @@ import asyncio
 from quorepo.rpc.edge.fronts.link import Link
 from quorepo.rpc.edge.fronts.messages import ChannelData
 from quorepo.rpc.edge.request.reply import Bytes
-from quorepo.rpc.edge.request.visits import count_received, count_sent
+from quorepo.rpc.edge.request.request_context import count_received, count_sent
 
 _WINDOW_BYTES = 256 * 1024
 _PIECE_BYTES_MIN = 4096  # what a piece counts for, so that tiny ones are bounded too

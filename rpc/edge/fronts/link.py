@@ -23,7 +23,12 @@ from msgspec import Raw, Struct, msgpack
 
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.phases import Phases, current_phases
-from quorepo.rpc.edge.request.visits import counted_as, cpu_account, other_account, user_served
+from quorepo.rpc.edge.request.request_context import (
+    counted_as,
+    cpu_account,
+    other_account,
+    user_served,
+)
 from quorepo.rpc.edge.shared_calls import Tell
 from quorepo.storage.errors import FatalError, QuorepoError, Unavailable
 

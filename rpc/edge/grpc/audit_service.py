@@ -23,7 +23,7 @@ from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.members.peer_channels import PeerChannels, was_passed_on
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.visits import user_served
+from quorepo.rpc.edge.request.request_context import user_served
 from quorepo.storage.workers.shares import FairSemaphore
 from quorepo.v1 import audit_pb2_grpc
 from quorepo.v1.audit_pb2 import AuditNode, ListAuditRecordsRequest, ListAuditRecordsResponse

@@ -31,9 +31,9 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
+from quorepo.rpc.edge.request.request_context import current_request, user_served
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.slots import OwnSlots
-from quorepo.rpc.edge.request.visits import current_visit, user_served
 from quorepo.storage.errors import LimitExceeded, RepositoryNotFound, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.names import normalize_path
@@ -109,8 +109,8 @@ class EventService(event_pb2_grpc.EventServiceServicer):
 
     async def _open(self, request: event_pb2.WatchRequest) -> EventStream:
         """Authorizes a watch, and returns its stream at the requested start."""
-        visit = current_visit()
-        assert visit is not None, "every protocol serves its requests inside a visit"
+        ctx = current_request()
+        assert ctx is not None, "every protocol serves its requests inside a context"
         path = await self._present_path(request) if request.repository_id else request.repository
         if path:
             await self._guard.authorize("read", path)
@@ -119,9 +119,9 @@ class EventService(event_pb2_grpc.EventServiceServicer):
             only = (await reads.open(normalize_path(path), consistency="local")).repository_id
             if request.repository_id not in ("", only):
                 raise Unavailable("the repository was renamed meanwhile", next_step="try again")
-            visit.counters.clear()  # a watch reads no pack, and would keep merged ones for ever
+            ctx.counters.clear()  # a watch reads no pack, and would keep merged ones for ever
         turns = self._turns.mine(user_of(user_served()))
-        stream = self._new_stream(request, only, lambda: visit.identity, turns)
+        stream = self._new_stream(request, only, lambda: ctx.identity, turns)
         await stream.begin()
         return stream
 
@@ -137,8 +137,8 @@ class EventService(event_pb2_grpc.EventServiceServicer):
     async def _watch(
         self, request: event_pb2.WatchRequest, stream: EventStream
     ) -> AsyncGenerator[event_pb2.WatchResponse, None]:
-        visit = current_visit()
-        assert visit is not None, "every protocol serves its requests inside a visit"
+        ctx = current_request()
+        assert ctx is not None, "every protocol serves its requests inside a context"
         feed, now = self._feed, asyncio.get_running_loop().time
         with feed.watching(stream) as watcher:
             yield stream.progress()
@@ -156,7 +156,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
                 with self._guard.idle(partial(feed.check_topics, watcher)):
                     while not await feed.wait(watcher, said + heartbeat_s):
                         if not request.repository:  # its topics depend on its rights
-                            visit.identity = self._guard.again(visit.identity, 0)
+                            ctx.identity = self._guard.again(ctx.identity, 0)
                         feed.skip(watcher)
                         yield stream.progress()
                         said = now()

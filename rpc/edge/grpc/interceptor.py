@@ -34,7 +34,7 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.access.retries import Retries
-from quorepo.rpc.edge.audit.auditor import AuditedVisit, Auditor
+from quorepo.rpc.edge.audit.auditor import AuditedRequest, Auditor
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.call_record import address_of, answered, describe
 from quorepo.rpc.edge.grpc.error_status import Context, abort
@@ -47,9 +47,14 @@ from quorepo.rpc.edge.request.client_address import FORWARDED_FOR, TrustedProxie
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import Change
+from quorepo.rpc.edge.request.request_context import (
+    count_received,
+    count_sent,
+    current_request,
+    user_served,
+)
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.slots import PushSlots
-from quorepo.rpc.edge.request.visits import count_received, count_sent, current_visit, user_served
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import (
     FatalError,
@@ -77,9 +82,9 @@ _HEADER_TIMEOUT_S = 10
 
 def caller() -> Identity:
     """Who makes the call that is being served; only inside a service method."""
-    visit = current_visit()
-    assert visit is not None
-    return visit.identity
+    ctx = current_request()
+    assert ctx is not None
+    return ctx.identity
 
 
 class HttpBody(abc.ABC):
@@ -197,7 +202,7 @@ class Methods(grpc.GenericRpcHandler):
 
     def _wrap(self, handler: Any, method: str) -> Any:
         facts = _facts(method)
-        # Answers have no serializer, because `_encoded` counts their bytes within the visit.
+        # Answers have no serializer, because `_encoded` counts their bytes within the context.
         decode = _never_raising(handler.request_deserializer, method)
         received = _all_decoded if handler.request_streaming else _decoded
         unary = handler.unary_unary or handler.stream_unary
@@ -233,8 +238,8 @@ class Methods(grpc.GenericRpcHandler):
             if received is _all_decoded and not isinstance(request, HttpBody):
                 request = Requests(request)
             try:
-                visit = await self._admit(request, context, facts, change)
-                with visit, _CallSlot(self._calls):
+                ctx = await self._admit(request, context, facts, change)
+                with ctx, _CallSlot(self._calls):
                     if received is _decoded and isinstance(request, HttpBody):
                         request = await _only(request, change)
                     request = received(request, change)
@@ -243,7 +248,7 @@ class Methods(grpc.GenericRpcHandler):
                     request_id = getattr(request, "request_id", "")
                     if request_id and change is not None and not change.has_new_id:
                         handler = functools.partial(behaviour, request, context)
-                        response = await self._retries.serve(handler, request, visit)
+                        response = await self._retries.serve(handler, request, ctx)
                     else:
                         response = await behaviour(request, context)
                     encoded = _encoded(response)
@@ -272,7 +277,7 @@ class Methods(grpc.GenericRpcHandler):
             first: asyncio.Task[None] | None = None
             try:
                 with (
-                    await self._admit(request, context, facts, change) as visit,
+                    await self._admit(request, context, facts, change) as ctx,
                     _CallSlot(self._watches if facts.name == "Watch" else self._calls),
                 ):
                     if received is _decoded and isinstance(request, HttpBody):
@@ -283,7 +288,7 @@ class Methods(grpc.GenericRpcHandler):
                     answers = behaviour(request, context)
                     async with contextlib.aclosing(answers) as responses:
                         async for response in responses:
-                            visit.note_read()
+                            ctx.note_read()
                             if first is None:
                                 first = asyncio.create_task(_write(context, _encoded(response)))
                                 await asyncio.shield(first)
@@ -320,7 +325,7 @@ class Methods(grpc.GenericRpcHandler):
 
     async def _admit(
         self, request: Any, context: Context, facts: _Facts, change: Change | None
-    ) -> AuditedVisit:
+    ) -> AuditedRequest:
         if self._stopping.is_set():
             raise Unavailable("this node is stopping", next_step="use another node")
         arrived, metadata = time.perf_counter(), dict(context.invocation_metadata() or ())
@@ -337,7 +342,7 @@ class Methods(grpc.GenericRpcHandler):
                 identity = await self._logins.by_header(text, lambda: self._guests_path(request))
             if identity.warning and via == "grpc" and WARNING_HEADER in metadata:
                 await _send_warning(context, identity.warning)
-                identity = self._logins.again(identity)  # no visit would notice a revocation yet
+                identity = self._logins.again(identity)  # no context would notice a revocation yet
             if change is not None and identity.is_replicated and self._directory.is_cut_off:
                 # A proposal could outwait the cut, and with it a revocation that this node missed.
                 await self._states.confirm_directory(time_left_s(context, READ_INDEX_TIMEOUT_S))
@@ -350,13 +355,13 @@ class Methods(grpc.GenericRpcHandler):
         if facts.needs_open_slots:
             self._push_slots.check_open()
         client = self._client(context)
-        visit = self._auditor.visit(identity, facts.action, via, client, change)
-        visit.phases.arrived(arrived, metadata.get("traceparent"))
+        ctx = self._auditor.request_context(identity, facts.action, via, client, change)
+        ctx.phases.arrived(arrived, metadata.get("traceparent"))
         if facts.name in _WAITING_METHODS:
-            visit.phases.enter("idle", time.perf_counter())
-        visit.is_read = facts.audited_as_read
-        visit.deadline = asyncio.get_running_loop().time() + time_left_s(context, math.inf)
-        return visit
+            ctx.phases.enter("idle", time.perf_counter())
+        ctx.is_read = facts.audited_as_read
+        ctx.deadline = asyncio.get_running_loop().time() + time_left_s(context, math.inf)
+        return ctx
 
     async def _at_level(self, request: Any) -> Any:
         """Returns the request or stream. Raises if an option needs a higher cluster level."""
@@ -484,12 +489,12 @@ def _decoded(request: Any, change: Change | None) -> Any:
     if change is not None and change.request is None and request.HasField("header"):
         change.request = request.header
     # A push notes its commands itself, which spares hashing its pack.
-    if change is not None and change.action != "push" and (visit := current_visit()):
+    if change is not None and change.action != "push" and (ctx := current_request()):
         # Before the digest, so that a retry with this id is the same request.
         if getattr(change.request, "request_id", None) == "":
             change.request.request_id, change.has_new_id = str(new_request_uuid()), True
-        visit.note_request(change.action.encode())
-        visit.note_request(_without_secret(request).SerializeToString(deterministic=True))
+        ctx.note_request(change.action.encode())
+        ctx.note_request(_without_secret(request).SerializeToString(deterministic=True))
     return request
 
 

@@ -31,9 +31,9 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origins, parse_request_id
 from quorepo.rpc.edge.request.record import Change, RefChange, current_change
+from quorepo.rpc.edge.request.request_context import note_repository
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.slots import OwnSlots
-from quorepo.rpc.edge.request.visits import note_repository
 from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.rpc.edge.writes.ref_parts import EntryLimit
 from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE

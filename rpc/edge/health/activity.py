@@ -19,9 +19,9 @@ from quorepo.rpc.edge.imports.running import Imports, Operation
 from quorepo.rpc.edge.members.peer_channels import NoAnswer, PeerChannels
 from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
+from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import ANYONE
 from quorepo.rpc.edge.request.usage import WINDOW_S, Used, busiest, summed
-from quorepo.rpc.edge.request.visits import Visit
 from quorepo.storage.errors import CancelledByAdmin, InvalidArgument, NotFound, Unavailable
 from quorepo.v1 import observation_pb2 as pb
 
@@ -63,10 +63,10 @@ class ProcessActivity:
         listed = heapq.nsmallest(
             _REQUESTS_MAX,
             running,
-            key=lambda visit: (visit.action in self.endless, visit.phases.started),
+            key=lambda ctx: (ctx.action in self.endless, ctx.phases.started),
         )
         return pb.GetActivityResponse(
-            requests=[self._message(visit, running[visit]) for visit in listed],
+            requests=[self._message(ctx, running[ctx]) for ctx in listed],
             repositories=_usage(self._guard.usage_by_repository.sums(), _BUSIEST_OF_NODE),
             users=_usage(self._guard.usage_by_user.sums(), _BUSIEST_OF_NODE),
             nodes=[pb.ActivityNode(name=self._node.name, requests=len(running))],
@@ -76,51 +76,52 @@ class ProcessActivity:
     def cancel(self, request_id: str, admin: str) -> pb.CancelRequestResponse | None:
         """Ends a request, if that is certain to leave no change. Returns None if it is unknown."""
         running = self._running()
-        visit = next((each for each in running if self._id(each) == request_id), None)
-        if visit is None:
+        ctx = next((each for each in running if self._id(each) == request_id), None)
+        if ctx is None:
             return None
-        operation = running[visit]
-        request = self._message(visit, operation)
+        operation = running[ctx]
+        request = self._message(ctx, operation)
         if request.cancellable:
             reason = CancelledByAdmin(
                 f"the admin {admin!r} cancelled this request; nothing was changed",
                 next_step="ask that admin before you repeat it",
             )
             if operation is None:
-                visit.end(reason)
+                ctx.end(reason)
             else:
                 operation.stop(reason)
         return pb.CancelRequestResponse(cancelled=request.cancellable, request=request)
 
-    def _running(self) -> dict[Visit, Operation | None]:
-        """Maps the visit of each running request to its import, or to None.
+    def _running(self) -> dict[RequestContext, Operation | None]:
+        """Maps the context of each running request to its import, or to None.
 
-        An import outlasts its call, and keeps its visit. A visit without an action is a connection.
+        An import outlasts its call, and keeps its context. A context without an action is a
+        connection.
         """
-        running: dict[Visit, Operation | None] = {
-            visit: None for visit in self._guard.visits if visit.action not in ("", GET_ACTIVITY)
+        running: dict[RequestContext, Operation | None] = {
+            ctx: None for ctx in self._guard.contexts if ctx.action not in ("", GET_ACTIVITY)
         }
-        return running | {each.visit: each for each in self._imports() if each.visit}
+        return running | {each.ctx: each for each in self._imports() if each.ctx}
 
-    def _id(self, visit: Visit) -> str:
-        return f"{self._node.name}/{visit.number:x}"
+    def _id(self, ctx: RequestContext) -> str:
+        return f"{self._node.name}/{ctx.number:x}"
 
-    def _message(self, visit: Visit, operation: Operation | None) -> pb.RunningRequest:
-        proposed = visit.has_proposed if operation is None else operation.proposed
+    def _message(self, ctx: RequestContext, operation: Operation | None) -> pb.RunningRequest:
+        proposed = ctx.has_proposed if operation is None else operation.proposed
         return pb.RunningRequest(
-            id=self._id(visit),
+            id=self._id(ctx),
             node=self._node.name,
-            user=visit.identity.user or ANYONE,
-            repository=visit.repository,
-            action=visit.action,
-            via=visit.via,
-            client=visit.client,
-            phase=visit.phases.current if operation is None else operation.phase,
-            age_s=visit.phases.age_s(),
-            cpu_s=visit.usage.cpu_s,
-            received_bytes=visit.usage.received_bytes,
-            sent_bytes=visit.usage.sent_bytes,
-            cancellable=not proposed and visit.action not in self._on_cluster,
+            user=ctx.identity.user or ANYONE,
+            repository=ctx.repository,
+            action=ctx.action,
+            via=ctx.via,
+            client=ctx.client,
+            phase=ctx.phases.current if operation is None else operation.phase,
+            age_s=ctx.phases.age_s(),
+            cpu_s=ctx.usage.cpu_s,
+            received_bytes=ctx.usage.received_bytes,
+            sent_bytes=ctx.usage.sent_bytes,
+            cancellable=not proposed and ctx.action not in self._on_cluster,
         )
 
 

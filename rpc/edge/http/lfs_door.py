@@ -88,7 +88,7 @@ class LfsDoor:
     async def admitted(
         self, request: web.Request, operation: Operation, action: str, *, is_change: bool = False
     ) -> AsyncIterator[tuple[str, Identity]]:
-        """Authenticates and authorizes the caller, and yields path and caller inside a visit.
+        """Authenticates and authorizes the caller, and yields path and caller inside a context.
 
         An upload needs the right to write, a download the right to read.
         `action` names the request in the audit and the record.
@@ -105,8 +105,8 @@ class LfsDoor:
                 identity = await self._caller(header, asked, operation, client)
                 if change is not None:
                     change.identity = identity
-                with self.auditor.visit(identity, action, "http", client, change) as visit:
-                    visit.phases.arrived(arrived, request.headers.get("traceparent"))
+                with self.auditor.request_context(identity, action, "http", client, change) as ctx:
+                    ctx.phases.arrived(arrived, request.headers.get("traceparent"))
                     path = (normalize_path if operation == "upload" else normalize_address)(asked)
                     await self.guard.authorize("write" if operation == "upload" else "read", path)
                     yield path, identity

@@ -28,8 +28,8 @@ from quorepo.rpc.edge.lfs.links import lfs_url
 from quorepo.rpc.edge.lfs.tokens import SCHEME, Operation, Ticket, TransferTokens
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.sources import NoRoom
+from quorepo.rpc.edge.request.request_context import count_sent
 from quorepo.rpc.edge.request.rights import Identity, Resource
-from quorepo.rpc.edge.request.visits import count_sent
 from quorepo.storage.disk.lfs_files import WrongContent
 from quorepo.storage.errors import (
     InvalidArgument,

@@ -34,8 +34,10 @@ def login_route(auditor: Auditor, directory: Directory, config: NodeConfig) -> w
             raise Unavailable("this node cannot read its certificates") from error
 
     async def describe(request: web.Request) -> web.Response:
-        with auditor.visit(ANONYMOUS, "providers", "http", request.remote or "", None) as visit:
-            visit.is_read = False  # of no repository
+        with auditor.request_context(
+            ANONYMOUS, "providers", "http", request.remote or "", None
+        ) as ctx:
+            ctx.is_read = False  # of no repository
             answer = {
                 "git_url": base_url(request, config.advertise.public_url),
                 "api_address": config.advertise.grpc_address,

@@ -45,9 +45,9 @@ from quorepo.rpc.edge.request.conversation import Conversation
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import Change, current_change
 from quorepo.rpc.edge.request.reply import Bytes, FilePart, FileReply
+from quorepo.rpc.edge.request.request_context import count_received, count_sent, current_request
 from quorepo.rpc.edge.request.rights import Action, Identity
 from quorepo.rpc.edge.request.uploads import Incoming
-from quorepo.rpc.edge.request.visits import count_received, count_sent, current_visit
 from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.storage.errors import (
     InvalidArgument,
@@ -317,8 +317,8 @@ class SmartHttp:
         body = Body(request.content, is_gzip=is_raw)
         received = metrics.bytes_received.labels(service).inc
         incoming = Incoming(body, idle_s, received, body.at_hand)
-        if (visit := current_visit()) is not None:
-            visit.may_tell_cancel = True
+        if (ctx := current_request()) is not None:
+            ctx.may_tell_cancel = True
         with metrics.in_flight.labels(service).track_inprogress():
             await serve(incoming, reply)
         return await reply.finish()
@@ -327,7 +327,7 @@ class SmartHttp:
     async def _admitted(
         self, request: web.Request, service: str, reply: HttpReply | None = None
     ) -> AsyncIterator[tuple[str, Identity]]:
-        """Authenticates and authorizes the caller, and yields path and caller inside a visit.
+        """Authenticates and authorizes the caller, and yields path and caller inside a context.
 
         Raises: what `Logins` and `Guard.authorize` raise, also in the middle of the block.
         """
@@ -341,21 +341,19 @@ class SmartHttp:
                 identity = await self._logins.for_push(header or "", asked)
             if change is not None:
                 change.identity, change.path = identity, asked
-            with self._auditor.visit(identity, service, "http", client, change) as visit:
-                visit.phases.arrived(arrived, request.headers.get("traceparent"))
+            with self._auditor.request_context(identity, service, "http", client, change) as ctx:
+                ctx.phases.arrived(arrived, request.headers.get("traceparent"))
                 if _may_share_read_index(request, service):
-                    visit.conversation = self._conversations.setdefault(
-                        request.task, Conversation()
-                    )
+                    ctx.conversation = self._conversations.setdefault(request.task, Conversation())
                 path = (normalize_address if service == UPLOAD_PACK else normalize_path)(asked)
                 await self._guard.authorize(_ACTIONS[service], path)
                 if identity.warning:
-                    visit.messages += (identity.warning,)
-                visit.keep_alive = reply.keep_alive if reply else None
+                    ctx.messages += (identity.warning,)
+                ctx.keep_alive = reply.keep_alive if reply else None
                 try:
                     yield path, identity
                 finally:  # work that the request has started may outlive it
-                    visit.keep_alive = None
+                    ctx.keep_alive = None
         except QuorepoError as error:
             # Every git begins by asking without a credential.
             if isinstance(error, Unauthenticated) and (header or request.method != "GET"):

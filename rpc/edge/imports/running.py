@@ -30,9 +30,14 @@ from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.origin import Clock, Origin, Origins
 from quorepo.rpc.edge.request.record import current_change
+from quorepo.rpc.edge.request.request_context import (
+    RequestContext,
+    count_received,
+    current_request,
+    user_served,
+)
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.request.uploads import Upload
-from quorepo.rpc.edge.request.visits import Visit, count_received, current_visit, user_served
 from quorepo.rpc.edge.writes.new_repositories import Content, Made, NewRepositories
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import (
@@ -73,7 +78,7 @@ class Operation:
     request_digest: bytes = b""  # of the request that began it
     share_of: str = dataclasses.field(default_factory=user_served)
     task: asyncio.Task[None] | None = None
-    visit: Visit | None = dataclasses.field(default_factory=current_visit)  # that began it
+    ctx: RequestContext | None = dataclasses.field(default_factory=current_request)  # that began it
 
     @property
     def over(self) -> bool:
@@ -156,7 +161,7 @@ class Imports:
             return known
         self._forget()
         operation = Operation(name, path, self._clock.now_ms(), origin.actor, lfs_mode=lfs)
-        operation.request_digest = origin.visit.request_digest if origin.visit else b""
+        operation.request_digest = origin.ctx.request_digest if origin.ctx else b""
         if made is not None:
             self._done(operation, made)
         else:
@@ -248,9 +253,9 @@ class Imports:
 
     def _repeated(self, name: str, origin: Origin) -> Operation | None:
         known = self._operations.get(name)
-        if known and origin.visit and known.actor != origin.actor:
-            is_same = known.request_digest == origin.visit.request_digest
-            if not (is_same and self._is_shown(known, origin.visit.identity)):
+        if known and origin.ctx and known.actor != origin.actor:
+            is_same = known.request_digest == origin.ctx.request_digest
+            if not (is_same and self._is_shown(known, origin.ctx.identity)):
                 raise foreign_request()
         return known
 
@@ -291,8 +296,8 @@ class Imports:
         received = self._metrics.bytes_received.labels("import")
 
         def on_progress(count: int, objects: int) -> None:
-            if origin.visit is not None:  # its call is over, so the guard no longer reviews it
-                origin.visit.require("create", Resource(operation.path))
+            if origin.ctx is not None:  # its call is over, so the guard no longer reviews it
+                origin.ctx.require("create", Resource(operation.path))
             self._disk.check_new()
             received.inc(count - operation.bytes_done)
             count_received(count - operation.bytes_done)

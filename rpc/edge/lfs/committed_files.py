@@ -38,8 +38,8 @@ _PIECE_BYTES = 256 * 1024
 class CommittedFiles:
     """Stores the LFS files that a commit or merge through the API points to.
 
-    Its methods must run inside a request context (`Visit`) whose caller may read the source
-    repository and write the target repository.
+    Its methods must run inside a request context (`RequestContext`) whose caller may read the
+    source repository and write the target repository.
     """
 
     directory: Directory

@@ -15,7 +15,7 @@ from quorepo.cluster.state.lfs_lookups import lfs_files_among
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for
-from quorepo.rpc.edge.audit.auditor import AuditedVisit
+from quorepo.rpc.edge.audit.auditor import AuditedRequest
 from quorepo.rpc.edge.core_client.rejections import MembersTooOld, ReadOnlyRepository
 from quorepo.rpc.edge.lfs.content import LfsFile, OpenFile
 from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
@@ -26,10 +26,10 @@ from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import current_change
+from quorepo.rpc.edge.request.request_context import RequestContext, current_request
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.edge.request.uploads import Incoming
-from quorepo.rpc.edge.request.visits import Visit, current_visit
 from quorepo.rpc.edge.writes.lfs_uploads import LfsUploads
 from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.rpc.edge.writes.quotas import Quotas
@@ -59,7 +59,7 @@ _LOADS_MAX = 3
 class LfsFiles:
     """Serves LFS uploads and downloads, and enforces permissions, size limits and quotas.
 
-    Its methods must run inside a request context (`Visit`), and take normalized paths.
+    Its methods must run inside a request context (`RequestContext`), and take normalized paths.
     """
 
     access_changes: AccessChanges
@@ -147,8 +147,8 @@ class LfsFiles:
         """
         if (change := current_change()) is not None:
             change.details.update(oid=file.oid.hex(), bytes=file.size)
-        if isinstance(visit := current_visit(), AuditedVisit):
-            visit.is_read = True  # the history does not show an upload, so the trail counts it
+        if isinstance(ctx := current_request(), AuditedRequest):
+            ctx.is_read = True  # the history does not show an upload, so the trail counts it
         await self.guard.authorize("write", path)
         async with self.transfer_slots.take("upload"):
             # Apply decides, so only a repository that this node lacks is worth the read index.
@@ -206,11 +206,11 @@ class LfsFiles:
             await self.directory.confirm()
         paths = self.guard.paths_of(view.repository_id) or [view.path]
         try:
-            _visit().require("write", Resource(paths[0], view.repository_id))
+            _request_context().require("write", Resource(paths[0], view.repository_id))
         except RepositoryNotFound:  # the caller must not learn a new path
             raise RepositoryNotFound(view.path) from None
         await self.quotas.admit(paths[0], view.repository_id, {file.oid: file.size})
-        _visit().require_reads()
+        _request_context().require_reads()
 
     @contextlib.asynccontextmanager
     async def open(
@@ -358,15 +358,15 @@ async def _pieces(incoming: Incoming) -> AsyncIterator[bytes]:
         yield piece
 
 
-def _visit() -> Visit:
-    visit = current_visit()
-    assert visit is not None, "every protocol serves its requests inside a visit"
-    return visit
+def _request_context() -> RequestContext:
+    ctx = current_request()
+    assert ctx is not None, "every protocol serves its requests inside a context"
+    return ctx
 
 
 def caller() -> Identity:
     """Who sent the request that is being served."""
-    return _visit().identity
+    return _request_context().identity
 
 
 def _if_here(

@@ -35,7 +35,8 @@ _WINDOWS_PATH = re.compile(r"\\|^[A-Za-z]:/")
 class LfsLocks:
     """Creates, lists and removes Git LFS file locks, and checks the caller's permission.
 
-    Its methods must run inside a request context (`Visit`), and take normalized repository paths.
+    Its methods must run inside a request context (`RequestContext`), and take normalized repository
+    paths.
     """
 
     core: Core

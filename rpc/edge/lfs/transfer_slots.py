@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from quorepo.rpc.edge.lfs.tokens import Operation
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.visits import user_served
+from quorepo.rpc.edge.request.request_context import user_served
 from quorepo.rpc.edge.writes.push_outcome import is_fault
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.workers.shares import FairSemaphore

@@ -44,7 +44,7 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.record import current_change
-from quorepo.rpc.edge.request.visits import current_visit
+from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.rpc.request_ids import made_at_ms, new_request_uuid
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected, Unavailable
@@ -390,8 +390,8 @@ class Members:
             actor=asked.actor,
             **kind,  # type: ignore[arg-type]
         )
-        if (visit := current_visit()) is not None:
-            visit.about_to_propose(command)
+        if (ctx := current_request()) is not None:
+            ctx.about_to_propose(command)
         return await self._core.propose(GROUP_DIRECTORY, command, _PROPOSE_TIMEOUT_S)
 
     async def _confirm(self) -> None:

@@ -34,8 +34,13 @@ from quorepo.rpc.edge.reads.sources import NoRoom
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.edge.request.request_context import (
+    counted_as,
+    note_cache_fill,
+    share_of_owner,
+    user_served,
+)
 from quorepo.rpc.edge.request.uploads import Upload
-from quorepo.rpc.edge.request.visits import counted_as, note_cache_fill, share_of_owner, user_served
 from quorepo.rpc.edge.writes.push_checks import early_refusals, is_stale_reason
 from quorepo.rpc.edge.writes.quotas import QuotaExceeded
 from quorepo.rpc.edge.writes.verification import Target, Verification

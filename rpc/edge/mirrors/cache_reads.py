@@ -38,8 +38,8 @@ from quorepo.rpc.edge.reads.sources import NoRoom
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.phases import Phase
+from quorepo.rpc.edge.request.request_context import current_request, user_served
 from quorepo.rpc.edge.request.rights import ANONYMOUS
-from quorepo.rpc.edge.request.visits import current_visit, user_served
 from quorepo.rpc.edge.writes.quotas import QuotaExceeded
 from quorepo.storage.errors import (
     NotFound,
@@ -77,8 +77,8 @@ class Caches:
 
     async def open(self, path: str) -> CacheRead | None:
         """See `Sources.cache`."""
-        visit = current_visit()
-        if visit and isinstance(caller := visit.identity.revalidator, ForgeCaller):
+        ctx = current_request()
+        if ctx and isinstance(caller := ctx.identity.revalidator, ForgeCaller):
             read = CacheRead(self, own := caller.mirror(), caller.session)
             if not own.repository_id:
                 await read.use_stand_in()
@@ -127,14 +127,14 @@ class CacheRead:
         # Its own copies, because a download may take longer than the session remembers.
         self._listings = session.listings()
         self._confirmed: set[bytes] = set()
-        self._conversation = visit.conversation if (visit := current_visit()) else None
+        self._conversation = ctx.conversation if (ctx := current_request()) else None
         # A forge of protocol 0 lists its refs when it checks the credential. They are fresh enough
         # if the client's command had begun by then.
         self._asked_at = now = time.monotonic()
         if self._conversation and self._conversation.greeted_at > now - _RECENT_S:
             self._asked_at = self._conversation.greeted_at
-        elif visit and visit.identity.by_forge:
-            self._asked_at -= visit.phases.age_s()
+        elif ctx and ctx.identity.by_forge:
+            self._asked_at -= ctx.phases.age_s()
         # A fetch must know all that its client has listed, and that may have been at another node.
         self._since = self._asked_at
         if self._conversation and self._conversation.listed_at > now - _RECENT_S:

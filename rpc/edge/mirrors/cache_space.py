@@ -20,8 +20,8 @@ from quorepo.rpc.edge.callbacks.records import callbacks_on
 from quorepo.rpc.edge.mirrors.eviction import Eviction
 from quorepo.rpc.edge.mirrors.records import Mirror
 from quorepo.rpc.edge.request.origin import Clock
+from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import ANONYMOUS
-from quorepo.rpc.edge.request.visits import Visit
 from quorepo.rpc.edge.writes.quotas import QuotaExceeded, Quotas
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.logs import fields
@@ -39,7 +39,7 @@ class CacheSpace:
 
     eviction: Eviction
     quotas: Quotas
-    visits: set[Visit]
+    contexts: set[RequestContext]
     clock: Clock
     git: GitSection
 
@@ -117,7 +117,7 @@ class CacheSpace:
 
         async def step() -> None:
             of = self._folders.permits.of_repository
-            read = {key for visit in self.visits if visit.via != "mirror" for key in visit.counters}
+            read = {key for ctx in self.contexts if ctx.via != "mirror" for key in ctx.counters}
             folders = [path for path in troubled_paths() if path.endswith("/")]
             # An idle node must not read the state on its loop, which a hanging disk would block.
             if not (read or folders) or not self._directory.is_in_use:

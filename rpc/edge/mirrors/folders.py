@@ -27,8 +27,8 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Clock, Origin
+from quorepo.rpc.edge.request.request_context import user_served
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.edge.request.visits import user_served
 from quorepo.rpc.edge.shared_calls import SharedCalls
 from quorepo.rpc.edge.writes.new_repositories import Content
 from quorepo.rpc.edge.writes.repository_paths import Repositories

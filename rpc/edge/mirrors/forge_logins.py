@@ -13,8 +13,8 @@ from quorepo.rpc.edge.mirrors.folders import FolderRepositories
 from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions, Session
 from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.records import Mirror
+from quorepo.rpc.edge.request.request_context import counted_as
 from quorepo.rpc.edge.request.rights import ALLOWED, Identity, Limit
-from quorepo.rpc.edge.request.visits import counted_as
 from quorepo.rpc.edge.writes.quotas import QuotaExceeded
 from quorepo.storage.errors import (
     PermissionDenied,

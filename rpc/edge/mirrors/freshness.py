@@ -33,7 +33,7 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.sources import Need
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.visits import current_visit
+from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.rpc.edge.shared_calls import Tell
 from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.errors import QuorepoError, Rejected, Unavailable
@@ -94,8 +94,8 @@ class Freshness:
 
     async def cache(self, path: str) -> CacheRead | None:
         """See `Sources`."""
-        visit = current_visit()
-        may_be = (visit and visit.identity.by_forge) or self._is_followed(path)
+        ctx = current_request()
+        may_be = (ctx and ctx.identity.by_forge) or self._is_followed(path)
         return await self.caches.open(path) if may_be else None
 
     def is_partial(self, path: str) -> bool:
@@ -217,8 +217,8 @@ class Freshness:
         if folder_of(self.directory, path) is None:
             return False
         # A run waits for its callbacks, so their reads must not wait for a run.
-        visit = current_visit()
-        return visit is not None and not isinstance(visit.identity.revalidator, PreviewReader)
+        ctx = current_request()
+        return ctx is not None and not isinstance(ctx.identity.revalidator, PreviewReader)
 
     async def _wait(self, mirror: Mirror, checks: _Checks, wait_s: float, tell: Tell | None) -> str:
         """Returns why the mirror may be behind its source; empty if it is not."""

@@ -85,8 +85,10 @@ class Permits:
     async def as_owner(self, mirror: Mirror) -> AsyncIterator[Identity]:
         """Runs the block as an audited request of the mirror's owner. Raises as `identity`."""
         owner = await self.identity(mirror)
-        with self.auditor.visit(owner, f"mirror {mirror.direction}", "mirror", "", None) as visit:
-            visit.is_read = mirror.direction != PULL
+        with self.auditor.request_context(
+            owner, f"mirror {mirror.direction}", "mirror", "", None
+        ) as ctx:
+            ctx.is_read = mirror.direction != PULL
             yield owner
 
     def current(self, mirror: Mirror) -> Mirror:

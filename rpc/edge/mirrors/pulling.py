@@ -20,7 +20,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import ImportsSection, NodeSection
 from quorepo.rpc.edge.access.ref_patterns import starts_of
 from quorepo.rpc.edge.access.ref_rules import rules_for
-from quorepo.rpc.edge.audit.auditor import AuditedVisit
+from quorepo.rpc.edge.audit.auditor import AuditedRequest
 from quorepo.rpc.edge.core_client.batches import beside_the_log
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
@@ -49,10 +49,10 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin, Origins
 from quorepo.rpc.edge.request.record import Change, RefChange
+from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.edge.request.uploads import Upload
-from quorepo.rpc.edge.request.visits import current_visit
 from quorepo.rpc.edge.writes.new_repositories import Content, NewRepositories
 from quorepo.rpc.edge.writes.push_checks import early_refusals
 from quorepo.rpc.edge.writes.ref_parts import EntryLimit
@@ -561,8 +561,8 @@ class MirrorWriter:
         """Returns the record for the node's log. A refusal goes into the audit too."""
         record = Change("mirror pull", "mirror", "")
         record.identity, record.path = self.identity, self.mirror.path
-        if isinstance(visit := current_visit(), AuditedVisit):
-            record.on_end = visit.note_change
+        if isinstance(ctx := current_request(), AuditedRequest):
+            record.on_end = ctx.note_change
         return record
 
 

@@ -52,7 +52,7 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.origin import Clock, Origin
-from quorepo.rpc.edge.request.visits import counted_as, share_of_owner
+from quorepo.rpc.edge.request.request_context import counted_as, share_of_owner
 from quorepo.storage.errors import NotFound, QuorepoError, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.workers.shares import Shares, user_of

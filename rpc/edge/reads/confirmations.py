@@ -16,7 +16,7 @@ from quorepo.cluster.core_calls import AWAITS_COPY, BEHIND, CATCH_UP_S_MAX, NO_M
 from quorepo.cluster.raft.interface import EVERY_SCOPE
 from quorepo.rpc.edge.core_client.client import BehindFullDisk, Core, Position
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.visits import current_visit
+from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.errors import Unavailable
 
@@ -98,21 +98,21 @@ class Confirmations:
         With the usual `timeout_s`, a client's time starts anew while packs or entries arrive.
         Raises Unavailable.
         """
-        clock, visit = asyncio.get_running_loop().time, current_visit()
+        clock, ctx = asyncio.get_running_loop().time, current_request()
         deadline = limit = clock() + timeout_s
-        if visit is not None and timeout_s >= READ_INDEX_TIMEOUT_S:
+        if ctx is not None and timeout_s >= READ_INDEX_TIMEOUT_S:
             limit = clock() + CATCH_UP_S_MAX
-        limit = min(limit, math.inf if visit is None else visit.deadline)
+        limit = min(limit, math.inf if ctx is None else ctx.deadline)
         now, applied_index, pause_s = first, 0, _PAUSE_S_MIN
         keepalive_at = clock() + _KEEPALIVE_S
         while now.lag and now.lag.applied_index < first.index and lacks(now, repository_id):
-            if visit is not None:
-                visit.has_waited = True
+            if ctx is not None:
+                ctx.has_waited = True
             if now.lag.is_copying or now.lag.applied_index > applied_index:
                 deadline, applied_index = clock() + timeout_s, now.lag.applied_index
-                if visit and visit.keep_alive and clock() > keepalive_at:
+                if ctx and ctx.keep_alive and clock() > keepalive_at:
                     keepalive_at = clock() + _KEEPALIVE_S
-                    await visit.keep_alive()
+                    await ctx.keep_alive()
             try:
                 async with asyncio.timeout_at(min(deadline, limit)):
                     with Phase("confirm"):

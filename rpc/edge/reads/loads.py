@@ -21,7 +21,7 @@ from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.visits import current_visit, user_served
+from quorepo.rpc.edge.request.request_context import current_request, user_served
 from quorepo.rpc.edge.shared_calls import SharedCalls, Tell
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import AbsentPack, DamagedPack, Unavailable
@@ -314,8 +314,8 @@ def _failure(response: core_pb2.LoadResponse) -> Unavailable:
 async def _in_time(*, is_cold: bool) -> AsyncIterator[None]:
     """Ends a cold load with Unavailable before the caller's deadline, so that the caller learns why
     it waited: a store may be slow, or hang."""
-    visit = current_visit()
-    left_s = visit.deadline - asyncio.get_running_loop().time() if visit and is_cold else math.inf
+    ctx = current_request()
+    left_s = ctx.deadline - asyncio.get_running_loop().time() if ctx and is_cold else math.inf
     try:
         async with asyncio.timeout(_PATIENCE * left_s if left_s < math.inf else None) as limit:
             yield

@@ -10,7 +10,7 @@ from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
-from quorepo.rpc.edge.request.visits import Visit
+from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.storage.errors import Unavailable
 
 _INTERVAL_S = 2.0
@@ -20,17 +20,17 @@ _TIMEOUT_S = 5.0
 class Readers:
     """Reports the revisions that one process may be reading."""
 
-    def __init__(self, states: States, visits: Collection[Visit]) -> None:
-        """`visits` always has the running requests."""
-        self._states, self._visits = states, visits
+    def __init__(self, states: States, contexts: Collection[RequestContext]) -> None:
+        """`contexts` always has the running requests."""
+        self._states, self._contexts = states, contexts
         # From the report before: a request notes its revision only after it has read the state.
         self._applied_index = 0
 
     async def report(self) -> core_pb2.PackReaders:
         """Returns the oldest revision in use of each repository. Raises Unavailable."""
         readers = core_pb2.PackReaders(applied_index=self._applied_index)
-        for visit in self._visits:
-            _lower(readers, visit.counters)
+        for ctx in self._contexts:
+            _lower(readers, ctx.counters)
         position = await self._states.in_group(GROUP_STORAGE, load_position)
         self._applied_index = position.applied_index
         return readers
@@ -39,11 +39,11 @@ class Readers:
 def readers_job(
     core: Core,
     states: States,
-    visits: Collection[Visit],
+    contexts: Collection[RequestContext],
     of_fronts: Callable[[], Awaitable[list[core_pb2.PackReaders]]],
 ) -> BackgroundJob:
     """Returns the job that sends the core one report for the edge and its fronts."""
-    own = Readers(states, visits)
+    own = Readers(states, contexts)
 
     async def step() -> None:
         if await states.has_tier():

@@ -15,8 +15,8 @@ from typing import Final, Protocol, TypeVar
 
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.request.phases import Phase
+from quorepo.rpc.edge.request.request_context import cpu_account, user_served
 from quorepo.rpc.edge.request.rights import ANYONE
-from quorepo.rpc.edge.request.visits import cpu_account, user_served
 from quorepo.storage.errors import DeadlineExceeded, LimitExceeded, QuorepoError
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.pack_set import PackSetDescription

@@ -27,8 +27,8 @@ from quorepo.rpc.edge.reads.sources import Sources
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
 from quorepo.rpc.edge.reads.stored_results import StoredResults
 from quorepo.rpc.edge.reads.view_cache import ViewCache
+from quorepo.rpc.edge.request.request_context import note_repository
 from quorepo.rpc.edge.request.tasks import Tasks
-from quorepo.rpc.edge.request.visits import note_repository
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (
     AbsentPack,

@@ -16,7 +16,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.rejections import foreign_request
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
 from quorepo.rpc.edge.request.origin import Origin, Step
-from quorepo.rpc.edge.request.visits import current_visit
+from quorepo.rpc.edge.request.request_context import current_request
 
 STAGING_PREFIX = ".importing/"  # of the path of a repository that is still being filled
 _NUMBERS_AT_ONCE = 4  # also the gap that ends a search: a purge may erase an attempt's result
@@ -38,7 +38,7 @@ class StoredResults:
         key, reader = (step.request_id, repository_id), self._states.reader(group)
         found = self._states.right_now(group, lambda state: [result_in(state, *key)])
         [result] = found or [await self._states.in_thread(lambda: reader.result_of(*key))]
-        if result is not None and (visit := current_visit()) and visit.is_foreign(result):
+        if result is not None and (ctx := current_request()) and ctx.is_foreign(result):
             raise foreign_request()
         return result
 

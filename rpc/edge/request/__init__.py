@@ -1,1 +1,1 @@
-"""What one request carries through every part: caller, visit, origin, record, body and reply."""
+"""What one request carries through every part: caller, context, origin, record, body and reply."""

@@ -7,8 +7,8 @@ import contextlib
 from collections.abc import AsyncIterator
 
 from quorepo.rpc.edge.request.phases import Phase
+from quorepo.rpc.edge.request.request_context import current_request, user_served
 from quorepo.rpc.edge.request.rights import ANYONE
-from quorepo.rpc.edge.request.visits import current_visit, user_served
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.workers.shares import FairSemaphore
 
@@ -56,10 +56,10 @@ class DownloadSlots:
     async def take(self) -> AsyncIterator[None]:
         """Waits for a slot and holds it. Raises Unavailable."""
         async with contextlib.AsyncExitStack() as stack:
-            user, visit = user_served(), current_visit()
-            if visit is not None and user == ANYONE:
+            user, ctx = user_served(), current_request()
+            if ctx is not None and user == ANYONE:
                 doing = f"download {self._what}"
-                slot = anonymous_slot(self._strangers, visit.client, _WAIT_S, doing)
+                slot = anonymous_slot(self._strangers, ctx.client, _WAIT_S, doing)
                 await stack.enter_async_context(slot)
             elif self._users is not None:
                 with Phase("wait"):

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.request.visits import Visit, current_visit
+from quorepo.rpc.edge.request.request_context import RequestContext, current_request
 from quorepo.rpc.request_ids import made_at_ms, new_request_uuid
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.logs import Work, current_work, work_for
@@ -64,7 +64,9 @@ class Origin:
     request_id: bytes
     first_seen_ms: int
     asked_as: bytes = b""  # of a step: the request that it belongs to, for log lines
-    visit: Visit | None = dataclasses.field(default=None, compare=False)  # None: the node's own
+    ctx: RequestContext | None = dataclasses.field(
+        default=None, compare=False
+    )  # None: the node's own
 
     @classmethod
     def new(
@@ -72,7 +74,7 @@ class Origin:
         actor: str,
         request_id: bytes | None = None,
         clock_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
-        visit: Visit | None = None,
+        ctx: RequestContext | None = None,
     ) -> Origin:
         """Returns the origin of a request that this node has just received.
 
@@ -85,9 +87,9 @@ class Origin:
             raise InvalidArgument(f"a request id has 16 bytes, got {len(request_id)}")
         now_ms = clock_ms()
         if request_id is None:
-            return cls(actor, new_request_uuid(now_ms).bytes, now_ms, visit=visit)
+            return cls(actor, new_request_uuid(now_ms).bytes, now_ms, ctx=ctx)
         made_ms = made_at_ms(request_id)
-        return cls(actor, request_id, now_ms if made_ms is None else made_ms, visit=visit)
+        return cls(actor, request_id, now_ms if made_ms is None else made_ms, ctx=ctx)
 
     def step(self, name: str) -> Origin:
         """Derives the origin of a command that is no `Step`. A retry derives the same id."""
@@ -125,7 +127,7 @@ class Origin:
     def command(self) -> log_pb2.Command:
         """Returns a new command with this request's id and actor. The caller fills in its body.
 
-        Raises why the visit was ended, if it was.
+        Raises why the request was ended, if it was.
         """
         command = log_pb2.Command(
             version=1,
@@ -134,8 +136,8 @@ class Origin:
             actor=self.actor,
             asked_as=self.asked_as,
         )
-        if self.visit is not None:
-            self.visit.about_to_propose(command)
+        if self.ctx is not None:
+            self.ctx.about_to_propose(command)
         return command
 
 
@@ -159,7 +161,7 @@ class Origins:
         Raises:
             InvalidArgument: a given request id is not 16 bytes long.
         """
-        origin = Origin.new(actor, request_id, self._clock.now_ms, current_visit())
+        origin = Origin.new(actor, request_id, self._clock.now_ms, current_request())
         work = current_work()
         if work is None:
             work_for(Work(origin.request_id))
@@ -169,6 +171,6 @@ class Origins:
 
     def of(self, request: Any) -> Origin:
         """Returns the origin of the API request that is being served. Raises InvalidArgument."""
-        visit = current_visit()
-        assert visit is not None
-        return self.new(visit.identity.user, parse_request_id(request.request_id).bytes)
+        ctx = current_request()
+        assert ctx is not None
+        return self.new(ctx.identity.user, parse_request_id(request.request_id).bytes)

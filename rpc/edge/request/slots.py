@@ -13,7 +13,7 @@ from weakref import WeakValueDictionary
 
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.visits import Visit, current_visit, user_served
+from quorepo.rpc.edge.request.request_context import RequestContext, current_request, user_served
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.workers.shares import Shares, Slots, Waiter, admitted
 
@@ -163,11 +163,11 @@ class RequestSlots:
         with Phase("queue"):
             await self._until_given(waiter, None)
 
-    async def _until_given(self, waiter: Waiter[None], visit: Visit | None) -> None:
-        """Waits for the slot. It also checks the deadline and the rights of `visit` meanwhile."""
+    async def _until_given(self, waiter: Waiter[None], ctx: RequestContext | None) -> None:
+        """Waits for the slot. It also checks the deadline and the rights of `ctx` meanwhile."""
         now = asyncio.get_running_loop().time
         too_long_at = now() + self._wait_s
-        deadline = math.inf if visit is None else visit.deadline
+        deadline = math.inf if ctx is None else ctx.deadline
         while not waiter.given.done():
             if now() >= too_long_at:
                 why = f"the {self._ONE} waited {self._wait_s:g} s for its turn"
@@ -177,8 +177,8 @@ class RequestSlots:
             pause_s = min(_REVIEW_INTERVAL_S, too_long_at - now(), deadline - now())
             await asyncio.wait([waiter.given], timeout=pause_s)
             self.check_open()
-            if visit is not None:
-                visit.require_again()
+            if ctx is not None:
+                ctx.require_again()
 
     def _busy(self, limit: str, why: str) -> Unavailable:
         self._metrics.busy_refusals.labels(limit).inc()
@@ -190,7 +190,7 @@ class PushSlots(RequestSlots):
     """The slots of pushes, and of the API's commits, merges and new repositories.
 
     A drained or unhealthy node gives none. A caller that loses a right while it waits gets the
-    error of `Visit.require`.
+    error of `RequestContext.require`.
     """
 
     _ONE, _MANY, _WAIT_KEY, _OUTCOME = "push", "pushes", "push.wait_s", "; nothing was changed"
@@ -201,7 +201,7 @@ class PushSlots(RequestSlots):
     def check_open(self) -> None:
         super().check_open()
         # Balancers still send clones to a drained node.
-        if self.drained and not ((visit := current_visit()) and visit.fills_cache):
+        if self.drained and not ((ctx := current_request()) and ctx.fills_cache):
             raise NotAcceptingWork(
                 "this node is drained and takes no pushes; nothing was changed",
                 next_step="use another node",
@@ -214,4 +214,4 @@ class PushSlots(RequestSlots):
 
     async def _wait(self, waiter: Waiter[None]) -> None:
         with Phase("wait", self._metrics.push_phase("wait")):
-            await self._until_given(waiter, current_visit())
+            await self._until_given(waiter, current_request())

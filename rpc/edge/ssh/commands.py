@@ -57,7 +57,7 @@ class SshCommands:
     metrics: EdgeMetrics
 
     def __post_init__(self) -> None:
-        self.lfs_uploads: set[LfsCommand] = set()  # between two files they have no visit
+        self.lfs_uploads: set[LfsCommand] = set()  # between two files they have no context
 
     async def serve(
         self, identity: Identity, session: Session, streams: Streams, tell: Tell
@@ -76,7 +76,7 @@ class SshCommands:
                 if command.service == RECEIVE_PACK:
                     change = Change("push", "ssh", peer, agent)
                     change.identity, change.path = identity, command.path
-                result = await self._in_visit(identity, peer, command, change, streams)
+                result = await self._in_request(identity, peer, command, change, streams)
         except QuorepoError as error:
             if command is None and isinstance(error, Unauthenticated):  # a guest, at this path
                 self.refused_logins.tell("ssh", peer)
@@ -119,7 +119,7 @@ class SshCommands:
         finally:
             self.lfs_uploads.discard(command)
 
-    async def _in_visit(
+    async def _in_request(
         self,
         identity: Identity,
         peer: str,
@@ -128,8 +128,8 @@ class SshCommands:
         streams: Streams,
     ) -> str:
         identity = self.logins.again(identity)  # the connection may be days old
-        visit = self.auditor.visit(identity, command.service, "ssh", peer, change)
-        with change or contextlib.nullcontext(), visit:
+        ctx = self.auditor.request_context(identity, command.service, "ssh", peer, change)
+        with change or contextlib.nullcontext(), ctx:
             return await command.run(streams)
 
 

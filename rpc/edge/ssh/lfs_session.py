@@ -1,8 +1,8 @@
 """The two commands of git-lfs over SSH.
 
 `git-lfs-transfer` carries files and locks itself. `git-lfs-authenticate` only sends git-lfs to HTTP
-with a transfer token. A session may last for hours, so each of its requests gets its own visit, as
-over HTTP. Must not know how the client proved who it is.
+with a transfer token. A session may last for hours, so each of its requests gets its own context,
+as over HTTP. Must not know how the client proved who it is.
 """
 
 from __future__ import annotations
@@ -94,7 +94,9 @@ class LfsCommand:
         return "ok"
 
     @contextlib.asynccontextmanager
-    async def visit(self, action: str, *, is_change: bool = False) -> AsyncIterator[Change | None]:
+    async def request_context(
+        self, action: str, *, is_change: bool = False
+    ) -> AsyncIterator[Change | None]:
         """Revalidates the caller, and audits the block as one request.
 
         `LfsFiles` and `LfsLocks` check the caller's rights.
@@ -106,14 +108,14 @@ class LfsCommand:
         if is_change:
             change = Change(action, "ssh", self.peer, self.agent)
             change.identity, change.path = self.identity, self.path
-        visit = self.parts.auditor.visit(self.identity, action, "ssh", self.peer, change)
-        with change or contextlib.nullcontext(), visit:
+        ctx = self.parts.auditor.request_context(self.identity, action, "ssh", self.peer, change)
+        with change or contextlib.nullcontext(), ctx:
             yield change
 
     @contextlib.asynccontextmanager
     async def question(self, action: str) -> AsyncIterator[None]:
         """Audits the block as a read. In an upload session, only a refusal is recorded."""
-        async with self.visit(action, is_change=self.operation == "upload") as change:
+        async with self.request_context(action, is_change=self.operation == "upload") as change:
             if change is not None:
                 change.is_read = True
             yield
@@ -204,7 +206,10 @@ class _Transfer:
 
     async def _get(self, request: Request) -> bytes:
         oid = checked_oid(request.subject)
-        async with self._command.visit("lfs_download"), self._files.open(self._path, oid) as file:
+        async with (
+            self._command.request_context("lfs_download"),
+            self._files.open(self._path, oid) as file,
+        ):
             self._is_sending = True
             await self._reply.write(text(["status 200", f"size={file.size}"]) + DELIM)
             async for piece in file.buffers():
@@ -214,7 +219,7 @@ class _Transfer:
 
     async def _put(self, request: Request) -> bytes:
         limits = self._command.parts.limits
-        async with self._command.visit("lfs_upload", is_change=True):
+        async with self._command.request_context("lfs_upload", is_change=True):
             file = _file(request.subject, request.arguments.get("size", ""))
             body = Incoming(self._requests, limits.request_idle_s)
             body.expect(limits.request_bytes_per_s_min)
@@ -230,7 +235,7 @@ class _Transfer:
         return answer(200)
 
     async def _lock(self, request: Request) -> bytes:
-        async with self._command.visit("lfs_lock", is_change=True):
+        async with self._command.request_context("lfs_lock", is_change=True):
             lock, is_new = await self._locks.lock(self._path, request.arguments.get("path", ""))
         return (
             answer(201, _lock_arguments(lock))
@@ -240,7 +245,7 @@ class _Transfer:
 
     async def _unlock(self, request: Request) -> bytes:
         force = request.arguments.get("force") == "true"
-        async with self._command.visit("lfs_unlock", is_change=True):
+        async with self._command.request_context("lfs_unlock", is_change=True):
             lock = await self._locks.unlock(self._path, lock_id=request.subject, force=force)
         return answer(200, _lock_arguments(lock))
 

@@ -24,8 +24,8 @@ from quorepo.rpc.edge.access.refused_logins import ExpiredCredential, RefusedLog
 from quorepo.rpc.edge.listening import BACKLOG, when_free
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.reply import Bytes
+from quorepo.rpc.edge.request.request_context import RequestContext, count_received, count_sent
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.edge.request.visits import Visit, count_received, count_sent
 from quorepo.rpc.edge.ssh.algorithms import Algorithms
 from quorepo.rpc.edge.ssh.commands import FAILED, Serve, Session
 from quorepo.storage.errors import Unauthenticated, Unavailable
@@ -201,7 +201,7 @@ class _Connection(asyncssh.SSHServer):
     def __init__(self, server: SshServer) -> None:
         self._server = server
         self._offered: Identity | None = None  # whose key was shown last
-        self._visit: Visit | None = None  # of the whole connection
+        self._ctx: RequestContext | None = None  # of the whole connection
         self._connection: asyncssh.SSHServerConnection | None = None
         self._peer, self._key = "", b""
         self._expired_user = self._why_refused = ""
@@ -223,8 +223,8 @@ class _Connection(asyncssh.SSHServer):
     def connection_lost(self, exc: Exception | None) -> None:
         if self._connection is not None:
             self._server.connections.pop(self._connection, None)
-        if self._visit is not None:
-            self._server.guard.visits.discard(self._visit)
+        if self._ctx is not None:
+            self._server.guard.contexts.discard(self._ctx)
         if self in self._server.logging_in:
             self._server.logging_in.discard(self)
             self._count("refused")
@@ -269,8 +269,8 @@ class _Connection(asyncssh.SSHServer):
     def auth_completed(self) -> None:
         assert self._offered is not None
         assert self._connection is not None
-        self._visit = Visit(self._server.guard, self._offered, close=self._connection.abort)
-        self._server.guard.visits.add(self._visit)
+        self._ctx = RequestContext(self._server.guard, self._offered, close=self._connection.abort)
+        self._server.guard.contexts.add(self._ctx)
         self._server.logging_in.discard(self)
         self._count("ok")
 
@@ -312,8 +312,8 @@ class _Connection(asyncssh.SSHServer):
         stderr: asyncssh.SSHWriter[bytes],
     ) -> int:
         """Serves one command; gives its exit status."""
-        assert self._visit is not None
-        identity = self._visit.identity
+        assert self._ctx is not None
+        identity = self._ctx.identity
         channel = stdin.channel
         asked = channel.get_command()
         if asked is None:

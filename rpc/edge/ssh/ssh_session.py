@@ -12,7 +12,7 @@ from collections.abc import Callable
 from quorepo.rpc.common.git_over_ssh import ARCHIVE, TRANSFERS, parse_command
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
-from quorepo.rpc.edge.audit.auditor import AuditedVisit
+from quorepo.rpc.edge.audit.auditor import AuditedRequest
 from quorepo.rpc.edge.fetch.fetch import Fetches
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK, is_blank_sha1, protocol_version
@@ -22,8 +22,8 @@ from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.conversation import Conversation
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.reply import Reply
+from quorepo.rpc.edge.request.request_context import current_request, note_failure
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.edge.request.visits import current_visit, note_failure
 from quorepo.rpc.edge.ssh.fetches import serve_stateful
 from quorepo.rpc.edge.ssh.ssh_client import Client, SshReply, Streams, whole
 from quorepo.rpc.edge.ssh.upload_archive import send_archive
@@ -98,8 +98,8 @@ class GitCommand:
         reply = SshReply(streams, idle_s, metrics.bytes_sent.labels(self.service).inc)
         received = metrics.bytes_received.labels(self.service).inc
         client = Client(streams, idle_s, limits.fetch_request_bytes_max, received)
-        if (visit := current_visit()) is not None:
-            visit.conversation = Conversation()
+        if (ctx := current_request()) is not None:
+            ctx.conversation = Conversation()
         if self._identity.warning:
             self._remark(f"{self._identity.warning}\n")
         try:
@@ -146,8 +146,8 @@ class GitCommand:
             path, version, may_be_old=True, tell=self._remark
         )
         await reply.write(advertised.body)
-        if isinstance(visit := current_visit(), AuditedVisit):
-            visit.note_read()  # the client decides how long the session lasts
+        if isinstance(ctx := current_request(), AuditedRequest):
+            ctx.note_read()  # the client decides how long the session lasts
         warned = self._warn()
 
         async def answer(body: bytes, to: Reply) -> None:

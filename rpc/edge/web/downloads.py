@@ -30,7 +30,7 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, is_ref
 from quorepo.rpc.edge.request.download_slots import DownloadSlots
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.visits import count_sent
+from quorepo.rpc.edge.request.request_context import count_sent
 from quorepo.rpc.edge.web.charsets import charset_of
 from quorepo.rpc.edge.web.history_pages import compared
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers

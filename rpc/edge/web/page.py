@@ -12,8 +12,8 @@ from urllib.parse import quote, unquote_to_bytes
 from aiohttp import web
 
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.request_context import count_sent
 from quorepo.rpc.edge.request.rights import Action, Identity
-from quorepo.rpc.edge.request.visits import count_sent
 from quorepo.rpc.edge.web.rendering import render
 from quorepo.rpc.edge.web.urls import Urls, Value
 from quorepo.storage.errors import InvalidArgument

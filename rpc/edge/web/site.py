@@ -1,4 +1,4 @@
-"""Routes each web request, authenticates the user, and calls the page's handler inside a visit.
+"""Routes each web request, authenticates the user, and calls the page's handler inside a context.
 
 Must not know what a page shows.
 """
@@ -179,7 +179,9 @@ class Site:
         return response
 
     @contextlib.asynccontextmanager
-    async def _visit(self, page: Page, action: str, path: str = "") -> AsyncIterator[None]:
+    async def _request_context(
+        self, page: Page, action: str, path: str = ""
+    ) -> AsyncIterator[None]:
         """Finds out who the visitor is. Raises what `Logins` raises, also within the block."""
         request, client, arrived = page.request, page.request.remote or "", time.perf_counter()
         if header := request.headers.get("Authorization"):
@@ -192,9 +194,9 @@ class Site:
         else:
             page.identity = await self._cookies.holder(request.cookies)
         page.may_see_cluster = bool(page.identity.user) and self._guard.may(page.identity, "read")
-        with self._auditor.visit(page.identity, action, "http", client, None) as visit:
-            visit.phases.arrived(arrived, request.headers.get("traceparent"))
-            visit.is_read = bool(path)  # as with monitoring, no repository is handed out
+        with self._auditor.request_context(page.identity, action, "http", client, None) as ctx:
+            ctx.phases.arrived(arrived, request.headers.get("traceparent"))
+            ctx.is_read = bool(path)  # as with monitoring, no repository is handed out
             yield
 
     def _share(self, page: Page) -> contextlib.AbstractAsyncContextManager[None]:
@@ -210,7 +212,7 @@ class Site:
         path = normalize_path(asked)
         download = "raw" if route.endings else route.name  # "commit" would read like a change
         try:
-            async with self._visit(page, download if route.is_file else "page", path):
+            async with self._request_context(page, download if route.is_file else "page", path):
                 await self._guard.authorize("read", path)
                 if route.right != "read":
                     await self._guard.authorize(route.right, path)
@@ -247,17 +249,17 @@ class Site:
         )
 
     async def _own(self, route: SiteRoute, page: Page) -> web.StreamResponse:
-        async with self._visit(page, "page"):
+        async with self._request_context(page, "page"):
             if route.needs_sign_in and not page.identity.user:
                 raise no_credential()
             return await route.handler(page)
 
     async def _none(self, page: Page) -> web.StreamResponse:
-        async with self._visit(page, "page"):
+        async with self._request_context(page, "page"):
             raise NotFound("there is no such page")
 
     async def _past(self, page: Page) -> web.StreamResponse:
-        async with self._visit(page, "page"):
+        async with self._request_context(page, "page"):
             raise NotFound(
                 "there are no web pages for a repository at a past moment",
                 next_step="give this address to `git clone`",
@@ -275,7 +277,7 @@ class Site:
         front = page.redirect(page.urls.repository(path))
         if asked.endswith(".git"):
             return front
-        async with self._visit(page, "page"), self._share(page):
+        async with self._request_context(page, "page"), self._share(page):
             if not path:
                 return await self._list.page(page, "")
             is_repository = await self._list.leads_to_repository(page.identity, path)

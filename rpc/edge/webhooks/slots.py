@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 from weakref import WeakValueDictionary
 
 from quorepo.rpc.edge.access.owners import owner_name
-from quorepo.rpc.edge.request.visits import counted_as, share_of_owner
+from quorepo.rpc.edge.request.request_context import counted_as, share_of_owner
 from quorepo.rpc.edge.webhooks.records import Webhook
 from quorepo.storage.workers.shares import FairSemaphore
 

@@ -14,7 +14,7 @@ import math
 from collections.abc import AsyncIterator, Hashable
 
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.visits import user_served
+from quorepo.rpc.edge.request.request_context import user_served
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.workers.shares import has_room, nearness
 

@@ -194,7 +194,7 @@ class Landings:
         assert change.new is not None
         packs = [NewPack(pack.digest, pack.pack, pack.index) for pack in verified.packs]
         loop = asyncio.get_running_loop()
-        left_s = _WAIT_S_MAX if origin.visit is None else origin.visit.deadline - loop.time()
+        left_s = _WAIT_S_MAX if origin.ctx is None else origin.ctx.deadline - loop.time()
         one = _Waiting(
             _step(origin, change),
             verified,

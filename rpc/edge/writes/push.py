@@ -50,12 +50,12 @@ from quorepo.rpc.edge.request.origin import Clock, Origins
 from quorepo.rpc.edge.request.phases import Phase, spent_s
 from quorepo.rpc.edge.request.record import Change, RefChange, current_change
 from quorepo.rpc.edge.request.reply import Liveness, Reply
+from quorepo.rpc.edge.request.request_context import current_request, error_to_tell
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.request.timings import timing_table
 from quorepo.rpc.edge.request.uploads import Incoming, Upload
-from quorepo.rpc.edge.request.visits import current_visit, error_to_tell
 from quorepo.rpc.edge.writes.landing import Landings
 from quorepo.rpc.edge.writes.push_checks import ATOMIC_FAILURE, early_refusals
 from quorepo.rpc.edge.writes.push_landings import PushLandings
@@ -167,8 +167,8 @@ class Pushes:
         except Unavailable:
             self.metrics.pushes.labels("failed").inc()  # git ends here: no push comes
             raise
-        if (visit := current_visit()) and visit.conversation and visit.conversation.begin():
-            visit.conversation.expect_push(visit.identity.user, path)
+        if (ctx := current_request()) and ctx.conversation and ctx.conversation.begin():
+            ctx.conversation.expect_push(ctx.identity.user, path)
         if view is not None and is_blank_sha1(view):
             # Without the offer of SHA-256, git gives up before it can be told what to do.
             return Advertisement(preamble + advertise_unborn(spoken, client), view)
@@ -341,11 +341,11 @@ class _Push:
 
     def _explain(self) -> None:
         """Adds the messages of callbacks to the report, and the phases if the pusher asks."""
-        if (visit := self._origin.visit) is not None:
-            for message in visit.messages:
+        if (ctx := self._origin.ctx) is not None:
+            for message in ctx.messages:
                 self._outcome.explanation += f"{message}\n"
             if "timing" in self._push_options:
-                self._outcome.explanation += timing_table(visit.phases, self._origin.request_id)
+                self._outcome.explanation += timing_table(ctx.phases, self._origin.request_id)
 
     async def _wait_for_slot(self) -> QuorepoError | None:
         """Waits for a push slot; returns the error if the caller lost its right meanwhile.
@@ -367,14 +367,14 @@ class _Push:
 
         Without a leader or after a cancel, it returns the local view and the error.
         """
-        problem, visit = None, self._origin.visit
+        problem, ctx = None, self._origin.ctx
         consistency: Consistency = "linearizable"
         if (
-            visit
-            and visit.conversation
-            and visit.conversation.is_expected_push(self._identity.user, self._path)
+            ctx
+            and ctx.conversation
+            and ctx.conversation.is_expected_push(self._identity.user, self._path)
         ):
-            visit.relies_on_advertisement, consistency = True, "local"
+            ctx.relies_on_advertisement, consistency = True, "local"
         try:
             with Phase("confirm"):  # timings and traces show it for every push
                 view = await self._pushes.reads.find(self._path, consistency=consistency)
@@ -410,10 +410,10 @@ class _Push:
         self._changes = [RefChange(c.name, c.new, c.old) for c in parser.commands]
         self._outcome.count = len(self._changes)
         self._push_options = list(parser.push_options)
-        if (visit := self._origin.visit) is not None:
+        if (ctx := self._origin.ctx) is not None:
             refs = [(change.name, change.new, change.expected) for change in self._changes]
             asked = (self._path, refs, self._push_options, parser.capabilities.atomic)
-            visit.note_request(msgspec.msgpack.encode(asked))
+            ctx.note_request(msgspec.msgpack.encode(asked))
         self._is_shallow = bool(parser.shallow)
         self._expects_pack = parser.expects_pack
         self._asked = tuple(self._changes)

@@ -27,9 +27,9 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.folder_tallies import FolderTallies, Tally
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
+from quorepo.rpc.edge.request.request_context import RequestContext, current_request
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.tasks import Tasks
-from quorepo.rpc.edge.request.visits import Visit, current_visit
 from quorepo.storage.errors import PermissionDenied
 from quorepo.v1 import rule_pb2
 
@@ -70,7 +70,7 @@ class _Writer(NamedTuple):
     """
 
     task: asyncio.Task[Any]
-    visit: Visit | None
+    ctx: RequestContext | None
 
 
 @dataclasses.dataclass(slots=True)
@@ -141,10 +141,10 @@ class Quotas:
             return [None] * len(portions)
         folders, task = {quota.folder for quota in quotas}, asyncio.current_task()
         assert task is not None
-        writer = _Writer(task, current_visit())
+        writer = _Writer(task, current_request())
         # Before the read index: what these writers wrote is in the states afterwards.
         writers = {each for folder in folders for each in _writers_of(self._held[folder])}
-        ended = {w for w in writers if w.task.done() and w.visit not in self._guard.visits}
+        ended = {w for w in writers if w.task.done() and w.ctx not in self._guard.contexts}
         await self._reads.states.confirm()
 
         def judge() -> list[QuotaExceeded | None]:

@@ -23,7 +23,7 @@ from quorepo.storage.errors import InvalidArgument, PermissionDenied
 class RepositoryExpiries:
     """Checks, sets and reads a repository's expiry, the time at which it is deleted.
 
-    Its methods must run inside a request context (`Visit`), and take normalized paths.
+    Its methods must run inside a request context (`RequestContext`), and take normalized paths.
     """
 
     core: Core

@@ -26,8 +26,8 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.edge.request.request_context import RequestContext, current_request
 from quorepo.rpc.edge.request.rights import Resource
-from quorepo.rpc.edge.request.visits import Visit, current_visit
 from quorepo.rpc.edge.writes.fork_refs import ForkRefs
 from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecker, RuleChecks
 from quorepo.storage.errors import NotFound, PermissionDenied, Unavailable
@@ -69,11 +69,11 @@ class RepositoryRules:
 
         Pins the old value in `command` where the verdict depends on it.
 
-        Raises: RefsRefused, and what `Visit.require` raises.
+        Raises: RefsRefused, and what `RequestContext.require` raises.
         """
-        visit, resource = _visit(), Resource(view.path, view.repository_id)
-        visit.require("write", resource)
-        for rule in rules_for(self._directory, visit.identity, resource):
+        ctx, resource = _request_context(), Resource(view.path, view.repository_id)
+        ctx.require("write", resource)
+        for rule in rules_for(self._directory, ctx.identity, resource):
             # A detached HEAD is what clones check out, and no transaction has judged its commit.
             judges_commits = rule.no_force or rule.max_file_bytes or rule.require_signatures
             may_point = not (command.detached_oid and judges_commits)
@@ -145,7 +145,7 @@ class RepositoryRules:
             self._visible_repositories.former_role("", row),
             role_on(self._directory, "", Resource(new_path)),
         )
-        self._guard.require_no_more_public(_visit().identity, old, new, what)
+        self._guard.require_no_more_public(_request_context().identity, old, new, what)
         if path != new_path:  # after a deletion, this would be a rename that nobody was asked about
             for callback in self._callbacks_at_rename(Resource(path), new_path):
                 self._require_admin(callback.scope, f"the callback on {callback.scope!r}", what)
@@ -153,7 +153,7 @@ class RepositoryRules:
     async def check_rename(self, origin: Origin, view: RepositoryView, new_path: str) -> None:
         """Checks a rename against the rules and callbacks of both paths.
 
-        Raises PermissionDenied, and what `Visit.require` and workers raise.
+        Raises PermissionDenied, and what `RequestContext.require` and workers raise.
         """
         if view.path == new_path:  # a repeat, or there is nothing to rename: apply tells which
             return
@@ -174,7 +174,7 @@ class RepositoryRules:
         if not is_public(self._directory, Resource(view.path, view.repository_id)):
             new = role_on(self._directory, "", Resource(new_path))
             what = f"fork {view.path!r} to {new_path!r}"
-            self._guard.require_no_more_public(_visit().identity, "none", new, what)
+            self._guard.require_no_more_public(_request_context().identity, "none", new, what)
 
     async def check_fork(
         self, origin: Origin, view: RepositoryView, new_path: str, patterns: Sequence[str]
@@ -221,10 +221,10 @@ class RepositoryRules:
         """Judges all refs as if they were pushed, by the rules that are new to them and by
         callbacks. Returns the revision counter that was judged; None if there is nothing to
         judge."""
-        visit, source = _visit(), Resource(view.path, view.repository_id)
+        ctx, source = _request_context(), Resource(view.path, view.repository_id)
 
         def new_rules() -> list[RefRule]:
-            rules = rules_for(self._directory, visit.identity, Resource(new_path))
+            rules = rules_for(self._directory, ctx.identity, Resource(new_path))
             return [r for r in rules if r.is_minted or (r.scope and r.scope not in source.scopes)]
 
         rules = new_rules()
@@ -232,15 +232,15 @@ class RepositoryRules:
             callbacks = self._callbacks_at_arrival(source, new_path, is_fork)
             if not (rules or callbacks):
                 return None
-            shown = self._visible_refs.shown_to(visit.identity, view)
+            shown = self._visible_refs.shown_to(ctx.identity, view)
             await self._examine(rules, shown, is_fork, only)
             await self._ask_about_arrival(callbacks, origin, view, new_path, only)
             examined = rules, callbacks, view.row.counter
             view = await self._reads.open(source.path)
             if view.repository_id != source.repository_id:
                 break
-            visit.require("read" if is_fork else "admin", source)
-            visit.require("create", Resource(new_path))
+            ctx.require("read" if is_fork else "admin", source)
+            ctx.require("create", Resource(new_path))
             rules = new_rules()
             callbacks = self._callbacks_at_arrival(source, new_path, is_fork)
             if (rules, callbacks, view.row.counter) == examined:
@@ -271,8 +271,8 @@ class RepositoryRules:
 
     def _check_move(self, source: Resource, new_path: str) -> None:
         """Checks a rename against rights and rules, without I/O. Raises if they forbid it."""
-        _visit().require("admin", source)
-        _visit().require("create", Resource(new_path))
+        _request_context().require("admin", source)
+        _request_context().require("create", Resource(new_path))
         if not is_temporary(source.path):  # nobody relies on the refs at such a path
             self._check_vacating(source.path, f"rename {source.path!r}")
         left = set(Resource(source.path).scopes) - set(Resource(new_path).scopes)
@@ -282,14 +282,14 @@ class RepositoryRules:
             for at in (source.path, new_path)
         )
         what = f"move {source.path!r} to {new_path!r}"
-        self._guard.require_no_more_public(_visit().identity, old, new, what)
+        self._guard.require_no_more_public(_request_context().identity, old, new, what)
 
     def _check_vacating(self, path: str, what: str) -> None:
         """Requires an admin of each folder rule that protects refs at a path about to be freed.
 
         A free path can get another repository, whose protected refs have another history.
         """
-        for rule in rules_for(self._directory, _visit().identity, Resource(path)):
+        for rule in rules_for(self._directory, _request_context().identity, Resource(path)):
             if rule.scope and rule.protects:
                 self._require_admin(rule.scope, rule.name, what)
 
@@ -301,7 +301,7 @@ class RepositoryRules:
                 self._require_admin(row.scope, f"{name} on {row.scope!r}", what)
 
     def _require_admin(self, scope: str, name: str, what: str) -> None:
-        if not self._guard.administers(_visit().identity, Resource(scope)):
+        if not self._guard.administers(_request_context().identity, Resource(scope)):
             self._metrics.rule_refusals.labels("repository").inc()
             raise PermissionDenied(
                 f"because of {name}, only an admin of {scope!r} may {what}; nothing was changed",
@@ -362,10 +362,10 @@ class RepositoryRules:
             )
 
 
-def _visit() -> Visit:
-    visit = current_visit()
-    assert visit is not None, "every protocol serves its requests inside a visit"
-    return visit
+def _request_context() -> RequestContext:
+    ctx = current_request()
+    assert ctx is not None, "every protocol serves its requests inside a context"
+    return ctx
 
 
 def _head_value(branch: bytes, detached: bytes) -> str:

@@ -58,7 +58,7 @@ class StagedRepositories:
         """
         start = STAGING_PREFIX + request_text(origin.request_id)
         for left, counter in await self._reads.states.in_thread(lambda: self._living(start)):
-            needs_grants = origin.visit is not None and not origin.visit.identity.reads_all
+            needs_grants = origin.ctx is not None and not origin.ctx.identity.reads_all
             if needs_grants and await self._reads.creator(left.repository_id) != origin.actor:
                 raise foreign_request()
             aside = Reservation(f"{left.path}-left", left.repository_id, left.group)

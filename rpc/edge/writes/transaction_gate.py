@@ -28,8 +28,8 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Resource
-from quorepo.rpc.edge.request.visits import Visit
 from quorepo.rpc.edge.writes.lfs_checks import LfsChecker
 from quorepo.rpc.edge.writes.quotas import Quota, QuotaExceeded, Quotas
 from quorepo.rpc.edge.writes.reservations import Reservation
@@ -130,12 +130,12 @@ class Gate:
         Raises:
             RefsRefused: the proposal is atomic, and a ref of it was refused.
             Reverify: objects were pruned since they were verified.
-            Rejected: what `Visit.require` and workers raise.
+            Rejected: what `RequestContext.require` and workers raise.
         """
-        visit, changes = proposal.origin.visit, proposal.changes
-        if visit is None:
+        ctx, changes = proposal.origin.ctx, proposal.changes
+        if ctx is None:
             return Verdict(changes, {})
-        terms = await self._terms(visit, proposal)
+        terms = await self._terms(ctx, proposal)
         for _round in range(_ROUNDS_MAX):
             if not terms.may_refuse(changes):
                 return Verdict(changes, {}, terms)
@@ -152,7 +152,7 @@ class Gate:
                 refused |= await self._ask_callbacks(proposal, terms, view, left)
             if terms.quotas and not (refused and proposal.atomic):
                 refused |= await self._over_quota(proposal, terms, view, refused)
-            before, terms = terms, await self._terms(visit, proposal)
+            before, terms = terms, await self._terms(ctx, proposal)
             if terms == before:
                 if refused and proposal.atomic:
                     raise RefsRefused(refused)
@@ -162,12 +162,12 @@ class Gate:
     async def still_holds(self, proposal: Proposal, verdict: Verdict) -> bool:
         """Returns whether a verdict is still valid, for a caller that had to wait after `judge`.
 
-        Raises what `Visit.require` raises.
+        Raises what `RequestContext.require` raises.
         """
-        visit = proposal.origin.visit
-        return visit is None or verdict.terms == await self._terms(visit, proposal)
+        ctx = proposal.origin.ctx
+        return ctx is None or verdict.terms == await self._terms(ctx, proposal)
 
-    async def _terms(self, visit: Visit, proposal: Proposal) -> Terms:
+    async def _terms(self, ctx: RequestContext, proposal: Proposal) -> Terms:
         """Returns the rules, callbacks and quotas that apply to a proposal.
 
         Raises unless the caller has the right, now and on the repository's present path.
@@ -176,8 +176,8 @@ class Gate:
         # An import copies a history as it is, also if its source has lost files.
         may_lack_files = proposal.final_path or proposal.verified.is_for_cache
         uses_lfs = not may_lack_files and await self._lfs_checker.concerns(reservation)
-        if visit.identity.revalidator is not None:
-            await visit.identity.revalidator.renewed()
+        if ctx.identity.revalidator is not None:
+            await ctx.identity.revalidator.renewed()
         if directory.is_in_use:
             if directory.is_due:
                 await directory.confirm()
@@ -186,30 +186,30 @@ class Gate:
             paths = directory.rows(access_lookups.paths_of, reservation.repository_id)
         if proposal.final_path:
             resource = Resource(proposal.final_path)
-            visit.require("create", resource)
+            ctx.require("create", resource)
         else:
             resource = Resource(paths[0] if paths else reservation.path, reservation.repository_id)
             if proposal.verified.target.view is None and not proposal.is_begun:
-                visit.require("create", resource)
+                ctx.require("create", resource)
             try:  # also for a free path: a stranger may have made the repository meanwhile
-                visit.require("write", resource)
+                ctx.require("write", resource)
             except RepositoryNotFound:  # the caller must not learn a new path
                 raise RepositoryNotFound(reservation.path) from None
-            visit.require_reads()  # the objects may come from another repository
+            ctx.require_reads()  # the objects may come from another repository
         callbacks = callbacks_on(directory, resource.scopes)
         rules, quotas = (
-            rules_for(directory, visit.identity, resource),
+            rules_for(directory, ctx.identity, resource),
             self._quotas.on(resource.path),
         )
         # git-lfs uploads after the advertisement, maybe to another node. A quota also counts the
         # repositories that the advertisement did not wait for.
         states = self._reads.states
-        if visit.relies_on_advertisement and (
+        if ctx.relies_on_advertisement and (
             uses_lfs or (quotas and states.confirmations.is_behind)
         ):
             await states.confirm()
-            visit.relies_on_advertisement = False
-            return await self._terms(visit, proposal)
+            ctx.relies_on_advertisement = False
+            return await self._terms(ctx, proposal)
         return Terms(resource, rules, callbacks, uses_lfs, quotas)
 
     async def _view(self, proposal: Proposal, terms: Terms) -> RepositoryView | None:
@@ -261,10 +261,10 @@ class Gate:
                 refused = await checks.with_objects(
                     view, target.object_format, new, is_restore=proposal.verified.is_restore
                 )
-                if view and terms.uses_lfs and (visit := proposal.origin.visit):
+                if view and terms.uses_lfs and (ctx := proposal.origin.ctx):
                     left = [change for change in walked if change.name not in refused]
                     refused |= await self._lfs_checker.refusals(
-                        view, visit.identity, left, new, proposal.verified.lost_lfs_files
+                        view, ctx.identity, left, new, proposal.verified.lost_lfs_files
                     )
                 return refused
 

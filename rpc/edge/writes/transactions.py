@@ -137,7 +137,7 @@ class Transactions:
             target.path, origin.step(f"reserve {attempt}")
         )
         # A used request id gets its first reservation back, wherever that repository is by now.
-        if origin.visit is not None and origin.visit.has_moved(
+        if origin.ctx is not None and origin.ctx.has_moved(
             reservation.path, reservation.repository_id
         ):
             raise AppliedBefore(

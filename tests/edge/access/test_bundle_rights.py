@@ -13,8 +13,8 @@ from support.waiting import eventually
 
 import quorepo
 from quorepo.rpc.edge.fetch import bundle_urls, bundles
+from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.edge.request.visits import Visit
 from quorepo.storage.errors import OutcomeUnknown, Unavailable
 from quorepo.v1 import access_pb2
 
@@ -77,7 +77,7 @@ def test_a_caller_without_a_proof_gets_no_url(api):
     edge = api.under_test.edge
 
     async def query():
-        with Visit(edge.guard, Identity("forge:ada", "read")):
+        with RequestContext(edge.guard, Identity("forge:ada", "read")):
             return await edge.bundle_urls.signed_query("id", "digest")
 
     assert api.under_test.do(query()) is None

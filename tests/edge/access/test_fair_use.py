@@ -16,9 +16,9 @@ from support.git import clone
 from support.grpc_api import Refused, serving_api
 from support.waiting import PATIENCE_S, eventually
 
+from quorepo.rpc.edge.request.request_context import RequestContext, counted_as, user_served
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Identity
 from quorepo.rpc.edge.request.slots import FairThreads, OwnSlots
-from quorepo.rpc.edge.request.visits import Visit, counted_as, user_served
 from quorepo.rpc.edge.writes.branch_queues import BranchQueues
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.workers import worker_pool
@@ -29,7 +29,9 @@ from quorepo.v1 import access_pb2, event_pb2, import_pb2
 def as_user(api, token, function):
     async def run():
         guard, logins = api.under_test.edge.guard, api.under_test.edge.logins
-        with Visit(guard, await logins.by_header(f"Bearer {token}") if token else ANONYMOUS):
+        with RequestContext(
+            guard, await logins.by_header(f"Bearer {token}") if token else ANONYMOUS
+        ):
             return function()
 
     return api.under_test.do(run())
@@ -117,7 +119,7 @@ def test_users_take_turns_at_a_branch_even_when_its_line_is_full(api):
     turns, served = BranchQueues(1000, 3), []
 
     async def write(user):
-        with Visit(api.under_test.edge.guard, Identity(user)):
+        with RequestContext(api.under_test.edge.guard, Identity(user)):
             async with turns.turn("main"):
                 served.append(user)
                 await asyncio.sleep(0)
@@ -149,7 +151,7 @@ def test_another_user_is_served_while_a_flood_holds_all_watches(tmp_path):
         assert reading(api, "app", flood.token) == "OK"
         for call in [*calls, watch(other)]:
             call.cancel()
-        eventually(lambda: not api.under_test.edge.guard.visits)
+        eventually(lambda: not api.under_test.edge.guard.contexts)
         watch(flood).cancel()
 
 

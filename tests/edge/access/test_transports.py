@@ -183,8 +183,8 @@ def test_transfers_outlast_their_token_for_a_while(api, team, work, monkeypatch,
     next(events := api.events.Watch(watch, metadata=metadata, timeout=PATIENCE_S))
 
     def running():
-        visits = list(node.edge.guard.visits)
-        return {visit.action for visit in visits if team in visit.allowed} - {"Watch", "lfs_batch"}
+        contexts = list(node.edge.guard.contexts)
+        return {ctx.action for ctx in contexts if team in ctx.allowed} - {"Watch", "lfs_batch"}
 
     with contextlib.ExitStack() as stack:
         begun = {}

@@ -108,7 +108,7 @@ def begun(
 
 
 def running(api: Api) -> list[tuple[str, str, str]]:
-    return [(one.action, one.via, one.client) for one in api.under_test.edge.guard.visits.copy()]
+    return [(one.action, one.via, one.client) for one in api.under_test.edge.guard.contexts.copy()]
 
 
 @pytest.fixture(scope="module")

@@ -35,7 +35,7 @@ from quorepo import Client, errors
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.fetch.fetch_cache import Answer, FetchCache
 from quorepo.rpc.edge.health.activity import SIGN_IN_SCHEME
-from quorepo.rpc.edge.request import visits
+from quorepo.rpc.edge.request import request_context
 from quorepo.storage.git.receive_pack import ReceivePackParser
 from quorepo.v1 import event_pb2, observation_pb2, observation_pb2_grpc, repository_pb2
 
@@ -189,7 +189,7 @@ def test_git_is_told_of_a_cancel_while_it_waits_for_the_leader(
     confirm = reads.states.confirmations.ask
 
     async def no_leader_for_a_post(*arguments, **named):
-        if (visit := visits.current_visit()) and visit.may_tell_cancel:
+        if (ctx := request_context.current_request()) and ctx.may_tell_cancel:
             reached.set()
             await asyncio.Event().wait()
         return await confirm(*arguments, **named)
@@ -257,7 +257,7 @@ def test_a_cancelled_clone_gets_the_message(
 
 
 def test_a_cancelled_push_ends_although_its_client_is_silent(api, client, path, monkeypatch):
-    monkeypatch.setattr(visits, "_LAST_WORDS_S", 0.05)
+    monkeypatch.setattr(request_context, "_LAST_WORDS_S", 0.05)
     go_on = threading.Event()
 
     def body():
@@ -296,7 +296,7 @@ def test_a_stream_that_is_cancelled_during_its_first_message_ends(api, path, mon
 
     def cancel_soon(_size):
         asyncio.get_running_loop().call_soon(
-            activity.own.cancel, f"n1/{visits.current_visit().number:x}", "admin"
+            activity.own.cancel, f"n1/{request_context.current_request().number:x}", "admin"
         )
 
     monkeypatch.setattr("quorepo.rpc.edge.grpc.interceptor.count_sent", cancel_soon)

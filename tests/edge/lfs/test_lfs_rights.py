@@ -156,7 +156,7 @@ def test_running_transfers_end_with_the_grant(api, lfs, app):
 def test_an_upload_does_not_follow_its_repository_out_of_the_grant(api, lfs, app, team):
     own = lfs(add_user(api, "write", f"{team}/").token)
     with contextlib.closing(own.begin(own.link("upload", NEW), len(NEW))) as upload:
-        eventually(lambda: any(visit.used for visit in list(api.under_test.edge.guard.visits)))
+        eventually(lambda: any(ctx.used for ctx in list(api.under_test.edge.guard.contexts)))
         rename(api, app, f"{team}-secret/app")
         upload.send(NEW)
         answer = upload.getresponse()

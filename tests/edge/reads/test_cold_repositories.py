@@ -20,7 +20,7 @@ from support.waiting import eventually
 
 from quorepo.rpc.edge.fetch import fetch
 from quorepo.rpc.edge.reads.loads import Loads
-from quorepo.rpc.edge.request.visits import counted_as
+from quorepo.rpc.edge.request.request_context import counted_as
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import StorageFull
 from quorepo.v1 import commit_pb2, ref_pb2, repository_pb2

@@ -134,7 +134,7 @@ def test_a_lagging_node_delays_only_the_repositories_that_it_lacks(api, server, 
             pool.submit(reading, api, large, TOKEN),
         ]
         try:
-            eventually(lambda: len(server.edge.guard.visits) == 2)
+            eventually(lambda: len(server.edge.guard.contexts) == 2)
             assert "refs/heads/main" in git("ls-remote", server.url(path)).stdout
             assert reading(api, path, TOKEN) == "OK"
             assert reading(api, f"{path}-absent", TOKEN) == "NOT_FOUND"

@@ -9,7 +9,9 @@ def test_a_push_holds_its_revision_until_it_ends_and_a_watch_holds_none(
     api, client, work, path, monkeypatch
 ):
     node = api.under_test
-    job = readers_job(node.core, node.edge.states, node.edge.guard.visits, node.edge.fronts.readers)
+    job = readers_job(
+        node.core, node.edge.states, node.edge.guard.contexts, node.edge.fronts.readers
+    )
     work.commit("first")
     work.git("push", node.url(path), "main")
     watch = iter(client.events.watch(path, from_beginning=True, timeout_s=60))

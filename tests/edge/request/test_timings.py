@@ -103,8 +103,8 @@ def test_a_push_tells_of_a_slow_callback_whether_or_not_it_is_refused(
     before_s = observed(api, "push", "callback"), observed(api, "push", "commit")
 
     def has_waited():
-        visits = list(server.edge.guard.visits)
-        return any(visit.phases.seconds().get("callback", 0) >= DELAY_S for visit in visits)
+        contexts = list(server.edge.guard.contexts)
+        return any(ctx.phases.seconds().get("callback", 0) >= DELAY_S for ctx in contexts)
 
     with serving_hook() as hook:
         hook.answer = lambda asked: eventually(has_waited) and answer
@@ -198,10 +198,10 @@ def test_a_watch_is_never_slow(api, caplog):
     caplog.set_level(logging.INFO)
     request = event_pb2.WatchRequest()
     watch = api.events.Watch(request, metadata=(("authorization", f"Bearer {TOKEN}"),))
-    visits = api.under_test.edge.guard.visits
-    eventually(lambda: any(visit.phases.current == "idle" for visit in list(visits)))
+    contexts = api.under_test.edge.guard.contexts
+    eventually(lambda: any(ctx.phases.current == "idle" for ctx in list(contexts)))
     watch.cancel()
-    eventually(lambda: not visits)
+    eventually(lambda: not contexts)
     assert not [r for r in caplog.records if "idle" in getattr(r, "fields", {}).get("phases", ())]
 
 

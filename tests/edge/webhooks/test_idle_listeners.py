@@ -57,7 +57,7 @@ def watch(api):
             return call
 
         yield start
-    eventually(lambda: not api.under_test.edge.guard.visits)
+    eventually(lambda: not api.under_test.edge.guard.contexts)
 
 
 @pytest.fixture
@@ -110,7 +110,7 @@ def test_watchers_sleep_through_unrelated_changes_and_get_their_own(api, team, w
     grant(api, user.user, "read", "elsewhere/")
     pass_others(api, calls)
     assert not reads
-    assert not [visit for _, visit in reviews if visit in api.under_test.edge.guard.visits]
+    assert not [ctx for _, ctx in reviews if ctx in api.under_test.edge.guard.contexts]
     rename(api, path, f"{team}/new")
     assert [events(call)[0].new_path for call in calls] == [f"{team}/new"] * 3
     delete(api, f"{team}/new")
@@ -161,8 +161,8 @@ async def test_a_crowd_of_watches_opens_slowly_while_it_arrives_and_lets_other_u
 @pytest.mark.parametrize("is_old_node", [False, True])
 def test_a_reconnect_never_follows_another_repository(api, client, team, monkeypatch, is_old_node):
     async def disconnect():
-        for visit in list(api.under_test.edge.guard.visits):
-            visit.end(Unavailable("this node is stopping", next_step="resume"))
+        for ctx in list(api.under_test.edge.guard.contexts):
+            ctx.end(Unavailable("this node is stopping", next_step="resume"))
 
     def without_id(service, request):
         request.ClearField("repository_id")

@@ -25,8 +25,8 @@ from support.ssh import running_ssh, with_key
 from support.waiting import eventually
 
 from quorepo.rpc.edge.request import slots
+from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.edge.request.visits import Visit
 from quorepo.storage.errors import Unavailable
 from quorepo.v1 import cluster_pb2
 
@@ -120,7 +120,7 @@ def test_users_take_turns_and_a_full_queue_keeps_a_place_for_others(api):
     edge, served = api.under_test.edge, []
 
     async def write(name):
-        with Visit(edge.guard, Identity(name[0])):
+        with RequestContext(edge.guard, Identity(name[0])):
             async with edge.push_slots.take():
                 served.append(name)
                 await asyncio.sleep(0)

@@ -1,8 +1,8 @@
 """The context of a request or connection: its caller, its rights, and its end when they are lost.
 
-Every protocol serves a request inside a `Visit`. The read path tells the visit which repository a
-path turned out to name, and the write path tells it before it makes a command. Must not know any
-protocol.
+Every protocol serves a request inside a `RequestContext`. The read path tells the context which
+repository a path turned out to name, and the write path tells it before it makes a command. Must
+not know any protocol.
 """
 
 from __future__ import annotations
@@ -40,15 +40,17 @@ _ONE_REQUEST = Used(requests=1)
 # The random start keeps a number from before a restart from naming another request.
 _numbers = itertools.count(secrets.randbits(32))
 
-_current: contextvars.ContextVar[Visit | None] = contextvars.ContextVar("visit", default=None)
+_current: contextvars.ContextVar[RequestContext | None] = contextvars.ContextVar(
+    "request", default=None
+)
 _counted_as = contextvars.ContextVar("counted_as", default="")
 # Gets the CPU seconds of a task that works for a request of another process.
 other_account: contextvars.ContextVar[Callable[[float], None] | None]
 other_account = contextvars.ContextVar("other_account", default=None)
 
 
-def current_visit() -> Visit | None:
-    """The visit that the running task works for; None for the node's own work."""
+def current_request() -> RequestContext | None:
+    """The request that the running task works for; None for the node's own work."""
     return _current.get()
 
 
@@ -59,9 +61,9 @@ def user_served() -> str:
     """
     if caller := _counted_as.get():
         return caller
-    if (visit := _current.get()) is None:
+    if (ctx := _current.get()) is None:
         return ""
-    identity = visit.identity
+    identity = ctx.identity
     if not identity.minted_by:
         return identity.user or ANYONE
     name = identity.user[len(identity.minted_by) + 1 :]
@@ -91,20 +93,20 @@ def counted_as(caller: str) -> Iterator[None]:
 
 def count_received(size_bytes: int) -> None:
     """Counts bytes from the client of the running task."""
-    if (visit := _current.get()) is not None:
-        visit.use(Used(0, 0.0, size_bytes, 0))
+    if (ctx := _current.get()) is not None:
+        ctx.use(Used(0, 0.0, size_bytes, 0))
 
 
 def count_sent(size_bytes: int) -> None:
     """Counts bytes to the client of the running task."""
-    if (visit := _current.get()) is not None:
-        visit.use(Used(0, 0.0, 0, size_bytes))
+    if (ctx := _current.get()) is not None:
+        ctx.use(Used(0, 0.0, 0, size_bytes))
 
 
 def cpu_account() -> Callable[[float], None] | None:
     """Returns a function with which any task can charge CPU seconds to this task's request."""
-    visit = _current.get()
-    return other_account.get() if visit is None else visit.use_cpu
+    ctx = _current.get()
+    return other_account.get() if ctx is None else ctx.use_cpu
 
 
 def error_to_tell(caught: QuorepoError | asyncio.CancelledError) -> QuorepoError:
@@ -115,22 +117,22 @@ def error_to_tell(caught: QuorepoError | asyncio.CancelledError) -> QuorepoError
     """
     if isinstance(caught, QuorepoError):
         return caught
-    visit = _current.get()
-    if visit is None or (reason := visit.pause_cancel()) is None:
+    ctx = _current.get()
+    if ctx is None or (reason := ctx.pause_cancel()) is None:
         raise caught
     return reason
 
 
 def note_failure(error: Exception) -> None:
     """Records an error that the running task sends in its answer instead of raising it."""
-    if (visit := _current.get()) is not None:
-        visit.failure = error
+    if (ctx := _current.get()) is not None:
+        ctx.failure = error
 
 
 def note_cache_fill() -> None:
     """Records that the running task fills a cache, or waits for a fill."""
-    if (visit := _current.get()) is not None:
-        visit.fills_cache = True
+    if (ctx := _current.get()) is not None:
+        ctx.fills_cache = True
 
 
 def note_repository(path: str, repository_id: str, counter: int | None = None) -> None:
@@ -140,21 +142,21 @@ def note_repository(path: str, repository_id: str, counter: int | None = None) -
     A rename may have put another repository at the path since the caller was authorized.
     `counter` is the revision whose packs the task may read.
     """
-    visit = _current.get()
-    if visit is None:
+    ctx = _current.get()
+    if ctx is None:
         return
-    visit.used[path] = repository_id
+    ctx.used[path] = repository_id
     if counter is not None:
-        visit.counters.setdefault(repository_id, counter)
-    visit.name_repository(path)
-    if path in visit.allowed:
-        for action, judged_id in visit.allowed[path].items():
+        ctx.counters.setdefault(repository_id, counter)
+    ctx.name_repository(path)
+    if path in ctx.allowed:
+        for action, judged_id in ctx.allowed[path].items():
             if judged_id != repository_id:
-                visit.require(action, Resource(path, repository_id))
-                visit.allowed[path][action] = repository_id
-    elif not visit.identity.limits and visit.identity.role in ("read", "write"):
+                ctx.require(action, Resource(path, repository_id))
+                ctx.allowed[path][action] = repository_id
+    elif not ctx.identity.limits and ctx.identity.role in ("read", "write"):
         # The guard did not wait for the directory, which may have sealed the repository.
-        visit.require("read", Resource(path, repository_id))
+        ctx.require("read", Resource(path, repository_id))
 
 
 class Authorizer(Protocol):
@@ -163,7 +165,7 @@ class Authorizer(Protocol):
     Lower layers call into `access/` only through this interface.
     """
 
-    visits: set[Visit]  # the running visits, which the guard reviews
+    contexts: set[RequestContext]  # of the running requests, which the guard reviews
     usage_by_repository: RecentUsage
     usage_by_user: RecentUsage
 
@@ -183,7 +185,7 @@ class Authorizer(Protocol):
         """The level that the cluster has reached."""
 
 
-class Visit:
+class RequestContext:
     """The context of one running request or connection: its caller, rights, usage and timing.
 
     It is a context manager. `end(reason)` interrupts the `with` block, which then raises `reason`.
@@ -200,8 +202,8 @@ class Visit:
     def __init__(
         self, guard: Authorizer, identity: Identity, close: Callable[[], None] | None = None
     ) -> None:
-        """`close` is for the visit of a whole connection, and closes that. Such a visit has no
-        `with` block, so add it to `guard.visits`."""
+        """`close` is for the context of a whole connection, and closes that. Such a context has no
+        `with` block, so add it to `guard.contexts`."""
         self._guard = guard
         self._close = close
         self._task: asyncio.Task[Any] | None = None
@@ -214,7 +216,7 @@ class Visit:
         self.relies_on_advertisement = False  # a push that got no read index of its own
         self.fills_cache = False  # a read must write; a drain allows that, and a stop waits for it
         self.may_tell_cancel = False  # in the answer, because a cancel cuts none of its frames
-        # For the list of running requests, which leaves out a visit without an action.
+        # For the list of running requests, which leaves out a context without an action.
         self.number = next(_numbers)
         self.action = self.via = self.client = self.repository = ""
         self.usage = Used()
@@ -238,14 +240,14 @@ class Visit:
         self._task = asyncio.current_task()
         self._reset = _current.set(self)
         self._reset_phases = current_phases.set((self.phases,))
-        self._guard.visits.add(self)
+        self._guard.contexts.add(self)
         self.use(_ONE_REQUEST)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:
         if exception:  # every protocol's errors pass here
             self._guard.tell_new_path(self.identity, exception[0])
-        self._guard.visits.discard(self)
+        self._guard.contexts.discard(self)
         self.deadline = math.inf  # an import goes on after its call
         _current.reset(self._reset)
         current_phases.reset(self._reset_phases)
@@ -319,10 +321,10 @@ class Visit:
         return is_foreign(kept, self.identity.user, self.request_digest)
 
     def about_to_propose(self, command: log_pb2.Command) -> None:
-        """Makes the visit uninterruptible, since a refusal would claim that nothing happened.
+        """Makes the request uninterruptible, since a refusal would claim that nothing happened.
 
         Also puts the request's digest and the caller's label into the command, once all members
-        would keep them. If the visit was ended already, raises the error that ended it. After a
+        would keep them. If the request was ended already, raises the error that ended it. After a
         wait, raises as `require`.
         """
         if self.ended_by is not None:
