@@ -30,7 +30,7 @@ from quorepo.rpc.edge.fetch.small_replies import SmallReplies
 from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.http.go_import import GoImports
 from quorepo.rpc.edge.http.http_server import git_application
-from quorepo.rpc.edge.http.lfs_door import LfsDoor
+from quorepo.rpc.edge.http.lfs_endpoint import LfsEndpoint
 from quorepo.rpc.edge.http.lfs_transfers import LfsTransfers
 from quorepo.rpc.edge.http.smart_http import Pages, SmartHttp
 from quorepo.rpc.edge.lfs.files import LfsFiles
@@ -172,12 +172,12 @@ class ReadPath:
         )
 
     def _lfs_transfers(self) -> LfsTransfers:
-        door = LfsDoor(
+        endpoint = LfsEndpoint(
             self.auditor, self.guard, self.logins, self.refused_logins, self.lfs_tokens,
             self.metrics, self.config.limits,
         )
         return LfsTransfers(
-            door, self.lfs_files, self.lfs_tokens, self.metrics, self.config.advertise
+            endpoint, self.lfs_files, self.lfs_tokens, self.metrics, self.config.advertise
         )
 
     def _application(self, routes: list[web.RouteDef]) -> web.Application:

@@ -719,7 +719,7 @@ class Edge(ReadPath):
         transfers = self._lfs_transfers()
         return [
             *transfers.routes(),
-            *LfsLocking(transfers.door, self.lfs_locks).routes(),
+            *LfsLocking(transfers.endpoint, self.lfs_locks).routes(),
         ]
 
     def metrics_application(self) -> web.Application:

@@ -8,7 +8,7 @@ from aiohttp import web
 from msgspec import Struct
 
 from quorepo.cluster.state.lock_lookups import LockRow
-from quorepo.rpc.edge.http.lfs_door import LfsDoor, answer
+from quorepo.rpc.edge.http.lfs_endpoint import LfsEndpoint, answer
 from quorepo.rpc.edge.lfs.locks import LfsLocks, in_the_way, locked_at
 from quorepo.storage.errors import InvalidArgument
 
@@ -31,33 +31,39 @@ class _Verify(Struct):
 class LfsLocking:
     """The HTTP handlers that create, list, verify and release Git LFS locks."""
 
-    door: LfsDoor
+    endpoint: LfsEndpoint
     locks: LfsLocks
 
     def routes(self) -> list[web.RouteDef]:
         return [
-            self.door.route("POST", "locks", self._lock),
-            self.door.route("GET", "locks", self._list),
-            self.door.route("POST", "locks/verify", self._verify),
-            self.door.route("POST", "locks/{id}/unlock", self._unlock),
+            self.endpoint.route("POST", "locks", self._lock),
+            self.endpoint.route("GET", "locks", self._list),
+            self.endpoint.route("POST", "locks/verify", self._verify),
+            self.endpoint.route("POST", "locks/{id}/unlock", self._unlock),
         ]
 
     async def _lock(self, request: web.Request) -> web.Response:
-        async with self.door.admitted(request, "upload", "lfs_lock", is_change=True) as (path, _):
-            asked = await self.door.json_of(request, _Lock)
+        async with self.endpoint.admitted(request, "upload", "lfs_lock", is_change=True) as (
+            path,
+            _,
+        ):
+            asked = await self.endpoint.json_of(request, _Lock)
             lock, is_made = await self.locks.lock(path, asked.path)
             if is_made:
                 return answer({"lock": _json(lock)}, 201)
             return answer({"lock": _json(lock), "message": in_the_way(lock)}, 409)
 
     async def _unlock(self, request: web.Request) -> web.Response:
-        async with self.door.admitted(request, "upload", "lfs_unlock", is_change=True) as (path, _):
-            force = (await self.door.json_of(request, _Unlock)).force
+        async with self.endpoint.admitted(request, "upload", "lfs_unlock", is_change=True) as (
+            path,
+            _,
+        ):
+            force = (await self.endpoint.json_of(request, _Unlock)).force
             lock = await self.locks.unlock(path, lock_id=request.match_info["id"], force=force)
             return answer({"lock": _json(lock)})
 
     async def _list(self, request: web.Request) -> web.Response:
-        async with self.door.admitted(request, "download", "lfs_locks") as (path, _):
+        async with self.endpoint.admitted(request, "download", "lfs_locks") as (path, _):
             query = request.query
             try:
                 limit = int(query.get("limit") or 0)
@@ -73,8 +79,8 @@ class LfsLocking:
             return _page(cursor, locks=locks)
 
     async def _verify(self, request: web.Request) -> web.Response:
-        async with self.door.admitted(request, "upload", "lfs_locks") as (path, caller):
-            asked = await self.door.json_of(request, _Verify)
+        async with self.endpoint.admitted(request, "upload", "lfs_locks") as (path, caller):
+            asked = await self.endpoint.json_of(request, _Verify)
             locks, cursor = await self.locks.page(
                 path, cursor=asked.cursor, limit=asked.limit, to_push=True
             )

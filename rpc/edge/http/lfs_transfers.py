@@ -18,7 +18,7 @@ from aiohttp import web
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.http.base_urls import base_url
 from quorepo.rpc.edge.http.byte_ranges import asked_range, content_range
-from quorepo.rpc.edge.http.lfs_door import RETRY_AFTER_S, LfsDoor, answer
+from quorepo.rpc.edge.http.lfs_endpoint import RETRY_AFTER_S, LfsEndpoint, answer
 from quorepo.rpc.edge.http.no_cache import NO_CACHE
 from quorepo.rpc.edge.http.sendfile import send_file
 from quorepo.rpc.edge.http.smart_http import RECORD
@@ -66,7 +66,7 @@ class _Batch(msgspec.Struct):
 class LfsTransfers:
     """The HTTP handlers of Git LFS batch requests, uploads and downloads."""
 
-    door: LfsDoor
+    endpoint: LfsEndpoint
     files: LfsFiles
     tokens: TransferTokens
     metrics: EdgeMetrics
@@ -77,7 +77,7 @@ class LfsTransfers:
 
         An upload's link holds the size, because a proxy may send the body without a length.
         """
-        route = self.door.route
+        route = self.endpoint.route
         return [
             route("POST", "objects/batch", self.batch),
             route("GET", "objects/{oid}", self.download, early_status=None),
@@ -87,7 +87,7 @@ class LfsTransfers:
 
     async def batch(self, request: web.Request) -> web.Response:
         """POST objects/batch: a link for each file that must be transferred."""
-        batch = await self.door.json_of(request, _Batch)
+        batch = await self.endpoint.json_of(request, _Batch)
         try:
             objects = await self._retried(request, batch)
         except QuorepoError as error:
@@ -111,7 +111,7 @@ class LfsTransfers:
 
     async def _entries(self, request: web.Request, batch: _Batch) -> list[dict[str, Any]]:
         operation, is_upload = batch.operation, batch.operation == "upload"
-        admitted = self.door.admitted(request, operation, "lfs_batch", is_change=is_upload)
+        admitted = self.endpoint.admitted(request, operation, "lfs_batch", is_change=is_upload)
         async with admitted as (path, identity):
             if is_upload:
                 request[RECORD].is_read = True
@@ -153,7 +153,7 @@ class LfsTransfers:
 
     async def upload(self, request: web.Request) -> web.Response:
         """Serves PUT objects/OID/SIZE, the upload of one LFS file."""
-        admitted = self.door.admitted(request, "upload", "lfs_upload", is_change=True)
+        admitted = self.endpoint.admitted(request, "upload", "lfs_upload", is_change=True)
         async with admitted as (path, _identity):
             size = request.match_info["size"]
             file = LfsFile.checked(
@@ -163,13 +163,13 @@ class LfsTransfers:
             if length not in (None, file.size) and "Content-Encoding" not in request.headers:
                 raise file.other_size(length)
             received = self.metrics.bytes_received.labels("lfs").inc
-            await self.files.receive(path, file, self.door.incoming(request, received))
+            await self.files.receive(path, file, self.endpoint.incoming(request, received))
         return web.Response(headers=NO_CACHE)
 
     async def download(self, request: web.Request) -> web.StreamResponse:
         """Serves GET objects/OID: an LFS file, whole or one range."""
         async with (
-            self.door.admitted(request, "download", "lfs_download") as (path, _identity),
+            self.endpoint.admitted(request, "download", "lfs_download") as (path, _identity),
             self._open(request, path) as file,
         ):
             part = asked_range(request, file.size)

@@ -15,7 +15,7 @@ from support.nginx import running_nginx, shipped_server
 from support.other_clients import CLIENTS, Program
 
 from quorepo.internal.v1 import core_pb2
-from quorepo.rpc.edge.http import lfs_door, lfs_transfers
+from quorepo.rpc.edge.http import lfs_endpoint, lfs_transfers
 from quorepo.rpc.edge.reads import confirmations
 from quorepo.storage.errors import Unavailable
 
@@ -26,7 +26,7 @@ slow = pytest.mark.slow
 def lag(server, monkeypatch):
     """`lag(seconds)` makes every wait for this node last so long, and then raise any `error`."""
     monkeypatch.setattr(confirmations, "_KEEPALIVE_S", 0)
-    monkeypatch.setattr(lfs_door, "_KEEPALIVE_S", 0.02)
+    monkeypatch.setattr(lfs_endpoint, "_KEEPALIVE_S", 0.02)
     monkeypatch.setattr(lfs_transfers, "RETRY_AFTER_S", 0)
     raise_level(server)
     catch_up = confirmations.Confirmations.catch_up

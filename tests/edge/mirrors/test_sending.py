@@ -16,7 +16,7 @@ from support.importing import answer, imported
 from support.lfs_http import Lfs, named
 from support.lfs_pointers import pointer
 
-from quorepo.rpc.edge.http import lfs_door
+from quorepo.rpc.edge.http import lfs_endpoint
 from quorepo.rpc.edge.imports.fetching import Source, SourceFailed
 from quorepo.rpc.edge.mirrors import steps
 from quorepo.storage.errors import Unavailable
@@ -162,7 +162,7 @@ def test_a_slow_lfs_upload_succeeds_only_if_it_is_stored(pair, client, path, mon
             raise errors.pop()
         return await replicate(*arguments)
 
-    monkeypatch.setattr(lfs_door, "_KEEPALIVE_S", 0.02)
+    monkeypatch.setattr(lfs_endpoint, "_KEEPALIVE_S", 0.02)
     monkeypatch.setattr(node.core, "replicate_lfs", slowly)
     target = f"http://{node.address}/{path}-2", f"Bearer {TOKEN}"
     with pytest.raises(SourceFailed, match="did not store an LFS file"):

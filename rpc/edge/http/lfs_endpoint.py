@@ -43,7 +43,7 @@ _STORED = b'{"message":"the file is stored now; ask again"}'
 
 
 @dataclasses.dataclass(eq=False, repr=False)
-class LfsDoor:
+class LfsEndpoint:
     """Authenticates and authorizes Git LFS requests, reads their JSON and formats their errors.
 
     Lives in the edge's event loop.
