@@ -65,7 +65,7 @@ from quorepo.cluster.proposals import ProposalDriver
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome
-from quorepo.cluster.replica_upkeep import ReplicaUpkeep
+from quorepo.cluster.replica_upkeep import ReplicaMaintenance
 from quorepo.cluster.state.levels import HELD, STARTING
 from quorepo.cluster.state.member_levels import Levels, refuse_older_program
 from quorepo.cluster.tier.cached_disk import CachedDisk
@@ -264,7 +264,7 @@ class _Core:
         packs = self._make_exchange(disk, checks, transport)
         apply = ApplyThread(disk.stores, disk.layouts, _end_process, self._metrics, disk.held)
         handshake.on_change = apply.on_change = settings.on_change
-        upkeep = ReplicaUpkeep(
+        maintenance = ReplicaMaintenance(
             replica_id=identity.replica_id,
             founding=founding,
             disk=disk,
@@ -280,7 +280,7 @@ class _Core:
         )
         loop, level = asyncio.get_running_loop(), settings.formation.level
         gate = StagedPackGate(disk.held, packs, loop, self._pack_sources, checks, level)
-        host = self._make_host(disk, apply, gate, transport, upkeep)
+        host = self._make_host(disk, apply, gate, transport, maintenance)
         gate.packs_arrived = host.packs_arrived
         driver = ProposalDriver(
             host,
@@ -292,27 +292,29 @@ class _Core:
             lambda group: disk.stores[group].log_time_ms,
         )
         self._host = self._view.host = host
-        self._view.upkeep, self._view.unheard = upkeep, transport.unheard
+        self._view.maintenance, self._view.unheard = maintenance, transport.unheard
         self._view.narrow_links = packs.narrow_links
-        self._members.verify_here = upkeep.verify
+        self._members.verify_here = maintenance.verify
         self._open_admission(stack, disk, driver)
         self._open_membership(stack, host, disk, driver)
         boot = handshake.begin(host)
         transport.start(host, boot)
         apply.start(host.applied)
         host.start()
-        peers.serve(transport, packs, roster, upkeep.source, upkeep.verify)
+        peers.serve(transport, packs, roster, maintenance.source, maintenance.verify)
         self._service.serve(host, driver, packs, disk.stores, checks, self._view.describe_replica)
         lfs = self._service.lfs = LfsCopies(driver, packs, disk.layouts)
         # The parts stop in reverse order: callers first, then the parts that they call.
         stack.callback(apply.stop)
         stack.callback(host.stop)
-        for close in (packs.close, transport.close, gate.close, driver.close, upkeep.close):
+        for close in (packs.close, transport.close, gate.close, driver.close, maintenance.close):
             stack.push_async_callback(close)
         stack.push_async_callback(lfs.close)
         self._background.spawn(self._register(driver), "register")
-        self._begin_work(handshake, upkeep, host, boot)
-        self._rely_on(self._open_tier(stack, disk, apply, packs, upkeep), checks, gate, upkeep)
+        self._begin_work(handshake, maintenance, host, boot)
+        self._rely_on(
+            self._open_tier(stack, disk, apply, packs, maintenance), checks, gate, maintenance
+        )
 
     def _log_time_ms(self) -> int:
         return max(store.log_time_ms for store in self._disk.stores.values()) if self._disk else 0
@@ -323,7 +325,7 @@ class _Core:
         disk: NodeDisk,
         apply: ApplyThread,
         packs: PackExchange,
-        upkeep: ReplicaUpkeep,
+        maintenance: ReplicaMaintenance,
     ) -> Loader:
         settings = self._settings
         cached = CachedDisk(
@@ -336,10 +338,10 @@ class _Core:
             on_fatal=_end_process,
         )
         stack.callback(cached.close)
-        assert upkeep.sweeper is not None
-        lock, cluster_id = upkeep.locks[GROUP_STORAGE], self._formation.identity.cluster_id
-        evictor = self._service.evictor = Evictor(cached, upkeep.sweeper, lock, cluster_id)
-        upkeep.source.is_cramped = evictor.is_cramped
+        assert maintenance.sweeper is not None
+        lock, cluster_id = maintenance.locks[GROUP_STORAGE], self._formation.identity.cluster_id
+        evictor = self._service.evictor = Evictor(cached, maintenance.sweeper, lock, cluster_id)
+        maintenance.source.is_cramped = evictor.is_cramped
         loader = self._service.loader = Loader(cached, evictor, packs, self._pack_sources)
         self._service.storer = Storer(cached, cluster_id)
         if settings.tier_stores is not None:
@@ -350,7 +352,9 @@ class _Core:
         elif settings.retention.sweep:
             assert self._host is not None
             archived = self._service.feed.archived_index if self._service.feed else None
-            merged = MergedPacks(GROUP_STORAGE, self._host, upkeep.sweeper, disk.space, archived)
+            merged = MergedPacks(
+                GROUP_STORAGE, self._host, maintenance.sweeper, disk.space, archived
+            )
             self._service.merged, packs.make_room = merged, merged.make_room
             self._background.spawn(merged.run(), "free merged packs")
         stack.push_async_callback(loader.close)
@@ -358,14 +362,18 @@ class _Core:
         return loader
 
     def _rely_on(
-        self, loader: Loader, checks: ReplacementChecks, gate: StagedPackGate, upkeep: ReplicaUpkeep
+        self,
+        loader: Loader,
+        checks: ReplacementChecks,
+        gate: StagedPackGate,
+        maintenance: ReplicaMaintenance,
     ) -> None:
         """Gives the loader to the parts that were created before it."""
         checks.cold, checks.votes = loader, self._votes
         if self._settings.tier_stores is not None:
-            assert upkeep.scrub is not None
-            upkeep.scrub.from_store = loader.stage
-            gate.await_room = upkeep.receiver.await_room = loader.await_room
+            assert maintenance.scrub is not None
+            maintenance.scrub.from_store = loader.stage
+            gate.await_room = maintenance.receiver.await_room = loader.await_room
 
     def _votes(self, group: int) -> bool:
         assert self._host is not None
@@ -384,7 +392,7 @@ class _Core:
     def _begin_work(
         self,
         handshake: DiskHandshake,
-        upkeep: ReplicaUpkeep,
+        maintenance: ReplicaMaintenance,
         host: RaftHost,
         boot: peer_pb2.BootRecord,
     ) -> None:
@@ -411,7 +419,7 @@ class _Core:
         self._background.spawn(
             watch_divergence(
                 self._members.own_divergence,
-                upkeep.compare_now,
+                maintenance.compare_now,
                 Schedule(settings.data_dir, "comparison", settings.retention.scrub_interval_s),
                 handshake.diverged,
             ),
@@ -420,13 +428,13 @@ class _Core:
         if settings.backup is not None:
             feed = ArchiveFeed(settings.backup, host, GROUPS, self._space, identity.cluster_id)
             feed.has_tier = settings.tier_stores is not None
-            self._service.feed, upkeep.archive_pin = feed, feed.pinned_index
-            upkeep.archive_bytes_max = settings.backup.journal_bytes_max
+            self._service.feed, maintenance.archive_pin = feed, feed.pinned_index
+            maintenance.archive_bytes_max = settings.backup.journal_bytes_max
             self._background.spawn(feed.run(), "measure the backup")
-        for name, work in upkeep.work(host).items():
+        for name, work in maintenance.work(host).items():
             self._background.spawn(work, name)
-        assert upkeep.sweeper is not None
-        upkeep.sweeper.pause = self._pause
+        assert maintenance.sweeper is not None
+        maintenance.sweeper.pause = self._pause
 
     def _open_membership(
         self,
@@ -523,7 +531,7 @@ class _Core:
         apply: ApplyThread,
         gate: StagedPackGate,
         transport: PeerTransport,
-        upkeep: ReplicaUpkeep,
+        maintenance: ReplicaMaintenance,
     ) -> RaftHost:
         identity = self._formation.identity
         return RaftHost(
@@ -539,7 +547,7 @@ class _Core:
             clock_ms=lambda: time.time_ns() // 1_000_000,
             rng=random.Random(secrets.randbits(64)),  # noqa: S311 - jitter, not a secret
             space=disk.space,
-            snapshots=upkeep.receiver,
+            snapshots=maintenance.receiver,
         )
 
     # ---- work in the background

@@ -21,7 +21,7 @@ from quorepo.cluster.members.member_watch import MemberWatch
 from quorepo.cluster.members.membership import Membership
 from quorepo.cluster.peer.narrow_links import NarrowLinks
 from quorepo.cluster.raft.host import RaftHost
-from quorepo.cluster.replica_upkeep import ReplicaUpkeep
+from quorepo.cluster.replica_upkeep import ReplicaMaintenance
 from quorepo.cluster.state.member_levels import Levels
 from quorepo.cluster.wrong_disk import WrongDisk
 from quorepo.internal.v1 import core_pb2
@@ -55,7 +55,7 @@ class NodeReport:
     wrong_disk: WrongDisk | None = None
     host: RaftHost | None = None
     membership: Membership | None = None
-    upkeep: ReplicaUpkeep | None = None
+    maintenance: ReplicaMaintenance | None = None
     fence: Fence | None = None
     pause: DeletionPause | None = None
     certificates: Callable[[], Iterable[core_pb2.CoreCertificate]] = tuple
@@ -96,7 +96,7 @@ class NodeReport:
             return False
         if self._is_removed() or not self._is_settled():
             return False
-        if self.upkeep is not None and self.upkeep.installs_snapshot():
+        if self.maintenance is not None and self.maintenance.installs_snapshot():
             return False
         groups = [self.host.status(group) for group in self.groups]
         return all(
@@ -146,7 +146,7 @@ class NodeReport:
         if self._is_draining():
             leads = any(self.host.status(group).role == "leader" for group in self.groups)
             return "draining" if leads else "drained"
-        if self.upkeep is not None and self.upkeep.installs_snapshot():
+        if self.maintenance is not None and self.maintenance.installs_snapshot():
             return "installing a snapshot"
         is_whole = self.registered and self._is_settled() and self._was_found()
         return "serving" if is_whole else "catching-up"
@@ -166,8 +166,8 @@ class NodeReport:
         """Adds what this node alone knows of its replica."""
         if self.membership is not None:
             group.waits_for = self.membership.waits_for(group.group)
-        if self.upkeep is not None:
-            self.upkeep.describe(group)
+        if self.maintenance is not None:
+            self.maintenance.describe(group)
 
     def metrics_text(self) -> bytes:
         """Prometheus text of this process."""

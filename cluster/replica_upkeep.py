@@ -1,4 +1,4 @@
-"""Assembles the upkeep of this node's replicas: log compaction, sending and receiving snapshots,
+"""Assembles this node's replica maintenance: log compaction, sending and receiving snapshots,
 the sweep of unused files, and the disk watch. Each part has its own module."""
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ _APPLIED_EVERYWHERE_S = 2.0  # after one replica has applied an entry
 _REPAIR_INTERVAL_S = 60.0  # between searches for packs that the disk lost
 
 
-class ReplicaUpkeep:
-    """Runs a node's maintenance: log compaction, snapshots, pack upkeep and the disk watch.
+class ReplicaMaintenance:
+    """Runs a node's maintenance: log compaction, snapshots, packs and the disk watch.
 
     Create it before the Raft engine, because the engine needs the snapshot receiver in `receiver`.
     Call `work` once the engine exists.

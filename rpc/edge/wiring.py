@@ -136,7 +136,7 @@ from quorepo.rpc.edge.request.request_context import cpu_account, user_served
 from quorepo.rpc.edge.request.slots import PushSlots, RequestSlots
 from quorepo.rpc.edge.request.uploads import remove_abandoned_uploads
 from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
-from quorepo.rpc.edge.upkeep.consolidation import Upkeep
+from quorepo.rpc.edge.upkeep.consolidation import Maintenance
 from quorepo.rpc.edge.upkeep.derivation import Derivation
 from quorepo.rpc.edge.upkeep.expiry import Expiry
 from quorepo.rpc.edge.upkeep.history_cuts import HistoryCuts
@@ -219,7 +219,7 @@ class Edge(ReadPath):
         self._wire_lfs(config)
         self._wire_imports(config)
         self._wire_webhooks(config)
-        self._wire_upkeep(config)
+        self._wire_maintenance(config)
         self._wire_health(config)
         self.wire_api(config)
         self._wire_gauges()
@@ -418,7 +418,7 @@ class Edge(ReadPath):
             config.node,
         )
 
-    def _wire_upkeep(self, config: NodeConfig) -> None:
+    def _wire_maintenance(self, config: NodeConfig) -> None:
         self.pack_switch = PackSwitch(
             self.core, self.disk, self.reads, self.clock, self.metrics, config.limits, config.tier
         )
@@ -427,7 +427,7 @@ class Edge(ReadPath):
             self.metrics, config.storage,
         )
         repacks = Repacks(self.pack_switch, self.states, self.disk, config.storage)
-        self.upkeep = Upkeep(
+        self.maintenance = Maintenance(
             self.core, self.pack_switch, self.pruning, repacks, self.reads, self.origins,
             self.clock, self.stopping, self.metrics, config.node, config.storage,
         )
@@ -560,7 +560,7 @@ class Edge(ReadPath):
     def _repository_services(self, config: NodeConfig) -> list[object]:
         purges = RepositoryPurges(self.core, self.guard, self.reads, self.origins, config.backup)
         erasures = RepositoryErasures(
-            self.core, purges, self.reads, self.upkeep, self.workers, self.clock, config.limits
+            self.core, purges, self.reads, self.maintenance, self.workers, self.clock, config.limits
         )
         separate_forks = SeparateForks(
             self.core, self.disk, self.expiries, self.lfs_files, self.new_repositories,
@@ -570,7 +570,8 @@ class Edge(ReadPath):
             RepositoryService(
                 self.access_changes, self.core, self.expiries, self.fork_space, self.guard,
                 self.history, self.minter, purges, erasures, self.reads, self.retries,
-                self.repositories, self.repository_rules, separate_forks, self.upkeep, self.views,
+                self.repositories, self.repository_rules, separate_forks, self.maintenance,
+                self.views,
                 self.visible_refs, self.visible_repositories, self.tasks, self.origins, config.api,
                 config.limits,
             ),
@@ -652,7 +653,7 @@ class Edge(ReadPath):
         return [
             *super().jobs(), *self.fronts.jobs(), self.health_watch.job(),
             self.access_changes.job(), self.issuer_keys.job(),
-            *self.upkeep.jobs(), self.derivation.job(), *self.history_cuts.jobs(),
+            *self.maintenance.jobs(), self.derivation.job(), *self.history_cuts.jobs(),
             self.dispatch.job(), self.mirror_runner.job(), self.expiry.job(), self.quotas.job(),
             self.retentions.job(), self.node_reports.job(),
             self.owners.job(), self.cache_space.job(lambda: self.mirror_runner.troubled_paths),

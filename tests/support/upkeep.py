@@ -1,4 +1,4 @@
-"""Upkeep of one edge over a core without Raft: on demand, and all the time."""
+"""Maintenance of one edge over a core without Raft: on demand, and all the time."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def run_upkeep(api: Api, path: str, kind: str, **arguments: Any) -> Outcome:
     edge = api.under_test.edge
 
     async def work() -> Outcome:
-        method: Any = edge.upkeep.optimize if kind == "optimize" else edge.upkeep.prune
+        method: Any = edge.maintenance.optimize if kind == "optimize" else edge.maintenance.prune
         outcome: Outcome = await method(path, edge.origins.new("admin"), **arguments)
         return outcome
 
@@ -40,7 +40,7 @@ async def optimize_elsewhere(api: Api, path: str) -> None:
     edge = api.under_test.edge
     lock, edge.pack_switch.lock = edge.pack_switch.lock, asyncio.Lock()
     try:
-        await edge.upkeep.optimize(path, edge.origins.new("other"), incremental=True)
+        await edge.maintenance.optimize(path, edge.origins.new("other"), incremental=True)
     finally:
         edge.pack_switch.lock = lock
 
@@ -49,7 +49,7 @@ async def optimize_elsewhere(api: Api, path: str) -> None:
 def looked_after(folder: Path, **storage: Any) -> Iterator[EdgeUnderTest]:
     """A leader that looks for what to consolidate all the time."""
     config = edge_config(folder / "data", storage={"consolidation_interval_s": 0.05, **storage})
-    with running_edge(config) as server, server.running(*server.edge.upkeep.jobs()):
+    with running_edge(config) as server, server.running(*server.edge.maintenance.jobs()):
         yield server
 
 

@@ -137,7 +137,7 @@ class Guard:
             ctx.allowed.setdefault(path, {})[action] = resource.repository_id
 
     async def authorize_past(self, resource: Resource) -> None:
-        """Checks that the current request may read a repository as of a moment. Raises as `require`.
+        """Checks that this request may read a repository as of a moment. Raises as `require`.
 
         The past leads to what a force push took back, so it is for writers unless it was opened.
         """

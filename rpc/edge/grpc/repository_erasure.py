@@ -12,7 +12,7 @@ from quorepo.rpc.edge.grpc.repository_purge import RepositoryPurges
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Clock, Origin, Step
-from quorepo.rpc.edge.upkeep.consolidation import Upkeep
+from quorepo.rpc.edge.upkeep.consolidation import Maintenance
 from quorepo.rpc.edge.upkeep.pack_switch import Outcome
 from quorepo.storage.errors import OutcomeUnknown, QuorepoError
 from quorepo.storage.limits import StorageLimits
@@ -31,7 +31,7 @@ class RepositoryErasures:
     core: Core
     purges: RepositoryPurges
     reads: Reads
-    upkeep: Upkeep
+    maintenance: Maintenance
     workers: WorkerPool
     clock: Clock
     limits: StorageLimits
@@ -50,7 +50,7 @@ class RepositoryErasures:
             return Outcome(view.row.revision, len(view.pack_rows), len(view.pack_rows)), erasure
         # A prune keeps what was reachable at the log's last entry, which may be the force push.
         await self._propose(view, origin.another(), only_time=True)
-        outcome = await self.upkeep.prune(
+        outcome = await self.maintenance.prune(
             view.path, origin, grace_s=0, unnamed_lfs_files=request.unnamed_lfs_files
         )
         try:

@@ -63,7 +63,7 @@ from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Origin, Origins, Step
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.tasks import Tasks
-from quorepo.rpc.edge.upkeep.consolidation import Upkeep
+from quorepo.rpc.edge.upkeep.consolidation import Maintenance
 from quorepo.rpc.edge.upkeep.pack_switch import Outcome
 from quorepo.rpc.edge.writes.fork_space import ForkSpace
 from quorepo.rpc.edge.writes.repository_expiries import RepositoryExpiries
@@ -117,7 +117,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         repositories: Repositories,
         repository_rules: RepositoryRules,
         separate_forks: SeparateForks,
-        upkeep: Upkeep,
+        maintenance: Maintenance,
         views: Views,
         visible_refs: VisibleRefs,
         visible_repositories: VisibleRepositories,
@@ -140,7 +140,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self._repositories = repositories
         self._repository_rules = repository_rules
         self._separate_forks = separate_forks
-        self._upkeep = upkeep
+        self._maintenance = maintenance
         self._views = views
         self._visible_refs = visible_refs
         self._visible_repositories = visible_repositories
@@ -466,7 +466,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         """Merges packs; goes on when the client goes away, since the work is half done then."""
         await self._guard.authorize("admin", request.path)
         path, origin = normalize_path(request.path), self._origins.of(request)
-        work = self._upkeep.optimize(path, origin, incremental=request.incremental)
+        work = self._maintenance.optimize(path, origin, incremental=request.incremental)
         outcome = await self._tasks.finish(self._with_receipt(work, origin, path), "optimize")
         return repository_pb2.OptimizeRepositoryResponse(
             revision=_revision(outcome), change=_pack_change(outcome)
@@ -491,7 +491,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             outcome, erasure = await self._tasks.finish(erasing, "erase")
         else:
             path = normalize_path(request.path)
-            work = self._upkeep.prune(
+            work = self._maintenance.prune(
                 path, origin, grace_s=grace_s, unnamed_lfs_files=request.unnamed_lfs_files
             )
             outcome = await self._tasks.finish(self._with_receipt(work, origin, path), "prune")

@@ -87,7 +87,7 @@ _Kind = Literal["short", "long", "repack", "prune"]
 _FAILURE_PAUSES_S: dict[_Kind, float] = {"short": 1.0, "long": 30.0, "repack": 30.0, "prune": 30.0}
 
 
-class Upkeep:
+class Maintenance:
     """Merges the packs of repositories and starts prunes, on demand and in the background."""
 
     def __init__(

@@ -297,7 +297,7 @@ def test_a_write_that_exceeds_the_free_room_asks_for_evictions(
 
     monkeypatch.setattr(server.edge.disk, "check_new", check_new)
     if write == "optimize":
-        server.do(server.edge.upkeep.optimize(cold, server.edge.origins.new("ada")))
+        server.do(server.edge.maintenance.optimize(cold, server.edge.origins.new("ada")))
     elif write == "separate fork":
         client.repositories.fork(cold, f"{cold}-copy", separate=True)
     elif write == "push":

@@ -30,8 +30,8 @@ def evict(server, path):
 
 
 def search(server):
-    server.edge.upkeep._turns_since_s = 1.0  # every prune is due
-    server.do(server.edge.upkeep._search())
+    server.edge.maintenance._turns_since_s = 1.0  # every prune is due
+    server.do(server.edge.maintenance._search())
 
 
 def test_only_a_repository_with_too_many_packs_is_loaded_and_a_warm_one_is_not_leased(api, work):

@@ -29,7 +29,7 @@ def api(tmp_path_factory):
 
 class Repositories:
     def __init__(self, server, client):
-        self.server, self.client, self.upkeep = server, client, server.edge.upkeep
+        self.server, self.client, self.upkeep = server, client, server.edge.maintenance
         self.maintain()
 
     def write(self, path, name, *contents, branch="main"):

@@ -77,7 +77,7 @@ def test_prunes_survive_restarts_a_pause_and_a_clock_that_was_ahead(api, work):
     propose(server, create_repository={"repository_id": "new", "object_format": 1})
 
     async def restart():
-        edge._wire_upkeep(edge.config)
+        edge._wire_maintenance(edge.config)
 
     def start_on(day, prunes_max=9):
         async def prune(path, *_):
@@ -89,7 +89,7 @@ def test_prunes_survive_restarts_a_pause_and_a_clock_that_was_ahead(api, work):
         server.do(restart())
         edge.pruning._prune = prune
         pruned.clear()
-        server.do(edge.upkeep._search())
+        server.do(edge.maintenance._search())
         edge.stopping.clear()
         return sorted(pruned)
 

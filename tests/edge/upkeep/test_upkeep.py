@@ -336,7 +336,7 @@ def test_packs_are_merged_at_once_while_a_long_run_hangs(
 
     server.core.before_replacement = hang
     arguments = {"grace_s": 0.0} if kind == "prune" else {}
-    run = getattr(edge.upkeep, kind)("r", edge.origins.new("admin"), **arguments)
+    run = getattr(edge.maintenance, kind)("r", edge.origins.new("admin"), **arguments)
     long_run = asyncio.run_coroutine_threadsafe(run, server.loop)
     assert hangs.wait(60)
     taken = set(edge.pack_switch.taken)

@@ -86,4 +86,4 @@ def test_consolidation_waits_for_room(
         work.git("push", "--quiet", server.url("disk/packs"), "main")
     request.getfixturevalue("full")
     with pytest.raises(StorageFull, match=RESERVE_KEY):
-        server.do(server.edge.upkeep.optimize("disk/packs", server.edge.origins.new("admin")))
+        server.do(server.edge.maintenance.optimize("disk/packs", server.edge.origins.new("admin")))

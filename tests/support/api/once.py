@@ -380,7 +380,7 @@ CASES = {
     "RepositoryService/UndeleteRepository": Case(undelete),
     "RepositoryService/PurgeRepository": Case(purge, changes=0),
     "RepositoryService/CreateRepository": Case(create),
-    # Upkeep does what is left to do: a repeat finds nothing, and says so.
+    # Maintenance does what is left to do: a repeat finds nothing, and says so.
     "RepositoryService/OptimizeRepository": Case(
         optimize, changes=0, told=lambda answer: answer.revision
     ),

@@ -35,7 +35,7 @@ def says(allowed=True, wrong_disk=None, installs=False, formed=True, **changes):
         formation=SimpleNamespace(identity=SimpleNamespace(node="n1", replica_id=ME)),
         space=None, probe=None, serve_without_majority=allowed, wrong_disk=wrong_disk,
         host=SimpleNamespace(status=groups.__getitem__) if formed else None,
-        upkeep=SimpleNamespace(installs_snapshot=lambda: installs),
+        maintenance=SimpleNamespace(installs_snapshot=lambda: installs),
     )  # fmt: skip
     return view._serves_without_majority()
 

@@ -22,7 +22,7 @@ from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.sweep import Retention
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.interface import RaftConfig
-from quorepo.cluster.replica_upkeep import ReplicaUpkeep
+from quorepo.cluster.replica_upkeep import ReplicaMaintenance
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.layout import GroupLayout
@@ -216,7 +216,7 @@ async def test_a_node_tells_of_a_page_and_compares_what_differed_when_it_applied
     disk: Any = SimpleNamespace(
         layouts={GROUP: node.layout}, stores={}, held=DurablePacks(), space=nothing
     )
-    upkeep = ReplicaUpkeep(
+    upkeep = ReplicaMaintenance(
         replica_id="n1@d1", founding=log_pb2.Configuration(), disk=disk,
         apply=cast("Any", apply), packs=nothing, clients=nothing, raft=RaftConfig(),
         retention=Retention(sweep=False, retired_s=0, quarantine_s=0), on_fatal=nothing,

@@ -22,7 +22,7 @@ from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.gate import StagedPackGate
 from quorepo.cluster.packs.inline_packs import restore_packs
 from quorepo.cluster.raft.entries import COMMAND, NO_OP
-from quorepo.cluster.replica_upkeep import ReplicaUpkeep
+from quorepo.cluster.replica_upkeep import ReplicaMaintenance
 from quorepo.cluster.state import pack_table, tombstone_watch
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2, log_pb2
@@ -326,7 +326,7 @@ async def test_what_a_crash_left_is_retired_in_the_background(template, monkeypa
     thread = restart(replica)
     replica.store.apply_batch([replica.log.command(delete(pruned))], thread._actions[GROUP])
     assert not replica.layout.deleted_pack_paths(pruned, SHARED.digest)[0].exists()
-    await ReplicaUpkeep._tidy(SimpleNamespace(locks={GROUP: asyncio.Lock()}, _apply=thread))
+    await ReplicaMaintenance._tidy(SimpleNamespace(locks={GROUP: asyncio.Lock()}, _apply=thread))
     assert list(repository_ids(replica.layout)) == [living]
 
 

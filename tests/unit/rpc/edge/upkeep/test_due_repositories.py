@@ -1,4 +1,4 @@
-"""Upkeep reads what changed, and all other repositories a few at a time."""
+"""Maintenance reads what changed, and all other repositories a few at a time."""
 
 from __future__ import annotations
 
