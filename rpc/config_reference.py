@@ -25,16 +25,16 @@ Generated from the model in `rpc/config/node_config.py` by `make generate`; do n
 One TOML file, `/var/lib/quorepo/quorepo.toml` unless `--config FILE` or `QUOREPO_CONFIG` says
 otherwise. Relative paths are relative to the file.
 Unknown sections and keys are refused, with the nearest known name. The parts are checked against
-each other before anything starts; a mistake ends the node with exit code 78.
+each other before anything starts; a mistake stops the node with exit code 78.
 
 A key with `_s` in its name is a number of seconds, and a key with `bytes` a number of bytes. Both
-also take a text with a [unit](cli.md#rules-for-every-command), such as `"14d"` or `"10GiB"`; the
+also take a string with a [unit](cli.md#rules-for-every-command), such as `"14d"` or `"10GiB"`; the
 schema for editors knows only the numbers.
 
 Files with secrets have mode 0600, or 0440 where root owns them, as Kubernetes (`defaultMode: 0440`
 with `fsGroup`) and systemd (`LoadCredential`) hand them out.
 
-A running node looks at the file every five seconds and takes `[git.fsck]` from it, for the pushes
+A running node checks the file every five seconds and reloads `[git.fsck]` from it, for the pushes
 that follow. Other changes take effect at the next start; the log line `configuration file
 changed` names them as `needs_restart`. If the file is invalid, the node keeps its settings, logs
 the problem and raises the alert `QuorepoConfigurationWrong`.
@@ -42,16 +42,16 @@ the problem and raises the alert `QuorepoConfigurationWrong`.
 An environment variable overrides the file: `QUOREPO_STORAGE__RESERVE_BYTES=0` is `reserve_bytes` of
 `[storage]`, `QUOREPO_CLUSTER__TLS__CA_FILE=/etc/quorepo/ca.pem` is `ca_file` of `[cluster.tls]`.
 Lists and tables are written as in TOML. An unknown variable of this form is refused like a key.
-[`QUOREPO_HOLD_LEVEL=1`](operations.md#upgrading) keeps the way back from an upgrade. It has no key,
-because the former release would refuse one.
+[`QUOREPO_HOLD_LEVEL=1`](operations.md#upgrading) lets you roll back an upgrade. It has no key,
+because the previous release would refuse one.
 
-`quorepo config show` prints every value with where it came from, `quorepo config validate` checks
+`quorepo config show` prints every value with its origin, `quorepo config validate` checks
 the file and starts nothing, `quorepo config schema` prints a JSON schema for editors.
 
 A key marked **Must agree** needs the same value
 [on all nodes](operations.md#settings-that-must-agree).
 
-The sections below have the keys that people usually set. All other keys are in the table
+The sections below list the keys that people usually set. All other keys are in the table
 [for experts](#for-experts).
 """
 

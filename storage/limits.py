@@ -24,12 +24,12 @@ def _limit(default: float, **checks: object) -> Any:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class StorageLimits:
-    """Limits of pushes, fetches and workers. Sizes in bytes, times in seconds."""
+    """Limits on pushes, fetches and workers. Sizes in bytes, times in seconds."""
 
     push_bytes_max: int = _limit(
         16 * GIB, ge=1, description="Largest pack that a push may send, in bytes on the wire."
     )
-    lfs_file_bytes_max: int = _limit(50 * GIB, ge=1, description="Largest file of Git LFS.")
+    lfs_file_bytes_max: int = _limit(50 * GIB, ge=1, description="Largest Git LFS file.")
     inline_pack_bytes_max: int = _limit(
         128 * KIB,
         ge=0,
@@ -43,7 +43,7 @@ class StorageLimits:
         15_000_000,
         ge=1,
         le=20_000_000,
-        description="Most objects in one pushed pack. A worker needs about 250 bytes for each.",
+        description="Maximum objects in one pushed pack. A worker needs about 250 bytes for each.",
     )
     object_bytes_max: int = _limit(
         256 * MIB, ge=1, description="Largest single object, inflated, in bytes."
@@ -51,9 +51,8 @@ class StorageLimits:
     push_inflated_bytes_max: int = _limit(
         0,
         ge=0,
-        description="Most bytes that all objects of one push may have together, inflated, "
-        "deltas resolved and the deltas themselves counted too. 0: 16 GiB, or 128 times the size "
-        "of the pack if that is more.",
+        description="Maximum total inflated size of a push, counting both the resolved objects and "
+        "their deltas. 0: 16 GiB, or 128 times the size of the pack if that is more.",
     )
     delta_result_bytes_max: int = _limit(
         256 * MIB, ge=1, description="Largest object that a delta may produce, in bytes."
@@ -64,54 +63,53 @@ class StorageLimits:
     refs_per_push_max: int = _limit(
         1_000_000,
         ge=1,
-        description="Most ref updates in one push. The node that is asked needs about 1 KiB "
-        "for each.",
+        description="Maximum ref updates per push. The receiving node needs about 1 KiB for each.",
     )
     refs_per_transaction_max: int = _limit(
         10_000,
         ge=1,
         le=50_000,
-        description="Most ref updates in one transaction of the API or of `git push --atomic`. A "
-        "transaction is one log entry of at most raft.command_bytes_max bytes. Other pushes with "
+        description="Maximum ref updates in one transaction of the API or of `git push --atomic`. "
+        "A transaction is one log entry of at most raft.command_bytes_max bytes. Other pushes with "
         "more updates are split into several transactions.",
     )
     batch_requests_max: int = _limit(
-        256, ge=1, le=4096, description="Most transactions in one BatchUpdateRefs call."
+        256, ge=1, le=4096, description="Maximum transactions in one BatchUpdateRefs call."
     )
     ref_name_bytes_max: int = _limit(
         1024, ge=16, le=4096, description="Longest ref name, in bytes."
     )
     ref_name_levels_max: int = _limit(
-        32, ge=3, le=64, description="Most parts of a new ref's name; `refs/heads/main` has three."
+        32, ge=3, le=64, description="Maximum depth of a new ref; `refs/heads/main` has depth 3."
     )
-    push_options_max: int = _limit(64, ge=0, description="Most push options in one push.")
+    push_options_max: int = _limit(64, ge=0, description="Maximum push options in one push.")
     push_options_bytes_max: int = _limit(
-        64 * KIB, ge=0, description="Most bytes that all push options of one push have together."
+        64 * KIB, ge=0, description="Maximum total size of the push options in one push."
     )
     filters_combined_max: int = _limit(
         16,
         ge=1,
         le=256,
-        description="Most filters that one partial clone may combine. Nested filters count, so "
+        description="Maximum filters that one partial clone may combine. Nested filters count, so "
         "this also limits the nesting.",
     )
     negotiation_lines_max: int = _limit(
         200_000,
         ge=100,
-        description="Most want, have and shallow lines in one fetch request. Each round of a "
+        description="Maximum want, have and shallow lines in one fetch request. Each round of a "
         "negotiation repeats what earlier rounds found, so this bounds the rounds too.",
     )
     session_commands_max: int = _limit(
         1000,
         ge=1,
-        description="Most requests on one HTTP connection of a git client, each of which is one "
-        "command; the last answer closes the connection, and a client opens another.",
+        description="Maximum requests on one HTTP connection of a git client, each of which is one "
+        "command; the last response closes the connection, and a client opens another.",
     )
     request_idle_s: float = _limit(
         120.0,
         gt=0,
         description="How long a client may send nothing in the middle of a request, or read "
-        "nothing of an answer over HTTP, in seconds. The node then aborts the request and frees "
+        "nothing of a response over HTTP, in seconds. The node then aborts the request and frees "
         "its resources.",
     )
     request_bytes_per_s_min: int = _limit(
@@ -127,14 +125,14 @@ class StorageLimits:
     fetch_cache_bytes_max: int = _limit(
         1 * GIB,
         ge=0,
-        description="Most bytes of finished fetch answers that are cached under data_dir/tmp for "
-        "later clients with the same request.",
+        description="Maximum bytes of finished fetch responses cached under data_dir/tmp for later "
+        "clients with the same request.",
     )
     fetch_replies_bytes_max: int = _limit(
         32 * MIB,
         ge=0,
-        description="Most bytes of small finished fetch answers that are cached in memory for "
-        "later clients with the same request.",
+        description="Maximum bytes of small finished fetch responses cached in memory for later "
+        "clients with the same request.",
     )
     bundle_url_s: float = _limit(
         3600.0,
@@ -149,7 +147,7 @@ class StorageLimits:
         "eighth and at least 192 MiB, less 128 MiB for each front; at most 4 GiB.",
     )
     worker_timeout_s: float = _limit(
-        3600.0, gt=0, description="Longest time that one job may keep a worker, in seconds."
+        3600.0, gt=0, description="Maximum time that one job may occupy a worker, in seconds."
     )
     worker_cache_bytes_max: int = _limit(
         96 * MIB,
@@ -160,9 +158,9 @@ class StorageLimits:
     open_packs_max: int = _limit(
         512,
         ge=8,
-        description="Idle packs that one process keeps open. For repositories that were read "
-        "lately the serving process keeps four times as many. A worker also keeps all packs of "
-        "the repository of its last job.",
+        description="Idle packs that one process keeps open. For recently read repositories, the "
+        "serving process keeps four times as many. A worker also keeps all packs of the repository "
+        "of its last job.",
     )
 
     def inflated_bytes_max(self, pack_bytes: int) -> int:

@@ -50,34 +50,34 @@ class BackupSection(StoreSection):
         2.0, gt=0, description="Seconds that new log entries wait before they are archived."
     )
     base_interval_s: float = Field(
-        86_400.0, gt=0, description="Seconds between two bases of a group that has changed."
+        86_400.0, gt=0, description="Seconds between bases of a group that has changed."
     )
     base_entries_min: int = Field(
         50_000,
         ge=1,
-        description="A base comes earlier after this many entries, because a restore applies the "
-        "entries since the last base.",
+        description="A base is written early after this many entries, because a restore applies "
+        "the entries since the last base.",
     )
     parts_max: int = Field(
         1000,
         ge=1,
-        description="A merged pack is restored from the pushed packs that it was made of. If these "
-        "are more, the next base archives the merged pack itself.",
+        description="A merged pack is restored from the pushed packs that it was made of. If there "
+        "are more than this, the next base archives the merged pack itself.",
     )
     journal_bytes_max: int = Field(
         4 * 1024**3,
         ge=0,
-        description="Most bytes of journal that a node keeps for an archive that is behind. Beyond "
-        "that, or near storage.reserve_bytes, the archive gets a gap and then a new base.",
+        description="Maximum bytes of journal that a node keeps for an archive that is behind. "
+        "Beyond that, or near storage.reserve_bytes, the archive gets a gap and then a new base.",
     )
     behind_s_max: float = Field(
-        300.0, gt=0, description="Health warns when the archive is more seconds behind."
+        300.0, gt=0, description="Health warns when the archive lags by more seconds than this."
     )
     verify_interval_s: float = Field(
         86_400.0,
         ge=0,
-        description="Seconds between two trial restores into a scratch folder; 0: only `quorepo "
-        "backup verify` starts them.",
+        description="Seconds between trial restores into a scratch folder; 0: only `quorepo backup "
+        "verify` starts them.",
     )
     verify_repositories: int = Field(
         20, ge=0, description="Repositories in such a trial, chosen at random; 0: all."
@@ -86,5 +86,5 @@ class BackupSection(StoreSection):
         0.0,
         ge=0,
         description="A node that has not reached the archive for this many seconds refuses writes, "
-        "and `quorepo cluster take-over` waits as long. 0: writes go on without the archive.",
+        "and `quorepo cluster take-over` waits as long. 0: writes continue without the archive.",
     )

@@ -242,7 +242,7 @@ class RaftConfig(BaseModel):
         1.0, gt=0, description="Longest silence after which a follower may start an election."
     )
     leader_fallback_timeout_s: float = Field(
-        1.5, gt=0, description="A leader that heard no majority for this long steps down."
+        1.5, gt=0, description="A leader out of contact with a majority for this long steps down."
     )
     proposal_queue_max: int = Field(
         4096, gt=0, description="Proposals waiting in one group before new ones are refused."
@@ -256,7 +256,7 @@ class RaftConfig(BaseModel):
     append_inflight_max: int = Field(
         64,
         gt=0,
-        description="Append messages on their way to one follower before the leader waits.",
+        description="Append messages in flight to one follower before the leader waits.",
     )
     command_bytes_max: int = Field(
         3_145_728,
@@ -276,15 +276,15 @@ class RaftConfig(BaseModel):
         description="Bytes of commands waiting in one group before new ones are refused.",
     )
     compaction_entries_min: int = Field(
-        50_000, gt=0, description="A group's log of this many entries is cut."
+        50_000, gt=0, description="A group's log is compacted at this many entries."
     )
     compaction_bytes_min: int = Field(
-        67_108_864, gt=0, description="A group's log of this many bytes is cut, to half at most."
+        67_108_864, gt=0, description="A group's log is compacted at this size, to half or less."
     )
     trailing_entries: int = Field(
         10_000,
         ge=0,
-        description="Newest entries kept by a cut: a replica that lacks fewer needs no snapshot.",
+        description="Entries kept by compaction; a replica that lags by fewer needs no snapshot.",
     )
     catch_up_bytes_max: int | None = Field(
         None,
@@ -300,7 +300,7 @@ class RaftConfig(BaseModel):
         "omits the packs that were merged since.",
     )
     snapshot_bytes_per_s: int = Field(
-        104_857_600, ge=0, description="Pace at which a replica pulls a snapshot; 0: no limit."
+        104_857_600, ge=0, description="Rate at which a replica pulls a snapshot; 0: no limit."
     )
     snapshot_fetches_max: int = Field(
         4,

@@ -25,14 +25,14 @@ class TierSection(StoreSection):
     free_bytes_min: int | None = Field(
         None,
         ge=0,
-        description="With less free room than this above storage.reserve_bytes, a node evicts the "
-        "repositories that were used least recently. Not set: a fifth of the disk.",
+        description="With less free space than this above storage.reserve_bytes, a node evicts the "
+        "least recently used repositories. Not set: a fifth of the disk.",
     )
     backlog_bytes_max: int | None = Field(
         None,
         ge=1,
-        description="Pushes are refused while more new bytes than this are not stored yet. They "
-        "must fit on the smallest disk. Not set: a quarter of the node's disk.",
+        description="Pushes are refused while more new bytes than this await upload. They must fit "
+        "on the smallest disk. Not set: a quarter of the node's disk.",
     )
 
     def backlog_limit(self, disk_bytes: int) -> int:

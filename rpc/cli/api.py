@@ -40,7 +40,7 @@ def _complete_method(
 @click.argument("source", metavar="[JSON]", required=False)
 @click.option("--describe", is_flag=True, help="Show the method's fields instead of calling it.")
 @click.option(
-    "--request-id", type=click.UUID, help="Repeats an earlier change: it is made only once."
+    "--request-id", type=click.UUID, help="Retry an earlier change; it is applied only once."
 )
 @common_options
 def command(
@@ -52,13 +52,13 @@ def command(
 ) -> None:
     """Call any method of the gRPC API; without METHOD, list the methods.
 
-    METHOD is GetRef or RefService/GetRef, in any case. JSON is the request (default: {}), @FILE, or
-    - for standard input, which keeps a secret out of the arguments. A method that takes a stream
-    takes several JSON objects.
+    METHOD is GetRef or RefService/GetRef, case-insensitive. JSON is the request (default: {}),
+    @FILE, or - for standard input, which keeps a secret out of the arguments. A method that takes a
+    stream takes several JSON objects.
 
-    The answer is JSON, or YAML with -o yaml; a stream has one JSON line for each message. Names,
+    The response is JSON, or YAML with -o yaml; a stream has one JSON line for each message. Names,
     paths and messages are text; content, digests and cursors are base64. Without --timeout a long
-    call has its method's own limit. No call asks for a confirmation.
+    call uses its method's default. No call asks for confirmation.
 
     \b
     Examples:
@@ -143,7 +143,7 @@ def _set_request_id(method: Method, first: Any, request_id: uuid.UUID) -> None:
         raise _wrong_usage(f"this {method.name} has no request id", "leave --request-id out")
     value = str(request_id) if isinstance(request.request_id, str) else request_id.bytes
     if request.request_id and value not in (request.request_id, request.request_id.lower()):
-        raise _wrong_usage("the JSON has another request_id", "give the id only once")
+        raise _wrong_usage("the JSON has a different request_id", "give the id only once")
     request.request_id = value
 
 

@@ -48,10 +48,9 @@ _REFS_IN_A_LINE = 3
 def command(
     path: str, user: str, since: datetime | None, kinds: tuple[AuditKind, ...], settings: Settings
 ) -> None:
-    """Lists changes, refusals and reads, the oldest first. Needs the role admin on the path.
+    """Lists changes, refusals and reads, oldest first. Requires the admin role on the path.
 
-    Standard error names the nodes that did not answer, and says how far back each node's files
-    reach.
+    Standard error names the nodes that did not answer, and how far back each node's records go.
 
     \b
     Examples:

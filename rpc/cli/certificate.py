@@ -104,7 +104,7 @@ def renew(config: str, output: str) -> None:
     """Signs a new certificate for the node's existing key.
 
     Needs the CA's key on this machine (cluster.tls.ca_key_file). Such a node also renews its
-    certificates by itself, while it runs.
+    certificates automatically while it runs.
 
     \b
     Example:
@@ -136,8 +136,8 @@ def renew(config: str, output: str) -> None:
 def extend_ca(config: str, output: str) -> None:
     """Extends this node's copy of the cluster's CA to ten years from now.
 
-    Run it on every node that has the CA's key, in any order and without a restart. The key stays,
-    and so do the SSH host keys. Clients need the new ca.pem before their old copy expires.
+    Run it on every node that has the CA's key, in any order and without a restart. The CA's key and
+    the SSH host keys do not change. Clients need the new ca.pem before their old copy expires.
 
     \b
     Example:
@@ -204,7 +204,7 @@ def issue(
 
     if bool(node) == bool(hosts):
         raise Failure(
-            "say whom it is for: --node NAME, or --host NAME; nothing was tried",
+            "specify --node NAME or --host NAME; nothing was tried",
             next_step="quorepo certificate issue --help",
             exit_code=EXIT_USAGE,
         )

@@ -27,7 +27,7 @@ def command() -> None:
 
 @command.command("show")
 @config_option()
-@click.option("--changed", is_flag=True, help="Leave out the defaults.")
+@click.option("--changed", is_flag=True, help="Omit default values.")
 @output_option
 def show(config: str, changed: bool, output: str) -> None:
     """Shows every setting with its effective value and its origin. Secrets are hidden.

@@ -17,9 +17,9 @@ from quorepo.rpc.cli.common.output import emit, emit_done, note, print_table
 def command() -> None:
     """Name clusters, and choose the cluster that commands talk to.
 
-    A context is a cluster's endpoints, the file of the access token and the file of the CA.
-    Contexts are stored in $XDG_CONFIG_HOME/quorepo/contexts.json (~/.config when not set), for this
-    user only; the token itself is not copied there.
+    A context holds a cluster's endpoints, token file and CA file. Contexts are stored in
+    $XDG_CONFIG_HOME/quorepo/contexts.json (~/.config when not set), for this user only; the token
+    itself is not copied there.
 
     \b
     Examples:
@@ -97,7 +97,7 @@ def add(
     use: bool,
     output: str,
 ) -> None:
-    """Adds a context, or replaces the context of this name. It connects to no node.
+    """Adds a context, or replaces one with the same name. No node is contacted.
 
     \b
     Example:
@@ -126,7 +126,7 @@ def add(
 @click.argument("name", shell_complete=complete_context)
 @output_option
 def use(name: str, output: str) -> None:
-    """Makes commands talk to this cluster from now on.
+    """Sets the current context, which later commands use.
 
     \b
     Example:
@@ -144,7 +144,7 @@ def use(name: str, output: str) -> None:
 @click.argument("name", shell_complete=complete_context)
 @output_option
 def remove(name: str, output: str) -> None:
-    """Forgets a context. The cluster and the files that it names are left alone.
+    """Removes a context. The cluster and the token and CA files are not affected.
 
     \b
     Example:

@@ -82,14 +82,14 @@ def get(repository: str, path: str, revision: str, lfs: bool, settings: Settings
 @click.option(
     "--mode",
     type=click.Choice(list(_MODES)),
-    help="What PATH becomes; the content of a link is its target. Needed if PATH is a link now.",
+    help="The type of PATH; the content of a link is its target. Needed if PATH is a link now.",
 )
 @click.option(
     "--apply-attributes",
     is_flag=True,
     help="Follow .gitattributes as git add does: line endings, encoding and Git LFS.",
 )
-@click.option("--expect", metavar="OID", help="The commit that the branch has to be at.")
+@click.option("--expect", metavar="OID", help="Fail unless the branch is at this commit.")
 @request_id_option
 @common_options
 def put(

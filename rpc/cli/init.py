@@ -15,12 +15,12 @@ from quorepo.rpc.node.default_paths import DEFAULT_FOLDER
 
 @click.command("init")
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path), default=DEFAULT_FOLDER)
-@click.option("--bootstrap", is_flag=True, help="This node founds a new cluster; others join it.")
+@click.option("--bootstrap", is_flag=True, help="Bootstrap a new cluster that other nodes join.")
 @click.option(
     "--bootstrap-expect",
     "expect",
     type=click.IntRange(1, 9),
-    help="This number of nodes, listed with --join, found a new cluster together.",
+    help="Bootstrap a new cluster from this many nodes, listed with --join.",
 )
 @click.option(
     "--join",
@@ -39,7 +39,7 @@ from quorepo.rpc.node.default_paths import DEFAULT_FOLDER
     type=click.IntRange(1, 65532),
     default=7420,
     show_default=True,
-    help="Port of git over HTTP; +1 gRPC, +2 metrics, +3 peers.",
+    help="Port for git over HTTP; +1 gRPC, +2 metrics, +3 peers.",
 )
 @output_option
 def command(

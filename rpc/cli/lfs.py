@@ -64,7 +64,7 @@ def locks(repository: str, settings: Settings) -> None:
 @command.command("unlock")
 @click.argument("repository", shell_complete=complete_repository)
 @click.argument("path")
-@click.option("--force", is_flag=True, help="Remove another user's lock. Only for admins.")
+@click.option("--force", is_flag=True, help="Remove another user's lock. Admins only.")
 @request_id_option
 @common_options
 def unlock(

@@ -18,7 +18,7 @@ _PAGE_SIZE_MAX = 100
 @click.command("log")
 @click.argument("repository", shell_complete=complete_repository)
 @click.argument("revision", default="HEAD")
-@click.option("--exclude", multiple=True, help="Leave out what this revision reaches.")
+@click.option("--exclude", multiple=True, help="Exclude commits reachable from this revision.")
 @click.option("--path", "paths", multiple=True, help="Only commits that changed this path.")
 @click.option("--follow", is_flag=True, help="Follow the file of --path through its renames.")
 @click.option(
@@ -39,7 +39,7 @@ def command(
     count: int,
     settings: Settings,
 ) -> None:
-    """Lists commits as git log does, the newest first.
+    """Lists commits as git log does, newest first.
 
     \b
     Examples:

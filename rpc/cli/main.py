@@ -25,12 +25,12 @@ Exit codes:
 \b
 Environment:
   QUOREPO_CONTEXT       the default of --context
-  QUOREPO_ENDPOINT      HOST:PORT,... in place of the context's endpoints
+  QUOREPO_ENDPOINT      HOST:PORT,... overrides the context's endpoints
   QUOREPO_TOKEN         the access token, unless --token-file is given
   QUOREPO_CA_FILE       the default of --ca-file
   QUOREPO_CONFIG        the default of --config: a node's configuration file
   QUOREPO_SECTION__KEY  overrides a value of that file
-  QUOREPO_HOLD_LEVEL    serve: with 1, an upgrade keeps the way back open
+  QUOREPO_HOLD_LEVEL    serve: with 1, an upgrade can be rolled back
   NO_COLOR              no colours
 
 Results go to standard output, progress and messages to standard error.
@@ -39,24 +39,24 @@ Results go to standard output, progress and messages to standard error.
 
 _COMMANDS = {
     "demo": ("quorepo.rpc.cli.demo.command", "Run three nodes on localhost to try quorepo."),
-    "init": ("quorepo.rpc.cli.init", "Write the configuration and the secrets of a node."),
+    "init": ("quorepo.rpc.cli.init", "Write a node's configuration and secrets."),
     "serve": ("quorepo.rpc.cli.serve", "Run one node in the foreground."),
     "status": (
         "quorepo.rpc.cli.status",
         "Show nodes, groups, leaders and each replica's progress.",
     ),
     "top": ("quorepo.rpc.cli.top", "Show and cancel running requests, and show who is busiest."),
-    "profile": ("quorepo.rpc.cli.profile", "Show which code of a node uses the CPU."),
+    "profile": ("quorepo.rpc.cli.profile", "Show where a node spends its CPU time."),
     "certificate": ("quorepo.rpc.cli.certificate", "Show, renew and issue certificates."),
     "node": ("quorepo.rpc.cli.node.command", "List, add, remove, replace and drain nodes."),
     "repo": ("quorepo.rpc.cli.repo.command", "Create, import, fork, list and delete repositories."),
     "ref": ("quorepo.rpc.cli.ref", "List, look up, move, delete and restore refs."),
     "file": ("quorepo.rpc.cli.file", "Read and write single files without a clone."),
     "lfs": ("quorepo.rpc.cli.lfs", "Inspect a repository's LFS files and locks."),
-    "mirror": ("quorepo.rpc.cli.mirror", "Follow another git server, or send each change to one."),
+    "mirror": ("quorepo.rpc.cli.mirror", "Mirror repositories from or to another git server."),
     "log": ("quorepo.rpc.cli.log", "Show the history of a repository without a clone."),
     "diff": ("quorepo.rpc.cli.diff", "Show what changed between two revisions."),
-    "merge": ("quorepo.rpc.cli.merge", "Merge a revision, also of a fork, into a branch."),
+    "merge": ("quorepo.rpc.cli.merge", "Merge a revision, even from a fork, into a branch."),
     "mcp": ("quorepo.rpc.cli.mcp.command", "Serve MCP tools to an agent."),
     "api": ("quorepo.rpc.cli.api", "Call any method of the gRPC API with JSON."),
     "transfer": (
@@ -70,7 +70,7 @@ _COMMANDS = {
     "cluster": ("quorepo.rpc.cli.cluster.command", "Check health, finish upgrades and repair."),
     "backup": ("quorepo.rpc.cli.backup.command", "Watch, verify and expire the backup."),
     "tier": ("quorepo.rpc.cli.tier.command", "Keep cold packs in object storage."),
-    "restore": ("quorepo.rpc.cli.restore.command", "Bring data back from the backup."),
+    "restore": ("quorepo.rpc.cli.restore.command", "Restore data from the backup."),
     "doctor": (
         "quorepo.rpc.cli.doctor.command",
         "Check this machine and the links between the nodes.",
@@ -105,7 +105,7 @@ _HEADINGS = {
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
 @click.option(
-    "--context", "cluster", metavar="NAME", help="A cluster by name; see quorepo context --help."
+    "--context", "cluster", metavar="NAME", help="The context to use; see quorepo context --help."
 )
 @click.option(
     "--endpoint",
@@ -124,7 +124,7 @@ _HEADINGS = {
     type=click.Path(dir_okay=False),
     help="CA certificates (PEM) of the nodes' gRPC API; connects with TLS.",
 )
-@click.option("-o", "--output", type=click.Choice(OUTPUT_FORMATS), help="How results are printed.")
+@click.option("-o", "--output", type=click.Choice(OUTPUT_FORMATS), help="Output format.")
 @click.version_option(__version__, prog_name="quorepo")
 @click.pass_context
 def root(context: click.Context, /, **options: object) -> None:

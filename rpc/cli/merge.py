@@ -30,9 +30,9 @@ if TYPE_CHECKING:
     help="How to merge.  [default: a fast-forward if possible, else a merge commit]",
 )
 @click.option(
-    "--allow-unrelated-histories", is_flag=True, help="Also merge without a common commit."
+    "--allow-unrelated-histories", is_flag=True, help="Merge even with no common ancestor."
 )
-@click.option("--expect", metavar="OID", help="The commit that the branch has to be at.")
+@click.option("--expect", metavar="OID", help="Fail unless the branch is at this commit.")
 @request_id_option
 @common_options
 def command(

@@ -51,7 +51,7 @@ _authorization_option = click.option(
 
 @click.group("mirror", cls=CommandGroup)
 def command() -> None:
-    """Follow another git server, or send each change to one.
+    """Mirror repositories from or to another git server.
 
     \b
     Example:
@@ -62,8 +62,8 @@ def command() -> None:
 @command.command("add")
 @click.argument("path")
 @click.argument("url")
-@click.option("--pull", is_flag=True, help="PATH follows URL. Creates a missing repository.")
-@click.option("--push", is_flag=True, help="Each change of PATH goes to URL.")
+@click.option("--pull", is_flag=True, help="Pull from URL into PATH, creating it if needed.")
+@click.option("--push", is_flag=True, help="Push each change in PATH to URL.")
 @_authorization_option
 @click.option(
     "--ref",
@@ -77,7 +77,7 @@ def command() -> None:
 @click.option(
     "--on-demand",
     is_flag=True,
-    help="Folder: a cache, which asks the source only for what a client asks for, of all refs.",
+    help="Folder: a cache of all refs, which fetches from the source only on demand.",
 )
 @click.option(
     "--forge-decides",
@@ -100,7 +100,7 @@ def command() -> None:
     "--max-age",
     "max_age_s",
     type=Duration(min_s=0),
-    help="Folder: a listing of refs asks the source if the last check is older.  [default: 0]",
+    help="Folder: listing refs checks the source if the last check is older.  [default: 0]",
 )
 @click.option(
     "--wait", "wait_s", type=Duration(), help="Folder: how long a listing waits.  [default: 10s]"
@@ -110,7 +110,7 @@ def command() -> None:
     "--expire",
     "expire_s",
     type=Retention(needs_unit=True),
-    help="Folder: delete repositories that nobody has fetched for so long.  [default: never]",
+    help="Folder: delete repositories not fetched for this long.  [default: never]",
 )
 @exist_ok_option
 @request_id_option
@@ -127,9 +127,9 @@ def add(
 ) -> None:
     """Adds a mirror, which acts as you and starts at once.
 
-    Without --forge-decides, whoever may read PATH reads all that a pull brings.
-    A folder such as github/ brings every repository below URL that the credential can read, each at
-    its first fetch. Nobody else can push to the refs of a pull mirror.
+    Without --forge-decides, anyone who can read PATH can read everything that is pulled. A folder
+    such as github/ mirrors every repository below URL that the credential can read, each on its
+    first fetch. Nobody else can push to the refs of a pull mirror.
 
     \b
     Example:
@@ -226,7 +226,7 @@ def status(path: str, settings: Settings) -> None:
     with api_client(settings) as client:
         found = [each for each in client.mirrors.list(path) if _state(each) not in ("ok", "new")]
     if _show(found, settings):
-        raise Failure("a mirror waits, fails or is incomplete", exit_code=EXIT_FOUND)
+        raise Failure("a mirror is waiting, failing or incomplete", exit_code=EXIT_FOUND)
 
 
 @command.command("sync")
@@ -237,15 +237,15 @@ def status(path: str, settings: Settings) -> None:
 def sync(path: str, url: str, request_id: str | None, settings: Settings) -> None:
     """Runs the mirrors of PATH now, and waits until they are done.
 
-    Exits with 7 if a run failed, a ref was left alone, LFS files are missing or a pattern matches
-    no ref; other refs may have changed then. It waits up to an hour, whatever --timeout says.
+    Exits with 7 if a run failed, a ref was skipped, LFS files are missing or a pattern matches no
+    ref; other refs may still have changed. It waits up to an hour, regardless of --timeout.
 
     \b
     Example:
       quorepo mirror sync team/app
     """
     with api_client(settings) as client:
-        note(f"waiting for the mirrors of {path}; Ctrl-C ends the wait, and the runs go on")
+        note(f"waiting for the mirrors of {path}; Ctrl-C stops waiting, but the runs continue")
         states = _show(client.mirrors.sync(path, url, request_id=request_id), settings)
     if states != {"ok"}:
         raise Failure(f"{path} and its mirror are not in sync", exit_code=EXIT_PARTLY)
@@ -264,9 +264,9 @@ def sync(path: str, url: str, request_id: str | None, settings: Settings) -> Non
     is_flag=True,
     help="Continue without the LFS files that are missing now.",
 )
-@click.option("--only", metavar="PATTERN", multiple=True, help="Folder: replaces all its --only.")
-@click.option("--ref", metavar="PATTERN", multiple=True, help="Folder: replaces all its --ref.")
-@click.option("--default-refs", is_flag=True, help="Folder: removes all its --ref.")
+@click.option("--only", metavar="PATTERN", multiple=True, help="Folder: replace the --only list.")
+@click.option("--ref", metavar="PATTERN", multiple=True, help="Folder: replace the --ref list.")
+@click.option("--default-refs", is_flag=True, help="Folder: clear the --ref list.")
 @click.option("--every", "interval_s", type=Duration(), help="Folder: time between runs.")
 @click.option("--max-age", "max_age_s", type=Duration(min_s=0), help="Folder: as in `mirror add`.")
 @click.option("--wait", "wait_s", type=Duration(), help="Folder: how long a listing waits.")
@@ -277,7 +277,7 @@ def sync(path: str, url: str, request_id: str | None, settings: Settings) -> Non
     "--expire",
     "expire_s",
     type=Retention(needs_unit=True, or_never=True),
-    help="Folder: delete repositories that nobody has fetched for so long, or 'never'.",
+    help="Folder: delete repositories not fetched for this long, or 'never'.",
 )
 @request_id_option
 @common_options
@@ -291,8 +291,8 @@ def resume(
 ) -> None:
     """Resumes a mirror with you as its owner, or changes its credential or options.
 
-    A mirror waits after a restore or a recovery, and when its admin has lost the right.
-    Options that you leave out stay as they are. A folder's options apply to all its repositories.
+    A mirror is paused after a restore or a recovery, and when its owner loses the admin role.
+    Omitted options are unchanged. A folder's options apply to all its repositories.
 
     \b
     Example:
@@ -318,7 +318,7 @@ def resume(
 @request_id_option
 @common_options
 def remove(path: str, url: str, request_id: str | None, settings: Settings) -> None:
-    """Removes a mirror. The repository stays and takes pushes.
+    """Removes a mirror. The repository is kept and accepts pushes.
 
     URL chooses among several mirrors. If you remove a mirrored folder, its repositories still
     refuse pushes.
@@ -392,7 +392,9 @@ def _show(mirrors: Sequence[Mirror], settings: Settings) -> set[str]:
         if found.warning:
             note(f"{name}: warning: {found.warning}")
         if "LFS files did not come" in found.warning:
-            note(f"next: each run tries again; to give the files up: {resume} --accept-missing-lfs")
+            note(
+                f"next: each run retries; to give up on these files: {resume} --accept-missing-lfs"
+            )
         if found.last_error:
             note(f"{name}: {'error' if found.is_failing else 'earlier error'}: {found.last_error}")
         for ref in found.left_alone:
@@ -400,7 +402,7 @@ def _show(mirrors: Sequence[Mirror], settings: Settings) -> set[str]:
         if more := found.left_alone_count - len(found.left_alone):
             note(f"{name}: left {more} more refs alone")
         if _has_diverged(mirror) and mirror.folder:
-            note(f"next: save what only {mirror.path} has, and delete it; a fetch creates it anew")
+            note(f"next: save what only {mirror.path} has, and delete it; a fetch recreates it")
         elif _has_diverged(mirror):
             side = "here" if mirror.direction == "pull" else "on the remote"
             note(

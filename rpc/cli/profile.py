@@ -46,8 +46,8 @@ def command(settings: Settings, node: str, duration_s: float, path: Path | None)
     """Samples all threads of all processes of a running node, and shows what uses the CPU.
 
     It prints the CPU time of each process and the top functions, and writes a file that speedscope
-    opens. The file has function names, and no user data. The node keeps serving. It needs the
-    role admin on /, and works without a majority.
+    opens. The file has function names, and no user data. The node keeps serving. It requires the
+    admin role on /, and works without a majority.
 
     \b
     Examples:

@@ -45,10 +45,10 @@ def command() -> None:
 @command.command("list")
 @click.argument("repository", shell_complete=complete_repository)
 @click.option("--prefix", default="", help="Only names with this prefix, such as refs/tags/.")
-@click.option("--containing", default="", help="Only refs whose history has this commit.")
+@click.option("--containing", default="", help="Only refs whose history contains this commit.")
 @common_options
 def list_(repository: str, prefix: str, containing: str, settings: Settings) -> None:
-    """Lists refs in order of their names.
+    """Lists refs sorted by name.
 
     \b
     Examples:
@@ -98,7 +98,7 @@ def update(
     request_id: str | None,
     settings: Settings,
 ) -> None:
-    """Points a ref to an object that the repository has.
+    """Points a ref to an object that exists in the repository.
 
     Needs one of --expect, --create and --force, so that two writers do not overwrite each other by
     mistake.
@@ -177,7 +177,7 @@ def delete(
     request_id: str | None,
     settings: Settings,
 ) -> None:
-    """Deletes refs, all or none. With --yes, a missing ref is not an error.
+    """Deletes refs atomically. With --yes, a missing ref is not an error.
 
     \b
     Example:
@@ -221,10 +221,10 @@ def _document(ref: Any) -> dict[str, Any]:
 )
 @common_options
 def log(repository: str, name: str, limit: int, settings: Settings) -> None:
-    """Lists the changes of all refs or of one ref, the newest first.
+    """Lists the changes of all refs or of one ref, newest first.
 
     NAME is a branch or a full name. "forced" marks a change that was not a fast-forward, and a tag
-    that moved. Needs the right to write.
+    that moved. Requires write access.
 
     \b
     Examples:
@@ -285,7 +285,7 @@ def _kind(entry: dict[str, Any]) -> str:
     help="ISO 8601, '10m ago', or before:REVISION with a revision from `quorepo ref log`.",
 )
 @click.option("--dry-run", is_flag=True, help="Show the plan and change nothing.")
-@click.option("--plan", default="", help="Fail unless the plan is the one that --dry-run named.")
+@click.option("--plan", default="", help="Fail unless the plan is the one that --dry-run showed.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @request_id_option
 @common_options
@@ -299,7 +299,7 @@ def restore(
     request_id: str | None,
     settings: Settings,
 ) -> None:
-    """Sets refs back to an earlier moment, all or none.
+    """Atomically restores refs to an earlier point in time.
 
     NAMES are branches or full names. Without them it restores all refs, and deletes the refs that
     were created since. Another restore undoes it.

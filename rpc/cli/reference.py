@@ -22,30 +22,30 @@ Generated from the `--help` texts by `make generate`; do not edit.
 - **Results** go to standard output, and nothing else does. Progress, warnings and errors go to
   standard error.
 - **`-o table|json|yaml`**, before or after the command. JSON and YAML are the same document.
-  Names in it stay: later versions may add some, so ignore what you do not know. Times are RFC
-  3339 in UTC, sizes are bytes, what is not known is `null`. `table` is for people and may change.
-- **A length of time** is `90s`, `15min`, `1h30m`, `30d`, `2w`, `6mo` (30 days each), `1y` or
+  Field names are stable: later versions may add some, so ignore unknown ones. Times are RFC
+  3339 in UTC, sizes are bytes, unknown values are `null`. `table` is for people and may change.
+- **A duration** is `90s`, `15min`, `1h30m`, `30d`, `2w`, `6mo` (30 days each), `1y` or
   `P30D`. A bare number is seconds. Where a wrong guess deletes data, `6m` is refused, and so is
   `--keep 30`.
-- **A moment** is `2h`, `10min ago`, `yesterday 14:00`, ISO 8601, `@SECONDS`, or a date as `git
-  log`, `date`, mail or Go print it. Without a zone it is local time. What has two meanings is
-  refused: `01/02/2030`, `CST`, the hour that a change of the clocks repeats. A plan prints the
-  moment in UTC.
+- **A time** is `2h`, `10min ago`, `yesterday 14:00`, ISO 8601, `@SECONDS`, or a date as `git
+  log`, `date`, mail or Go print it. Without a zone it is local time. Ambiguous input is
+  refused: `01/02/2030`, `CST`, the repeated hour when daylight saving ends. A plan prints the
+  time in UTC.
 - **A size** is bytes, or has a unit: `MB` is 10^6 bytes; `MiB`, `Mi` and, as in git, `M` are 2^20.
 - **An error** says what happened, whether anything was changed, and after `next:` the command to
   try.
 - **`ls`, `rm`, `get`, `show`**, the verbs of other tools, work as aliases of the matching command.
-- **Questions** are asked only on a terminal; elsewhere the command ends with code 5
+- **Prompts** appear only on a terminal; elsewhere the command exits with code 5
   and nothing was changed. `--yes` confirms changes that lose only what you named. A change that may
   lose the quorum or data needs `--force` and the cluster's name, typed or with `--cluster-name`.
-- **A change whose outcome is not known** (code 4) prints a request id; the same command with
-  `--request-id` is harmless: it is applied once, or found to be applied.
+- **A change whose outcome is unknown** (code 4) prints a request id. Retrying with
+  `--request-id` is safe: the change is applied only once.
 - **Which node**: `--endpoint` (may be repeated), else `QUOREPO_ENDPOINT` (with commas), else the
   context: `HOST:PORT` of its gRPC API, a host alone (port 7421) or a URL. Of several, the first
-  that answers and serves is used. Nodes on other machines are asked over TLS only (`--ca-file`).
+  that answers and serves is used. Nodes on other machines always require TLS (`--ca-file`).
 - **Which token**: `--token-file`, else `QUOREPO_TOKEN`, else the context's file. A token is never
   an argument. A context's token goes to the nodes of that context only.
-- **Colours and bars** appear on a terminal only, and not with `NO_COLOR`.
+- **Colours and progress bars** appear on a terminal only, and not with `NO_COLOR`.
 
 ## Exit codes
 

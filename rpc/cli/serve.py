@@ -13,18 +13,18 @@ from quorepo.rpc.cli.common.platforms import require_linux
 @click.command("serve")
 @config_option()
 def command(config: str) -> None:
-    """Runs one node until it is told to stop (SIGTERM or Ctrl-C).
+    """Runs one node until it receives SIGTERM or Ctrl-C.
 
-    Exit codes: 0 stopped as asked, 69 the machine lacks a listener's address, 70 a process cannot
-    start, 74 I/O error of the disk, 75 the node runs already, 78 wrong configuration or an
-    incompatible data directory.
+    Exit codes: 0 clean shutdown, 69 a listen address is not available, 70 a process cannot start,
+    74 disk I/O error, 75 the node is already running, 78 invalid configuration or an incompatible
+    data directory.
 
     SIGHUP makes the node reread its files. On a terminal, it stops the node.
 
-    With QUOREPO_HOLD_LEVEL=1 the cluster keeps its level until `quorepo cluster finish-upgrade`,
-    so that you can go back to the former release.
+    With QUOREPO_HOLD_LEVEL=1 the cluster keeps its level until `quorepo cluster finish-upgrade`, so
+    that you can roll back to the previous release.
 
-    After an error of its disk the node does not start until `quorepo node clear-disk-error`.
+    After a disk error the node does not start until `quorepo node clear-disk-error`.
 
     \b
     Examples:

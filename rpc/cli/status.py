@@ -392,10 +392,10 @@ def _look(settings: Settings) -> Any:
         status = ask_status(settings)
     except Failure as failure:
         next_step = f"\nnext: {failure.next_step}" if failure.next_step else ""
-        return Text(visible(f"{failure.message}{next_step}\n\nasking again …  Ctrl-C ends"))
+        return Text(visible(f"{failure.message}{next_step}\n\nretrying …  Ctrl-C quits"))
     lines = "\n".join(_warnings(status)) or "nothing is wrong"
     tables = _picture(status_document(status), settings.output)
-    return Group(tables, Text(visible(f"{lines}\n\nCtrl-C ends")))
+    return Group(tables, Text(visible(f"{lines}\n\nCtrl-C quits")))
 
 
 def _print_once(settings: Settings) -> None:

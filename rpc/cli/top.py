@@ -37,9 +37,9 @@ _FRAME_LINES = 16  # of a screen: titles, heads and margins of three tables, and
     type=click.Choice(list(_MEASURES)),
     default="cpu",
     show_default=True,
-    help="The order of the busiest repositories and users.",
+    help="How to sort the busiest repositories and users.",
 )
-@click.option("--once", is_flag=True, help="Print the tables once, also in a terminal.")
+@click.option("--once", is_flag=True, help="Print the tables once, even on a terminal.")
 @click.option(
     "--interval",
     "interval_s",
@@ -55,9 +55,9 @@ def command(
 ) -> None:
     """Shows the running requests of all nodes, and the busiest repositories and users.
 
-    A terminal is refreshed until Ctrl-C; a pipe and -o json get one snapshot. Needs the role admin
-    on /, and works without a majority. --cancel does not interrupt a request that may have changed
-    something already, and exits with 5 in that case.
+    On a terminal, the display refreshes until Ctrl-C; a pipe and -o json get one snapshot. Requires
+    the admin role on /, and works without a majority. --cancel does not interrupt a request that
+    may already have changed something, and exits with 5 in that case.
 
     \b
     Examples:
@@ -119,8 +119,8 @@ def _watch(measure: str, interval_s: float, settings: Settings) -> None:
             except Failure as failure:
                 if failure.exit_code != EXIT_UNAVAILABLE:
                     raise
-                lines, tables = [f"{failure.message}; asking again"], ""
-            lines.insert(0, "Ctrl-C ends; quorepo top --cancel ID cancels a request")
+                lines, tables = [f"{failure.message}; retrying"], ""
+            lines.insert(0, "Ctrl-C quits; quorepo top --cancel ID cancels a request")
             live.update(Group(Text(visible("\n".join(lines))), tables), refresh=True)
             pause.wait(interval_s)
 

@@ -53,7 +53,7 @@ def command(
     git_command: tuple[str, ...],
     **_unused: object,
 ) -> None:
-    """Carries git's protocol through the gRPC API, in place of ssh.
+    """Tunnels the git protocol through the gRPC API, instead of ssh.
 
     As for every command, the nodes and the token come from options (before `transfer`), the
     environment or the context. HOST is ignored, so that no URL can send the token elsewhere.

@@ -68,8 +68,8 @@ def token_options(function: Callable[..., Any]) -> Callable[..., Any]:
 def command() -> None:
     """Manage users, their tokens and SSH keys, and groups.
 
-    These commands need an admin of /, but users may show themselves and manage their own tokens
-    and keys. See docs/access.md.
+    These commands need an admin of /, but users can view their own account and manage their own
+    tokens and keys. See docs/access.md.
 
     \b
     Examples:
@@ -205,7 +205,7 @@ def list_(settings: Settings) -> None:
 )
 @common_options
 def expiring(within_s: float, settings: Settings) -> None:
-    """Lists the tokens and keys of enabled users that expire soon, the earliest first.
+    """Lists the tokens and keys of enabled users that expire soon, earliest first.
 
     \b
     Example:
@@ -230,7 +230,7 @@ def expiring(within_s: float, settings: Settings) -> None:
 def show(name: str, settings: Settings) -> None:
     """Shows a user with groups, tokens, SSH keys and integrations.
 
-    Integrations are the callbacks, webhooks and mirrors that act in the user's name.
+    Integrations are the callbacks, webhooks and mirrors that act on the user's behalf.
 
     \b
     Example:
@@ -278,7 +278,7 @@ def disable(name: str, request_id: str | None, settings: Settings) -> None:
 @request_id_option
 @common_options
 def enable(name: str, request_id: str | None, settings: Settings) -> None:
-    """Lets a disabled user in again.
+    """Re-enables a disabled user.
 
     \b
     Example:
@@ -297,7 +297,7 @@ def enable(name: str, request_id: str | None, settings: Settings) -> None:
 def remove(name: str, request_id: str | None, settings: Settings) -> None:
     """Removes a user with all tokens, keys and grants, without asking.
 
-    The user's repositories stay. The user's callbacks, webhooks and mirrors stop, and standard
+    The user's repositories are kept. The user's callbacks, webhooks and mirrors stop, and standard
     error names them. A stopped callback refuses pushes, unless it was set with --fail-open.
 
     \b
@@ -328,7 +328,7 @@ def groups() -> None:
 def add_member(
     group: str, names: tuple[str, ...], request_id: str | None, settings: Settings
 ) -> None:
-    """Puts users into a group. If one of them does not exist, none is added.
+    """Adds users to a group. If one of them does not exist, none is added.
 
     \b
     Example:
@@ -377,9 +377,9 @@ def _add_members(
 @request_id_option
 @common_options
 def remove_member(group: str, name: str, request_id: str | None, settings: Settings) -> None:
-    """Takes a user out of a group. The group's grants stay.
+    """Removes a user from a group. The group's grants are kept.
 
-    The command names the grants that still give the user a role on the group's paths.
+    The command lists the grants that still give the user a role on the group's paths.
 
     \b
     Example:
@@ -471,9 +471,9 @@ def token() -> None:
 def create_token(
     name: str, label: str, ttl_s: float | None, request_id: str | None, settings: Settings
 ) -> None:
-    """Gives a user another token, and prints it once.
+    """Creates another token for a user, and prints it once.
 
-    Unless you are an admin of /, the new token expires no later than the token that you call with.
+    Unless you are an admin of /, the new token expires no later than your current token.
 
     \b
     Example:
@@ -511,7 +511,7 @@ def list_tokens(name: str, settings: Settings) -> None:
 def revoke_token(name: str, token_id: str, request_id: str | None, settings: Settings) -> None:
     """Revokes a token and the tokens that were minted with it, and closes their connections.
 
-    The user's callbacks, webhooks and mirrors keep running. After a theft, follow docs/security.md.
+    The user's callbacks, webhooks and mirrors keep running. After a leak, follow docs/security.md.
 
     \b
     Example:
@@ -544,12 +544,12 @@ def key() -> None:
 def add_key(
     name: str, file: str, label: str, exist_ok: bool, request_id: str | None, settings: Settings
 ) -> None:
-    """Gives a user an SSH key, or an OpenPGP key for signed commits.
+    """Adds a user's SSH key, or an OpenPGP key for signed commits.
 
     FILE is the public key's file as OpenSSH or PuTTYgen saves it, - for standard input, or the key
-    in quotes. Unless you are an admin of /, the key expires with the token that you call with.
-    Add an SSH key again to renew it, once git warns of its expiry or it has expired.
-    Add an OpenPGP key again after you extend or revoke it, or change its subkeys.
+    in quotes. Unless you are an admin of /, the key expires with your current token. Add an SSH key
+    again to renew it, once git warns of its expiry or it has expired. Add an OpenPGP key again
+    after you extend or revoke it, or change its subkeys.
 
     \b
     Example:

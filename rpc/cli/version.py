@@ -13,11 +13,11 @@ from quorepo.rpc.cli.common.options import output_option
 @click.command("version")
 @output_option
 def command(output: str) -> None:
-    """Prints this program's version, its level, and the newest formats that it knows.
+    """Prints this program's version, its level, and the newest formats that it supports.
 
-    Standard output has only the line with the version, for scripts. Level and formats go to
-    standard error, or into the document of -o json. `quorepo node list` shows the versions and
-    levels of the nodes.
+    Standard output contains only the version line, for scripts. Level and formats go to standard
+    error, or into the output of -o json. `quorepo node list` shows the versions and levels of the
+    nodes.
 
     \b
     Example:

@@ -78,8 +78,8 @@ def command() -> None:
     "replaces",
     default="",
     metavar="ID",
-    help="Give this webhook the values that you name, and you as its owner. The rest stays. "
-    "This also resumes a stopped webhook.",
+    help="Update the given settings of this webhook, and become its owner. This also resumes a "
+    "stopped webhook.",
 )
 @exist_ok_option
 @request_id_option
@@ -89,9 +89,9 @@ def add(
 ) -> None:
     """Sends the events of PATH to URL, from now on.
 
-    PATH is one repository (team/app), all below a path (team/), or all (/).
-    @FILE reads the URL from a file; use it if the URL holds a token.
-    Only with --replace may you leave out URL and --secret-file.
+    PATH is one repository (team/app), all below a path (team/), or all (/). @FILE reads the URL
+    from a file; use it if the URL holds a token. URL and --secret-file are required unless you use
+    --replace.
 
     \b
     Example:
@@ -159,7 +159,7 @@ def list_(path: str, settings: Settings) -> None:
 @request_id_option
 @common_options
 def remove(path: str, webhook: str, request_id: str | None, settings: Settings) -> None:
-    """Removes a webhook. Its waiting events are not sent.
+    """Removes a webhook. Its pending events are not sent.
 
     \b
     Example:
@@ -207,7 +207,7 @@ def deliveries(path: str, webhook: str, settings: Settings) -> None:
 @_id_option
 @common_options
 def redeliver(path: str, delivery: str, webhook: str, settings: Settings) -> None:
-    """Sends one of the listed deliveries once more, with the same id. Older ones cannot be sent.
+    """Resends one of the listed deliveries with the same id. Older ones cannot be resent.
 
     \b
     Example:
@@ -226,7 +226,7 @@ def redeliver(path: str, delivery: str, webhook: str, settings: Settings) -> Non
 def skip(
     path: str, delivery: str, webhook: str, request_id: str | None, settings: Settings
 ) -> None:
-    """Gives up a failing delivery, or acknowledges a loss.
+    """Abandons a failing delivery, or acknowledges a loss.
 
     \b
     Example:

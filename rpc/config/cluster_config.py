@@ -27,9 +27,9 @@ class TlsSection(Section):
     )
     ca_key_file: ReloadedPath | None = Field(
         None,
-        description="The CA's private key (PEM); mode 0600. With it a node lets others join, and "
-        "renews certificates; a node that bootstraps or joins writes it. Not set: certificates are "
-        "made elsewhere.",
+        description="The CA's private key (PEM); mode 0600. A node needs it to admit other nodes "
+        "and renew certificates; a node that bootstraps or joins writes it. Not set: certificates "
+        "are issued externally.",
     )
 
 
@@ -40,21 +40,21 @@ class ClusterSection(Section):
 
     peers: dict[NodeName, ReachableAddress] = Field(
         default_factory=dict,
-        description="Peer address of every founding member by name, this node included; each has "
-        "its certificate already.",
+        description="Peer address of every founding member by name, this node included; each must "
+        "already have a certificate.",
     )
     bootstrap: bool = Field(
         False,
-        description="Whether this node founds a new cluster alone, which others then join. "
+        description="Whether this node bootstraps a new cluster alone, which others then join. "
         "Ignored once the node is a member; refused if its disk was emptied afterwards.",
     )
     bootstrap_expect: int | None = Field(
         None,
         ge=1,
         le=9,
-        description="Number of nodes that found a new cluster together: exactly those at `join`, "
-        "with the same configuration and the same bootstrap_secret_file. A further node with "
-        "this configuration and secret founds nothing, and joins by itself.",
+        description="Number of nodes that bootstrap a new cluster together: exactly those at "
+        "`join`, with the same configuration and the same bootstrap_secret_file. Any additional "
+        "node with this configuration and secret joins automatically.",
     )
     bootstrap_secret_file: ReloadedPath | None = Field(
         None,
@@ -65,24 +65,24 @@ class ClusterSection(Section):
     )
     join: list[ReachableAddress] = Field(
         default_factory=list,
-        description="Peer addresses HOST:PORT of members, asked in turn; names are resolved anew "
-        "each time.",
+        description="Peer addresses HOST:PORT of members, tried in turn; names are resolved on "
+        "each attempt.",
     )
     join_token_file: AbsolutePath | None = Field(
         None,
-        description="One-time token of `quorepo node token`, for a node without a certificate; "
-        "mode 0600. Not needed any more once the node has joined.",
+        description="One-time token from `quorepo node token`, for a node without a certificate; "
+        "mode 0600. No longer needed once the node has joined.",
     )
     kubernetes_record: str | None = Field(
         None,
         pattern=r"^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$",
         description="Name of a ConfigMap in the pod's namespace that records that the cluster "
-        "exists. No node founds a cluster unless that ConfigMap is there and empty.",
+        "exists. Nodes bootstrap a cluster only if that ConfigMap exists and is empty.",
     )
     tls: TlsSection
     rejoin_empty: bool = Field(
         False,
-        description="Whether this node may come back by itself as a new replica when its disk is "
+        description="Whether this node may rejoin automatically as a new replica when its disk is "
         "empty. If not, it waits for `quorepo node replace` on another node.",
     )
     preferred_leaders: tuple[NodeName, ...] = Field(
@@ -137,7 +137,7 @@ class ClusterSection(Section):
         if len(self.join) != self.bootstrap_expect:
             raise ValueError(
                 f"bootstrap_expect is {self.bootstrap_expect}, but join lists {len(self.join)}: it "
-                "must name every founding node, alike on all nodes"
+                "must name every founding node, identically on all nodes"
             )
         if self.bootstrap_secret_file is None:
             raise ValueError("bootstrap_expect needs bootstrap_secret_file")

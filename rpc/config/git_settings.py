@@ -21,8 +21,8 @@ def _check_prefix(prefix: str) -> str:
     problem = check_ref_name(prefix.encode() + b"/x")
     if problem is not None or prefix in ("refs", "refs/heads"):
         raise ValueError(
-            f"{prefix!r} must be the start of ref names, as in 'refs/internal', without a slash "
-            "at its end"
+            f"{prefix!r} must be the start of ref names, as in 'refs/internal', without a trailing "
+            "slash"
         )
     return prefix
 
@@ -55,15 +55,15 @@ def _check_fsck(policies: Mapping[str, Mapping[str, str]]) -> dict[str, dict[str
 
 
 class GitSection(BaseModel):
-    """What git clients get to see and may push. The API shows hidden refs to admins only."""
+    """What git clients can see and push. The API shows hidden refs to admins only."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     hidden_refs: tuple[Annotated[str, AfterValidator(_check_prefix)], ...] = Field(
         (),
-        description="Prefixes of ref names (`refs/internal`) that git clients neither see, fetch "
-        "nor push (git's transfer.hideRefs). They cannot fetch objects that only such refs reach "
-        "either. In the API only tokens with the role admin see and change them.",
+        description="Prefixes of ref names (`refs/internal`) that git clients cannot see, fetch or "
+        "push (git's transfer.hideRefs). They cannot fetch objects reachable only from such refs "
+        "either. In the API only tokens with the admin role can see and change them.",
     )
 
     bundle_uri: bool = Field(
@@ -75,17 +75,17 @@ class GitSection(BaseModel):
     serve_without_majority: bool = Field(
         False,
         description="Whether this node serves clones and fetches from its own data while the "
-        "cluster has no majority. A warning tells clients how old the data may be. Pushes stay "
-        "refused.",
+        "cluster has no majority. A warning tells clients how old the data may be. Pushes are "
+        "still refused.",
     )
 
     fsck: Annotated[dict[str, dict[str, str]], AfterValidator(_check_fsck)] = Field(
         default_factory=dict,
         description="How pushes treat each fsck message id: ignore, warn or error (git's "
         'receive.fsck.<msg-id>). The keys are repository paths, "team/*" for all below a path, or '
-        '"*" for all; the most exact path decides. By default badTimezone, missingSpaceBeforeDate '
-        "and zeroPaddedFilemode, which old histories have, are ignored. A change of the file "
-        "takes effect within seconds, without a restart.",
+        '"*" for all; the most specific path wins. By default badTimezone, missingSpaceBeforeDate '
+        "and zeroPaddedFilemode, common in old histories, are ignored. A change to the file takes "
+        "effect within seconds, without a restart.",
     )
 
     signing_key_file: AbsolutePath | None = Field(
@@ -102,8 +102,8 @@ class GitSection(BaseModel):
 
     other_signing_key_files: tuple[AbsolutePath, ...] = Field(
         (),
-        description="Public keys, one in each file, that count as the server's too: its next key "
-        "and its former keys.",
+        description="Public keys, one per file, also accepted as the server's: its next key and "
+        "its former keys.",
     )
 
     def fsck_policy(self, path: str) -> FsckPolicy:

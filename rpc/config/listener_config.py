@@ -71,7 +71,7 @@ class ListenerTls(Section):
     certificate_file: ReloadedPath | None = Field(
         None,
         description="Certificate (PEM), with its chain; read again when it changes. Not set: the "
-        "cluster's CA signs a certificate and renews it in time.",
+        "cluster's CA signs a certificate and renews it automatically.",
     )
     key_file: ReloadedPath | None = Field(
         None, description="The private key (PEM, not encrypted) of the certificate; mode 0600."
@@ -79,8 +79,8 @@ class ListenerTls(Section):
     client_ca_file: ReloadedPath | None = Field(
         None,
         description="CA certificates (PEM). The listener refuses clients without a certificate "
-        "from one of these CAs. Clients still need tokens. For gRPC put the cluster's CA beside "
-        "the others: nodes ask each other for `quorepo status`.",
+        "from one of these CAs. Clients still need tokens. For gRPC include the cluster's CA, "
+        "because nodes call each other for `quorepo status`.",
     )
     ca_file: ReloadedPath | None = Field(
         None,
@@ -89,7 +89,7 @@ class ListenerTls(Section):
     )
     names: list[str] = Field(
         default_factory=list,
-        description="More host names and IP addresses for a certificate of the cluster's CA.",
+        description="Extra host names and IP addresses for a certificate from the cluster's CA.",
     )
 
     @model_validator(mode="after")
@@ -135,7 +135,7 @@ def check_listeners(
 
 class AdvertiseSection(Section):
     """The addresses that this node announces; the defaults follow from [listen]. A node that starts
-    with other addresses than before registers them, and is reached there."""
+    with new addresses registers them with the cluster."""
 
     host: str = Field(
         "",
@@ -144,11 +144,11 @@ class AdvertiseSection(Section):
         "address.",
     )
     http_url: str = Field(
-        "", description="URL base of git over HTTP; default `http(s)://` and listen.http."
+        "", description="Base URL of git over HTTP; default `http(s)://` and listen.http."
     )
     public_url: str = Field(
         "",
-        description="The one URL base that users have, such as `https://example.com/git` of a load "
+        description="The base URL that users see, such as `https://example.com/git` on a load "
         "balancer; the same on every node. The balancer must remove the sub-path from requests. "
         "Links to LFS files and minted URLs begin with it.",
     )

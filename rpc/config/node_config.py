@@ -99,7 +99,7 @@ class NodeConfig(Section):
             raise ValueError(
                 "api.over_http would serve the API without the client certificate that "
                 "grpc.tls.client_ca_file demands: set api.over_http = false, or set "
-                "http.tls.client_ca_file too, which then holds for git as well"
+                "http.tls.client_ca_file too, which then applies to git as well"
             )
         advertise = self.advertise.completed(self.listen, *listeners)
         object.__setattr__(self, "advertise", advertise)  # frozen for everyone else

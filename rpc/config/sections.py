@@ -35,26 +35,26 @@ class NodeSection(Section):
     name: NodeName = Field(
         default_factory=machine_name,
         validate_default=True,
-        description="Name of this node, unique in its cluster, never changed; default: the host "
+        description="Name of this node, unique in its cluster and permanent; default: the host "
         "name of the machine up to its first dot.",
     )
     data_dir: AbsolutePath = Field(description="Directory that holds everything this node stores.")
     pid_file: AbsolutePath | None = Field(
-        None, description="File that names the node's supervisor while it runs; outside data_dir."
+        None, description="PID file of the node's supervisor; outside data_dir."
     )
     stop_delay_s: float = Field(
         default=0.0,
         ge=0,
         le=3600,
-        description="How long the node goes on serving after SIGTERM while it says that it is not "
+        description="How long the node keeps serving after SIGTERM while reporting that it is not "
         "ready. Behind a load balancer, set it above the time that the balancer needs to notice.",
     )
     stop_timeout_s: float = Field(
         default=60.0,
         ge=0,
         le=86400,
-        description="How long a stopping node then waits for running pushes and other writes. "
-        "The service manager must allow both times and 30 s more before it kills the node.",
+        description="How long a stopping node then waits for running pushes and other writes. The "
+        "service manager must allow both periods plus 30 s before it kills the node.",
     )
     proxy_url: str = Field(
         default="",
@@ -80,22 +80,22 @@ class AuthSection(Section):
     """Settings for authenticating users and finding their roles."""
 
     tokens_file: ReloadedPath = Field(
-        description="TOML file, outside data_dir, mode 0600, of lines `user = { role = "
-        '"read|write|admin", sha256 = "hex of the token\'s SHA-256" }`, with `ssh_keys = '
-        '["ssh-ed25519 …"]` beside the digest or in its place, or `user = "token"` for an admin '
-        "whose token may be stored in plain text. A change is in force within a second."
+        description="TOML file, outside data_dir, mode 0600, of lines "
+        '`user = { role = "read|write|admin", sha256 = "hex of the token\'s SHA-256" }`, with '
+        '`ssh_keys = ["ssh-ed25519 …"]` as well as or instead of the digest, or `user = "token"` '
+        "for an admin with a plain-text token. A change takes effect within a second."
     )
     stale_max_s: float = Field(
         default=900.0,
         ge=0,
-        description="How long a node that cannot reach a majority trusts the users and grants "
-        "that it last knew. After that it lets in only the users of `tokens_file`.",
+        description="How long a node that cannot reach a majority trusts its last known users and "
+        "grants. After that it accepts only the users of `tokens_file`.",
     )
     credentials_per_user_max: int = Field(
         default=1000,
         ge=1,
-        description="Tokens and SSH keys that one user may have. At this limit, a new one replaces "
-        "the token that expired first.",
+        description="Maximum tokens and SSH keys per user. At this limit, a new one replaces the "
+        "token that expired first.",
     )
 
 
@@ -105,7 +105,7 @@ class PushSection(Section):
     create_on_push: bool = Field(
         False,
         description="Whether a push to an unknown path creates the repository. It gets the "
-        "client's object format; for SHA-256 over SSH that takes git 2.41 or newer.",
+        "client's object format; for SHA-256 over SSH that requires git 2.41 or newer.",
     )
     land_prefix: str = Field(
         "",
@@ -117,15 +117,15 @@ class PushSection(Section):
         1000,
         ge=1,
         le=65536,
-        description="Most pushes, and most fetches, that wait on one node while workers.queue_max "
-        "others run, plus a quarter for users that have few. Each keeps its connection open.",
+        description="Maximum queued pushes, and queued fetches, per node while workers.queue_max "
+        "others run, plus 25% reserved for light users. Each keeps its connection open.",
     )
     wait_s: float = Field(
         25.0,
         ge=0,
         le=3600,
-        description="How long a push may wait for its turn, in seconds; then the node refuses it "
-        "as busy. The client hears nothing meanwhile, so stay below the idle timeout of any proxy.",
+        description="How long a push may be queued, in seconds; then the node refuses it as busy. "
+        "The client gets no data meanwhile, so stay below the idle timeout of any proxy.",
     )
 
     @field_validator("land_prefix")
@@ -164,9 +164,9 @@ class WorkersSection(Section):
         64,
         ge=1,
         le=65536,
-        description="Most pushes, and most fetches, at a time, plus a quarter for users that have "
-        "few. More of them wait (push.waiting_max). Also the most jobs of reads that wait for a "
-        "worker.",
+        description="Maximum concurrent pushes, and concurrent fetches, plus 25% reserved for "
+        "light users. The rest are queued (push.waiting_max). Also limits the read jobs waiting "
+        "for a worker.",
     )
     fronts: Annotated[int, Field(ge=0, le=64)] | Literal["auto"] = Field(
         0,
@@ -216,7 +216,7 @@ class SshSection(Section):
     host_key_file: AbsolutePath | None = Field(
         None,
         description="Private key (OpenSSH or PEM, not encrypted), mode 0600, by which clients "
-        "recognize this node; give all nodes the same. Default: derived from "
+        "recognize this node; use the same on all nodes. Default: derived from "
         "`cluster.tls.ca_key_file`, which gives all nodes the same keys.",
     )
     host_key_files: tuple[AbsolutePath, ...] = Field(
@@ -227,13 +227,13 @@ class SshSection(Section):
     derived_host_keys: tuple[Literal["ed25519", "ecdsa"], ...] = Field(
         (),
         description="Types of host keys to derive from `cluster.tls.ca_key_file`, in addition to "
-        "any key files. If neither is set, the node offers the keys that the cluster was founded "
+        "any key files. If neither is set, the node offers the keys that the cluster was created "
         "with. Read [SSH host keys](ssh-host-keys.md) before you add a type.",
     )
     ciphers: tuple[str, ...] = Field(
         (),
         description="Ciphers to offer, by their names in OpenSSH. The default depends on the "
-        "release that founded the cluster; see [SSH algorithms](ssh-host-keys.md#algorithms).",
+        "release that created the cluster; see [SSH algorithms](ssh-host-keys.md#algorithms).",
     )
     macs: tuple[str, ...] = Field((), description="MACs to offer, like `ciphers`.")
     key_exchanges: tuple[str, ...] = Field(
@@ -246,7 +246,7 @@ class SshSection(Section):
         100,
         ge=1,
         le=65536,
-        description="Most connections that have not authenticated yet; the node closes any more.",
+        description="Maximum unauthenticated connections; the node closes additional ones.",
     )
 
     def files(self) -> list[tuple[str, Path]]:
@@ -261,32 +261,30 @@ class SshSection(Section):
 
 
 class ApiSection(Section):
-    """Limits of what one call of the gRPC API reads or writes. Sizes in bytes, times in seconds."""
+    """Limits on what one call of the gRPC API reads or writes. Sizes in bytes, times in seconds."""
 
     page_size_max: int = Field(
-        1000, ge=1, le=10_000, description="Most rows in one page; a larger page_size is cut to it."
+        1000, ge=1, le=10_000, description="Maximum rows per page; a larger page_size is capped."
     )
     revisions_max: int = Field(
-        64, ge=2, description="Most revisions, exclusions or paths in one request."
+        64, ge=2, description="Maximum revisions, exclusions or paths per request."
     )
-    batch_objects_max: int = Field(
-        10_000, ge=1, description="Most objects that one batch call may ask for."
-    )
+    batch_objects_max: int = Field(10_000, ge=1, description="Maximum objects per batch call.")
     batch_bytes_max: int = Field(
-        1 * GIB, ge=1 * MIB, description="Most bytes of content that one BatchGetBlobs sends."
+        1 * GIB, ge=1 * MIB, description="Maximum content bytes per BatchGetBlobs."
     )
     unary_bytes_max: int = Field(
         3 * MIB,
         ge=1,
         le=3 * MIB,
-        description="Largest blob that GetBlob answers in one message; ReadBlob streams the rest. "
+        description="Largest blob that GetBlob returns in one message; ReadBlob streams the rest. "
         "Also the largest object of GetSignedBytes.",
     )
     diff_files_max: int = Field(
-        3000, ge=1, description="Most changed files of one diff; the rest is left out and marked."
+        3000, ge=1, description="Maximum changed files per diff; a larger diff is marked truncated."
     )
     diff_bytes_max: int = Field(
-        64 * MIB, ge=1, description="Most bytes of all patches of one diff; then it is cut."
+        64 * MIB, ge=1, description="Maximum patch bytes per diff; the rest is truncated."
     )
     diff_file_bytes_max: int = Field(
         1 * MIB,
@@ -294,72 +292,75 @@ class ApiSection(Section):
         description="Largest file, and largest patch of one file, that a diff compares line by "
         "line; a larger file is only marked.",
     )
-    blame_lines_max: int = Field(100_000, ge=1, description="Most lines that one Blame explains.")
+    blame_lines_max: int = Field(
+        100_000, ge=1, description="Maximum lines that one Blame annotates."
+    )
     blame_file_bytes_max: int = Field(
         4 * MIB, ge=1, description="Largest file that Blame reads, in bytes."
     )
     search_bytes_max: int = Field(
-        512 * MIB, ge=1, description="Most bytes of files that one SearchContent looks at."
+        512 * MIB, ge=1, description="Maximum bytes of files that one SearchContent scans."
     )
     search_matches_max: int = Field(
-        1000, ge=1, le=2000, description="Most matches that one SearchContent may ask for."
+        1000, ge=1, le=2000, description="Maximum matches per SearchContent."
     )
     search_cpu_s: float = Field(
-        20.0, gt=0, description="Most CPU time that one SearchContent may take, in seconds."
+        20.0, gt=0, description="Maximum CPU time per SearchContent, in seconds."
     )
     archive_bytes_max: int = Field(
-        2 * GIB, ge=1, description="Most bytes of the files in one archive, before compression."
+        2 * GIB, ge=1, description="Maximum bytes of the files in one archive, before compression."
     )
     commit_files_max: int = Field(
-        10_000, ge=1, description="Most actions in one CommitFiles, or files in its patch."
+        10_000, ge=1, description="Maximum actions in one CommitFiles, or files in its patch."
     )
     commit_bytes_max: int = Field(
-        256 * MIB, ge=1, description="Most bytes of content in one CommitFiles."
+        256 * MIB, ge=1, description="Maximum bytes of content in one CommitFiles."
     )
     rebase_commits_max: int = Field(
-        1000, ge=1, description="Most commits that one Rebase replays, or one patch makes."
+        1000, ge=1, description="Maximum commits that one Rebase replays, or one patch makes."
     )
     branch_writers_max: int = Field(
         500,
         ge=1,
-        description="Most commits, merges and the like that wait on one node for their turn to "
-        "change one branch, plus a quarter for users that have few.",
+        description="Maximum commits, merges and similar calls queued for one branch on one node, "
+        "plus 25% reserved for light users.",
     )
     branch_turn_s: float = Field(
         10.0,
         gt=0,
-        description="Seconds after which an unfinished commit, merge or the like stops blocking "
-        "other writers of its branch. The first to finish is then applied first.",
+        description="Seconds after which an unfinished commit, merge or similar call stops "
+        "blocking other writers of its branch. The first to finish is then applied first.",
     )
     calls_max: int = Field(
         1000,
         ge=1,
-        description="Most calls that one node serves at a time, plus a quarter for users that "
-        "have few. The others get RESOURCE_EXHAUSTED without details.",
+        description="Maximum concurrent calls per node, plus 25% reserved for light users. The "
+        "others get RESOURCE_EXHAUSTED without details.",
     )
     watchers_max: int = Field(
         5000,
         ge=1,
         le=50_000,
-        description="Most calls of Watch that one node serves at a time, plus a quarter for users "
-        "that have few. Capped at half the limit of open files. They do not count for "
-        "`api.calls_max`.",
+        description="Maximum concurrent Watch calls per node, plus 25% reserved for light users. "
+        "Capped at half the open file limit. They do not count toward `api.calls_max`.",
     )
     watch_heartbeat_s: float = Field(
         10.0, gt=0, description="Seconds without an event after which Watch reports its progress."
     )
     bundle_bytes_max: int = Field(4 * GIB, ge=1, description="Largest pack in one bundle.")
     fsck_problems_max: int = Field(
-        1000, ge=1, le=10_000, description="Most problems that one FsckRepository lists."
+        1000, ge=1, le=10_000, description="Maximum problems that one FsckRepository lists."
     )
     read_timeout_s: float = Field(
-        120.0, gt=0, description="Longest time that one read may keep a worker, in seconds."
+        120.0, gt=0, description="Maximum time that one read may occupy a worker, in seconds."
     )
     fsck_timeout_s: float = Field(
-        1800.0, gt=0, description="Longest time that FsckRepository may keep a worker, in seconds."
+        1800.0,
+        gt=0,
+        description="Maximum time that FsckRepository may occupy a worker, in seconds.",
     )
     over_http: bool = Field(
-        False, description="Whether listen.http serves the API too, by the Connect protocol."
+        False, description="Whether listen.http serves the API too, over the Connect protocol."
     )
     channelz: bool = Field(
         False,
@@ -373,13 +374,13 @@ class ImportsSection(Section):
 
     allow_http: bool = Field(
         False,
-        description="Whether a source may use http://, whose traffic can be altered on the way.",
+        description="Whether a source may use http://, whose traffic can be altered in transit.",
     )
     allow_private: bool = Field(
         False,
         description="Whether a source may have an address that is not public (loopback, "
-        "link-local, private networks). Every user that may create repositories then reaches what "
-        "this node reaches.",
+        "link-local, private networks). Any user who can create repositories can then reach any "
+        "host that this node can.",
     )
     ca_file: ReloadedPath | None = Field(
         None, description="CA certificates (PEM) of sources, instead of this machine's."
@@ -388,25 +389,25 @@ class ImportsSection(Section):
         2,
         ge=1,
         le=64,
-        description="Most imports that this node runs at a time, plus a quarter (at least one) "
-        "for users that have few.",
+        description="Maximum concurrent imports on this node, plus 25% (at least one) reserved for "
+        "light users.",
     )
     bytes_max: int = Field(
-        16 * GIB, ge=1, description="Most bytes that one import receives, refs included."
+        16 * GIB, ge=1, description="Maximum bytes that one import receives, refs included."
     )
     timeout_s: float = Field(
-        3600.0, gt=0, description="Longest time that one import may take to receive its objects."
+        3600.0, gt=0, description="Maximum time that one import may take to receive its objects."
     )
     idle_timeout_s: float = Field(
-        60.0, gt=0, description="Longest time that the source may send nothing."
+        60.0, gt=0, description="Idle timeout for reading from the source."
     )
     redirects_max: int = Field(
-        3, ge=0, le=20, description="Most redirects that one request to the source follows."
+        3, ge=0, le=20, description="Maximum redirects per request to the source."
     )
     memory_bytes_max: int = Field(
         512 * MIB,
         ge=96 * MIB,
-        description="Private memory of the process of one import, in bytes (RLIMIT_DATA).",
+        description="Private memory of one import process, in bytes (RLIMIT_DATA).",
     )
     kept_s: float = Field(
         3600.0, gt=0, description="How long GetOperation reports a finished import."
@@ -415,7 +416,7 @@ class ImportsSection(Section):
         1000,
         ge=1,
         le=10_000,
-        description="Most imports that the node remembers; it forgets the oldest first.",
+        description="Maximum imports that the node remembers; it forgets the oldest first.",
     )
 
 
@@ -426,13 +427,13 @@ class CallbacksSection(Section):
     allow_http: bool = Field(
         False,
         description="Whether a callback, a webhook or an issuer may use http://, where its tokens "
-        "can be read and its answers altered on the way.",
+        "can be read and its answers altered in transit.",
     )
     allow_private: bool = Field(
         False,
         description="Whether a callback, a webhook or an issuer may have an address that is not "
         "public (loopback, link-local, private networks). Every admin of a repository can then "
-        "make this node send a POST to what it reaches.",
+        "make this node send a POST to any host it can reach.",
     )
     ca_file: ReloadedPath | None = Field(
         None,
@@ -443,35 +444,33 @@ class CallbacksSection(Section):
         32,
         ge=1,
         le=1024,
-        description="Most concurrent requests about changes from this node to one callback, and "
-        "most about logins; others wait.",
+        description="Maximum concurrent requests from this node to one callback, counting changes "
+        "and logins separately; others wait.",
     )
 
 
 class ProposalsSection(Section):
-    """Commands that this node's edge proposes in the same moment travel to its core in one call.
+    """Commands that this node's edge proposes concurrently are batched into one call to its core.
     These limits refuse nothing: a command that does not fit goes in a call of its own."""
 
     call_commands_max: int = Field(
         128,
         ge=1,
         le=4096,
-        description="Most commands in one call from the edge to the core; 1: each command "
-        "goes alone.",
+        description="Maximum commands in one call from the edge to the core; 1: no batching.",
     )
     call_bytes_max: int = Field(
         4 * MIB,
         ge=1,
         le=8 * MIB,
-        description="Most bytes of the commands in one call to the core (a larger command goes "
+        description="Maximum bytes of the commands in one call to the core (a larger command goes "
         "alone).",
     )
     shared_command_bytes_max: int = Field(
         64 * KIB,
         ge=0,
         le=1 * MIB,
-        description="A command with more bytes than this never shares a call, because sharing "
-        "would save nothing.",
+        description="A command larger than this is never batched, because that would save nothing.",
     )
 
 
@@ -483,8 +482,8 @@ class StorageSection(Section):
         256 * 1024**2,
         ge=0,
         description="With fewer free bytes under node.data_dir, this node refuses pushes and "
-        "hands over its leaderships. Below half of the reserve, it also stores nothing from other "
-        "nodes. Reads continue, and everything resumes once there is room again. 0: no reserve.",
+        "transfers leadership. Below half of the reserve, it also stores nothing from other nodes. "
+        "Reads continue, and everything resumes once space is freed. 0: no reserve.",
     )
     reserve_inodes: int = Field(
         1000,
@@ -495,12 +494,13 @@ class StorageSection(Section):
     sweep: bool = Field(
         True,
         description="Whether packs and deleted repositories are removed from disk once nothing "
-        "refers to them and their retention is over. Off: only abandoned uploads are removed.",
+        "refers to them and their retention has expired. Off: only abandoned uploads are removed.",
     )
     retired_retention_s: float = Field(
         14 * 86_400.0,
         ge=0,
-        description="How long deleted repositories and replaced packs are kept on disk, seconds.",
+        description="How long deleted repositories and replaced packs are kept on disk, in "
+        "seconds.",
     )
     undelete_retention_s: float = Field(
         14 * 86_400.0,
@@ -512,16 +512,16 @@ class StorageSection(Section):
     quarantine_retention_s: float = Field(
         3600.0,
         gt=0,
-        description="How long packs are kept that no transaction refers to, seconds.",
+        description="Seconds to keep packs that no transaction refers to.",
     )
     sweep_interval_s: float = Field(
-        600.0, gt=0, description="Seconds between two searches for files to remove."
+        600.0, gt=0, description="Seconds between scans for files to remove."
     )
     scrub_interval_s: float = Field(
         7 * 86_400.0,
         ge=0,
-        description="Seconds between two scrubs, which check all stored packs against their "
-        "SHA-256; 0: only `quorepo cluster verify` starts a scrub.",
+        description="Seconds between scrubs, which check all stored packs against their SHA-256; "
+        "0: only `quorepo cluster verify` starts a scrub.",
     )
     scrub_bytes_per_s: int = Field(
         16 * 1024**2,
@@ -535,8 +535,8 @@ class StorageSection(Section):
     consolidation_interval_s: float = Field(
         30.0,
         gt=0,
-        description="Seconds between two searches for repositories to consolidate or prune. A "
-        "repository that a push takes beyond packs_max is noticed within a sixtieth of this time.",
+        description="Seconds between scans for repositories to consolidate or prune. A repository "
+        "that a push takes beyond packs_max is noticed within a sixtieth of this time.",
     )
     packs_max: int = Field(
         50,
@@ -554,7 +554,7 @@ class StorageSection(Section):
     consolidation_bytes_max: int = Field(
         8 * GIB,
         ge=1,
-        description="Most bytes of packs that one automatic consolidation or prune rewrites; "
+        description="Maximum bytes of packs that one automatic consolidation or prune rewrites; "
         "larger packs stay as they are.",
     )
     prune: bool = Field(
@@ -565,8 +565,8 @@ class StorageSection(Section):
     prune_interval_s: float = Field(
         86_400.0,
         gt=0,
-        description="Seconds between two searches for unreachable objects in a repository. A "
-        "search reads all its commits and trees, in a process of low priority.",
+        description="Seconds between scans for unreachable objects in a repository. A scan reads "
+        "all its commits and trees, in a low-priority process.",
     )
     dead_fraction_max: float = Field(
         0.1,
@@ -578,8 +578,8 @@ class StorageSection(Section):
     prune_attempts_max: int = Field(
         100,
         ge=1,
-        description="How often a prune is tried again when pushes overtake it. After that it "
-        "waits for the next search.",
+        description="How many times a prune is retried after conflicting pushes. It then waits for "
+        "the next scan.",
     )
     prune_grace_s: float = Field(
         14 * 86_400.0,
@@ -591,8 +591,8 @@ class StorageSection(Section):
         0.0,
         ge=0,
         le=100 * 366 * 86_400.0,
-        description="While this node leads, it removes older history: ref logs, events and the "
-        "audit's changes. It keeps at least prune_grace_s, and 26 hours. 0: all is kept.",
+        description="While this node leads, it removes older history: ref logs, events and audited "
+        "changes. It keeps at least prune_grace_s, and 26 hours. 0: keep everything.",
     )
 
 
@@ -602,8 +602,8 @@ class AuditSection(Section):
     bytes_max: int = Field(
         128 * 1024 * 1024,
         ge=0,
-        description="Most bytes of the files in `audit/` below node.data_dir. The oldest records "
-        "are removed first. 0: the node records nothing, and leaves existing files alone.",
+        description="Maximum bytes of the files in `audit/` below node.data_dir. The oldest "
+        "records are removed first. 0: the node records nothing, and leaves existing files alone.",
     )
 
 
@@ -620,17 +620,17 @@ class LogSection(Section):
 
     level: LogLevel = Field(
         "info",
-        description="The lowest level that is logged. `info` has the record of changes "
-        "(docs/logs.md), `warning` and `error` do not; `debug` tells what each node did with a "
+        description="The lowest level that is logged. `info` includes the record of changes "
+        "(docs/logs.md), `warning` and `error` do not; `debug` shows what each node did with a "
         "request.",
     )
     format: LogFormat = Field(
-        "text", description="`text`: `key=value`. `json`: one object a line, with the same keys."
+        "text", description="`text`: `key=value`. `json`: one object per line, with the same keys."
     )
     slow_s: float = Field(
         2.0,
         ge=0,
-        description="The line of a request that takes at least so long has the seconds of each "
+        description="Requests that take at least this long are logged with the duration of each "
         "phase (docs/observing.md).",
     )
 

@@ -94,8 +94,8 @@ def _check(plan: InitPlan) -> None:
     ways = plan.bootstrap + (plan.expect is not None) + (bool(plan.join) and plan.expect is None)
     if ways != 1:
         raise ConfigError(
-            "say how the node gets into its cluster: one of --bootstrap, --bootstrap-expect N with "
-            "--join for each of the N, or --join alone; nothing was changed",
+            "specify exactly one of --bootstrap, --bootstrap-expect N with --join for each of the "
+            "N, or --join alone; nothing was changed",
             next_step="quorepo init --help",
         )
 
@@ -118,8 +118,8 @@ def _cluster_toml(plan: InitPlan) -> str:
     join = json.dumps(list(plan.join))
     if plan.bootstrap:
         return """\
-# This node bootstraps the cluster, once: ignored when there is a cluster. Others join with a
-# token of `quorepo node token`.
+# This node bootstraps the cluster; ignored once the cluster exists. Other nodes join with a
+# token from `quorepo node token`.
 bootstrap = true
 """
     if plan.expect is not None:
@@ -130,7 +130,7 @@ join = {join}
 bootstrap_secret_file = "secrets/bootstrap-secret"
 """
     return f"""\
-# Any members. The token is used once; `quorepo node token` on a member prints one.
+# Any existing members. The token is used once; `quorepo node token` on a member prints one.
 join = {join}
 join_token_file = "secrets/join-token"
 """
@@ -145,19 +145,19 @@ def _toml(plan: InitPlan) -> str:
     )
     port = plan.base_port
     return f"""\
-# A node of quorepo. Every key: docs/configuration.md. Relative paths are relative to this file.
+# quorepo node configuration; see docs/configuration.md. Paths are relative to this file.
 [node]
 {name}
 data_dir = "data"
 
 [cluster]
 {_cluster_toml(plan).rstrip()}
-# May it come back by itself as a new replica with an emptied disk? If not, it waits for:
-# quorepo node replace NAME, on another node.
+# Whether the node rejoins automatically as a new replica if its disk is empty. If false, run
+# `quorepo node replace NAME` on another node.
 rejoin_empty = false
 
 [cluster.tls]
-# Made by the node itself. With the CA's key it lets others join and renews certificates.
+# The node creates these files. It uses the CA's key to admit nodes and renew certificates.
 ca_file = "tls/ca.pem"
 ca_key_file = "tls/ca.key"
 certificate_file = "tls/node.pem"
@@ -176,11 +176,11 @@ raft = "0.0.0.0:{port + 4}"
 # ssh = "0.0.0.0:{port + 5}"
 
 [advertise]
-# What others connect to. A name is better than an address: it is looked up again when it moves.
+# The host that clients and peers connect to. Prefer a DNS name, so that the IP address can change.
 {host}
 
 [auth]
-# Add ordinary users with `quorepo user add`. The users of this file can log in without a majority:
+# Add ordinary users with `quorepo user add`. Users in this file can log in without a majority:
 # user = {{ sha256 = "…", role = "read|write|admin" }}, from: printf %s "$TOKEN" | sha256sum
 # Such a user may also have: ssh_keys = ["ssh-ed25519 …"]
 tokens_file = "secrets/tokens"
@@ -194,8 +194,8 @@ land_prefix = "refs/land"
 fronts = "auto"
 
 [http.tls]
-# Empty: signed by the cluster's CA (tls/ca.pem is what clients have to trust). For a certificate of
-# another CA, which is read again when it changes:
+# Empty: the cluster's CA signs the certificate and clients must trust tls/ca.pem. To use one from
+# another CA, reloaded when it changes:
 # certificate_file = "/etc/letsencrypt/live/git1.example.com/fullchain.pem"
 # key_file = "/etc/letsencrypt/live/git1.example.com/privkey.pem"
 

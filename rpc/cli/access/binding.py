@@ -40,7 +40,7 @@ def _by_claim(_: click.Context, __: click.Parameter, given: Sequence[str]) -> di
     metavar="CLAIM=GLOB",
     multiple=True,
     callback=_by_claim,
-    help="The same, with * for any text and ? for one character.",
+    help="Like --claim, with * for any text and ? for one character.",
 )
 @click.option(
     "--repository",
@@ -79,7 +79,7 @@ def bind(
 ) -> None:
     """Grants rights to an OpenID Connect issuer's tokens, based on their claims.
 
-    It replaces the binding of this NAME. The bindings that a token matches add up.
+    Replaces any binding named NAME. A token gets the rights of all bindings that it matches.
 
     \b
     Example:
@@ -137,7 +137,7 @@ def bindings(settings: Settings) -> None:
 @request_id_option
 @common_options
 def unbind(issuer: str, name: str, request_id: str | None, settings: Settings) -> None:
-    """Removes a binding, which revokes the rights that it gave.
+    """Removes a binding, which revokes the rights it granted.
 
     \b
     Example:

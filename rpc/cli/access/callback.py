@@ -25,7 +25,7 @@ _COLUMNS = (
 
 @click.group("callback", cls=CommandGroup)
 def callback() -> None:
-    """Let your own server decide on pushes and users.
+    """Let your own server authorize pushes and authenticate users.
 
     \b
     Example:
@@ -49,12 +49,12 @@ def callback() -> None:
     type=Duration(),
     help="How long a node waits for the answer, at most 60s.  [default: 5s]",
 )
-@click.option("--fail-open", is_flag=True, help="Let refs change when the callback fails.")
+@click.option("--fail-open", is_flag=True, help="Allow ref updates if the callback fails.")
 @click.option(
     "--authenticate",
     "authenticates",
     is_flag=True,
-    help="Also ask it about unknown tokens and SSH keys. Needs an admin of /.",
+    help="Also ask it about unknown tokens and SSH keys. Requires admin on /.",
 )
 @click.option(
     "--remember",
@@ -70,11 +70,11 @@ def callback() -> None:
 def set_(
     path: str, url: str, secret_file: str, within_s: float | None, settings: Settings, **rest: Any
 ) -> None:
-    """Asks URL before a ref of PATH changes.
+    """Calls URL to authorize each ref update in PATH.
 
-    PATH is one repository (team/app), all below a path (team/), or all (/). This replaces the
-    former callback of PATH with all its settings, and makes you its owner. It stops when you are
-    no admin of PATH any more.
+    PATH is one repository (team/app), all below a path (team/), or all (/). This replaces any
+    existing callback on PATH and all its settings, and makes you its owner. The callback stops if
+    you lose the admin role on PATH.
 
     \b
     Example:

@@ -59,8 +59,8 @@ command.add_command(rule)
 def grant(name: str, role: Role, path: str, request_id: str | None, settings: Settings) -> None:
     """Sets the role of a user, a @group or @anyone on a path.
 
-    ROLE is none, read, write or admin. For each of a user's names the grant with the longest path
-    counts, and the highest of those roles holds.
+    ROLE is none, read, write or admin. For the user, each of their groups and @anyone, the grant
+    with the longest path applies. The highest of those roles wins.
 
     \b
     Examples:
@@ -83,17 +83,17 @@ def grant(name: str, role: Role, path: str, request_id: str | None, settings: Se
 @click.option(
     "--all-below",
     is_flag=True,
-    help="Also remove the name's grants below PATH, but none whose removal would widen a right.",
+    help="Also remove NAME's grants below PATH, except where that would widen access.",
 )
 @request_id_option
 @common_options
 def revoke(
     name: str, path: str, all_below: bool, request_id: str | None, settings: Settings
 ) -> None:
-    """Removes the grant of a name on exactly this path.
+    """Removes a user's or group's grant on exactly this path.
 
-    Grants on other paths and grants to the user's groups stay. The command names those that still
-    give the user a role on the path or below it.
+    Grants on other paths and grants to the user's groups are kept. The command lists those that
+    still give the user a role on the path or below it.
 
     \b
     Examples:
@@ -199,8 +199,8 @@ def token(
 ) -> None:
     """Mints a short-lived token for one path, and prints it.
 
-    The token never has more rights than you have when it is used, and it expires with your own
-    token at the latest.
+    The token never has more rights than you have when it is used, and it expires no later than your
+    own token.
 
     \b
     Examples:

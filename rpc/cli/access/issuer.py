@@ -37,7 +37,7 @@ issuer.add_command(unbind)
 @issuer.command("add")
 @click.argument("name")
 @click.option(
-    "--url", help="The claim iss of an OpenID Connect issuer, in place of --key and --below."
+    "--url", help="The iss claim of an OpenID Connect issuer, instead of --key and --below."
 )
 @click.option(
     "--jwks",
@@ -49,7 +49,7 @@ issuer.add_command(unbind)
     "--client-id", help="With --url: offer it to `quorepo login`, as this public OAuth client."
 )
 @click.option(
-    "--scopes", help="What `login` asks for.  [default: openid profile email offline_access]"
+    "--scopes", help="Scopes for `login`.  [default: openid profile email offline_access]"
 )
 @click.option("--name-claim", help="With --url: the claim with a readable name, such as email.")
 @click.option(
@@ -71,9 +71,9 @@ issuer.add_command(unbind)
     "operations",
     type=click.Choice(get_args(TokenOperation), case_sensitive=False),
     multiple=True,
-    help="What its tokens may do at most. May be repeated.  [default: all]",
+    help="Limit its tokens to this operation. May be repeated.  [default: all]",
 )
-@click.option("--audience", default="", help="The claim aud.  [default: quorepo:CLUSTER_ID]")
+@click.option("--audience", default="", help="The aud claim.  [default: quorepo:CLUSTER_ID]")
 @click.option(
     "--max-ttl",
     "life_max_s",
@@ -83,7 +83,7 @@ issuer.add_command(unbind)
 @click.option(
     "--replace",
     is_flag=True,
-    help="Replace all keys and settings of this issuer. With --url, a setting that you omit stays.",
+    help="Replace all keys and settings of this issuer. With --url, omitted settings are kept.",
 )
 @request_id_option
 @common_options
@@ -103,9 +103,9 @@ def add(
     request_id: str | None,
     settings: Settings,
 ) -> None:
-    """Registers an issuer's public keys. NAME is the claim iss of its tokens.
+    """Registers an issuer's public keys. NAME is the iss claim of its tokens.
 
-    With --url, the nodes follow the keys that the issuer publishes, and its tokens get their rights
+    With --url, the nodes track the keys that the issuer publishes, and its tokens get their rights
     from `quorepo access issuer bind`.
 
     \b
@@ -161,13 +161,13 @@ def list_(settings: Settings) -> None:
 
 @issuer.command("revoke")
 @click.argument("name")
-@click.option("--sub", metavar="SUB", help="Only the tokens with this claim sub.")
+@click.option("--sub", metavar="SUB", help="Only the tokens with this sub claim.")
 @request_id_option
 @common_options
 def revoke(name: str, sub: str | None, request_id: str | None, settings: Settings) -> None:
-    """Revokes the tokens that an issuer has signed until now.
+    """Revokes the tokens that an issuer has signed so far.
 
-    New tokens need a later claim iat. If the issuer's private key was stolen, replace the key or
+    New tokens need a later iat claim. If the issuer's private key was stolen, replace the key or
     remove the issuer instead.
 
     \b

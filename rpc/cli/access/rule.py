@@ -22,17 +22,17 @@ _FLAGS = {
     "no_force": "Allow only fast-forwards: no deletion, and no moving of a tag.",
     "no_delete": "Allow no deletion.",
     "no_callbacks": "Forbid callbacks set by admins of narrower paths than yours.",
-    "no_webhooks": "The same for webhooks.",
-    "no_mirrors": "The same for mirrors.",
+    "no_webhooks": "Likewise, forbid webhooks.",
+    "no_mirrors": "Likewise, forbid mirrors.",
     "close_past": "Let only writers read commits that a force push or a deletion removed.",
-    "require_signatures": "Allow only new commits with a good signature of a known key.",
-    "sign_commits": "Let the server sign the commits that it makes. Needs an admin of /.",
+    "require_signatures": "Require a valid signature from a known key on new commits.",
+    "sign_commits": "Let the server sign the commits that it makes. Requires admin on /.",
 }
 _SIZES = {
     "max_file_bytes": "The largest file that may be added, such as 10MB or 1GiB.",
-    "max_push_bytes": "The largest pack that one push may bring.",
-    "max_repository_bytes": "The most bytes of its own that each repository may have.",
-    "max_total_bytes": "The most bytes that all repositories below the path may have together.",
+    "max_push_bytes": "Maximum pack size of a single push.",
+    "max_repository_bytes": "Maximum size of each repository's own data.",
+    "max_total_bytes": "Maximum total size of all repositories below the path.",
 }
 _NUMBERS = (*_SIZES, "max_repositories")
 _QUOTA = ("max_total_bytes", "max_repositories")
@@ -61,7 +61,7 @@ def _restrictions(*, hidden: bool) -> Callable[[_Function], _Function]:
             "--max-repositories",
             type=click.IntRange(1, 2**63 - 1),
             metavar="COUNT",
-            help="The most repositories that may exist below the path.",
+            help="Maximum number of repositories below the path.",
             hidden=hidden,
         ),
     ]
@@ -78,7 +78,7 @@ def _restrictions(*, hidden: bool) -> Callable[[_Function], _Function]:
 def rule() -> None:
     """Protect refs and limit sizes.
 
-    All rules that match a ref hold, for admins too. See docs/rules.md.
+    All rules that match a ref apply, even to admins. See docs/rules.md.
 
     \b
     Example:
@@ -98,7 +98,7 @@ def set_(
     """Sets a rule for the refs that match a pattern.
 
     It replaces the rule with the same path and pattern. A short pattern matches branches and tags.
-    Standard error tells how many refs the pattern matches now. Admins of narrower paths than yours
+    The number of matching refs is printed to standard error. Admins of narrower paths than yours
     cannot change a rule with a size, a quota or a ban.
 
     \b
@@ -140,7 +140,7 @@ def remove(
 ) -> None:
     """Removes the rule with exactly this path and pattern.
 
-    It accepts the options of `set`, and removes the whole rule whatever they say.
+    It accepts the options of `set`, but ignores them and removes the whole rule.
 
     \b
     Example:

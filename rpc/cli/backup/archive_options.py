@@ -75,7 +75,7 @@ def archive_failures() -> Iterator[None]:
     except (OSError, sqlite3.OperationalError) as error:
         raise Failure(
             f"cannot use the local disk: {error}",
-            next_step="make room, or name another folder with --scratch",
+            next_step="free disk space, or choose another folder with --scratch",
         ) from error
 
 
@@ -87,7 +87,7 @@ def under_way(work: str, again: str = "repeat the command") -> Iterator[None]:
             yield
     except Failure as failure:
         refusal = failure.__cause__
-        remedy = refusal.next_step if isinstance(refusal, ArchiveRefused) else "remove the cause"
+        remedy = refusal.next_step if isinstance(refusal, ArchiveRefused) else "fix the cause"
         raise Failure(
             f"{work} is not complete: {failure.cause}",
             next_step=f"{remedy}, and {again} (harmless)",

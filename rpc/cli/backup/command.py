@@ -12,7 +12,7 @@ _COMMANDS: dict[str, tuple[str, str]] = {
     "list": ("quorepo.rpc.cli.backup.list", "Show what can be restored."),
     "verify": ("quorepo.rpc.cli.backup.verify", "Try a restore into a scratch folder."),
     "expire": ("quorepo.rpc.cli.backup.expire", "Delete data older than the retention."),
-    "purge": ("quorepo.rpc.cli.backup.purge", "Remove a deleted repository for good."),
+    "purge": ("quorepo.rpc.cli.backup.purge", "Permanently remove a deleted repository."),
 }
 
 

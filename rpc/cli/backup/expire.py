@@ -20,7 +20,7 @@ from quorepo.rpc.cli.common.unit_options import Duration, Retention, duration_te
     "keep_s",
     type=Retention(needs_unit=True),
     required=True,
-    help="How far back a restore must reach, such as 30d or 6mo.",
+    help="How far back restores must be possible, such as 30d or 6mo.",
 )
 @click.option(
     "--wait",
@@ -30,7 +30,7 @@ from quorepo.rpc.cli.common.unit_options import Duration, Retention, duration_te
     show_default=True,
     help="Delete only what was marked this long ago. Less can harm a running upload or restore.",
 )
-@click.option("--dry-run", is_flag=True, help="Only say what would happen.")
+@click.option("--dry-run", is_flag=True, help="Only show what would happen.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @backup_options
 def command(
@@ -43,9 +43,9 @@ def command(
 ) -> None:
     """Deletes backup data that no restore within --keep needs. Run it daily, from one machine.
 
-    A run marks such objects. A run at least a day later looks again, and deletes those that are
-    still not needed. The newest intact base always stays. Nothing expires while the kept log or
-    bases are damaged. The store's credentials must allow deleting. Without --from and --config the
+    One run marks such objects. Another run, at least a day later, deletes those that are still
+    unneeded. The newest intact base is always kept. Nothing expires while the retained log or bases
+    are damaged. The store's credentials must allow deleting. Without --from and --config the
     command asks the cluster where the archive is.
 
     \b

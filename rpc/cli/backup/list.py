@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 def command(
     source: ArchiveOptions, settings: Settings, repositories: bool, at: datetime | None
 ) -> None:
-    """Shows the archive's timelines, the moments that can be restored, gaps, bases and bytes.
+    """Shows the archive's timelines, restorable time ranges, gaps, bases and size.
 
-    It judges by the archived log; only quorepo backup verify reads packs. Without --from and
+    It relies on the archived log; only quorepo backup verify reads packs. Without --from and
     --config it asks the cluster where the archive is.
 
     \b

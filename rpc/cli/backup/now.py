@@ -18,11 +18,11 @@ _WAIT_S = 600.0
 @click.option("--base", is_flag=True, help="Also write a new base, which makes a restore faster.")
 @common_options
 def command(settings: Settings, base: bool) -> None:
-    """Returns when the archive can restore everything that was acknowledged before.
+    """Waits until all changes acknowledged so far can be restored from the archive.
 
-    The leaders upload what is waiting, check that the store still has every object that a restore
-    needs, and replace what it lost. Without --timeout the command waits ten minutes. Only for
-    admins. If a tier has lost files, the command archives all the rest and exits with 6.
+    The leaders upload pending changes, check that the store still has every object that a restore
+    needs, and replace missing objects. Without --timeout the command waits ten minutes. Admins
+    only. If a tier has lost files, the command archives all the rest and exits with 6.
 
     \b
     Examples:

@@ -27,19 +27,19 @@ _REMAINS = (
 
 @click.command("purge")
 @click.argument("name", metavar="PATH|ID")
-@click.option("--dry-run", is_flag=True, help="Only say what would happen.")
+@click.option("--dry-run", is_flag=True, help="Only show what would happen.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @backup_options
 def command(
     source: ArchiveOptions, settings: Settings, name: str, dry_run: bool, yes: bool
 ) -> None:
-    """Removes a deleted repository for good, from every moment of the archive.
+    """Permanently removes a deleted repository from the archive's entire history.
 
-    No restore brings it back. Packs that forks or other repositories share stay, and the command
-    names those repositories. If the archive's cluster answers, the repository is purged there too;
-    with --from or --config the command also works without a cluster. The store's credentials must
-    allow deleting and overwriting. The command waits 15 seconds to detect a second cluster
-    with the same id. If it is interrupted, run it again.
+    It can never be restored. Packs shared with forks or other repositories are kept, and the
+    command lists those repositories. If the archive's cluster is reachable, the repository is
+    purged there too; with --from or --config the command also works without a cluster. The store's
+    credentials must allow deleting and overwriting. The command waits 15 seconds to detect a second
+    cluster with the same id. If it is interrupted, run it again.
 
     \b
     Examples:
@@ -89,7 +89,7 @@ def command(
                 emit_done(document, settings.output, _lines(document))
                 return
             note(_lines(document))
-            confirm("Purge it for good?", yes=False, again="repeat the command with --yes")
+            confirm("Purge it permanently?", yes=False, again="repeat the command with --yes")
         if has_cluster or abs(time.time() - known.newest_ms / 1000) < 4 * NOTICE_S:
             watch_for_rivals(whole)  # the deletion may be a copy's
         if has_cluster:

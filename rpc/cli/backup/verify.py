@@ -22,7 +22,7 @@ _SHOWN_MAX = 50
 
 @click.command("verify")
 @click.option(
-    "--all", "everything", is_flag=True, help="All repositories, and all that older moments need."
+    "--all", "everything", is_flag=True, help="All repositories, including older restore points."
 )
 @click.option(
     "--sample",
@@ -41,10 +41,10 @@ def command(
 ) -> None:
     """Restores repositories into a scratch folder, and checks checksums and reachability.
 
-    The folder needs room for the states and the largest repository. The command records its verdict
-    in the archive, and marks damaged objects so that the next base writes them anew. Damage to
-    older moments fails only --all. The exit code is 6 for damage, and 3 if the store does not
-    answer. Without --from and --config it asks the cluster where the archive is.
+    The folder needs space for the states and the largest repository. The command records the result
+    in the archive, and marks damaged objects so that the next base rewrites them. Damage to older
+    restore points is a failure only with --all. The exit code is 6 for damage, and 3 if the store
+    does not answer. Without --from and --config it asks the cluster where the archive is.
 
     \b
     Examples:
@@ -76,7 +76,7 @@ def command(
         if not (everything and is_recorded):
             step = f"quorepo backup verify --all marks all damage if it may write, and {step}"
         if report.present_is_sound:
-            step += ". Lost older moments fail --all until they expire"
+            step += ". Lost older restore points fail --all until they expire"
         raise Failure("the archive is damaged", next_step=step, exit_code=EXIT_FOUND)
 
 

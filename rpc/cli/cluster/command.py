@@ -85,10 +85,10 @@ def health(context: click.Context, /, settings: Settings) -> None:
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @common_options
 def cut_history(before: datetime, yes: bool, settings: Settings) -> None:
-    """Removes old ref logs, events and audited changes for good.
+    """Permanently removes old ref logs, events and audited changes.
 
-    Refs and commits stay. So does the history of the last storage.prune_grace_s, and at least of
-    26 hours. With storage.history_retention_s the cluster removes old history automatically.
+    Refs and commits are kept, as is the history of the last storage.prune_grace_s (at least 26
+    hours). With storage.history_retention_s the cluster removes old history automatically.
 
     \b
     Example:
@@ -96,7 +96,7 @@ def cut_history(before: datetime, yes: bool, settings: Settings) -> None:
     """
     wanted = before.replace(microsecond=0)
     again = f"quorepo cluster cut-history --before {moment(wanted)} --yes"
-    confirm(f"Remove the history before {moment(wanted)} for good?", yes=yes, again=again)
+    confirm(f"Permanently remove the history before {moment(wanted)}?", yes=yes, again=again)
     with api_client(settings) as client:
         cut = client.cluster.cut_history(wanted)
     if cut.before != wanted:
@@ -114,11 +114,11 @@ def cut_history(before: datetime, yes: bool, settings: Settings) -> None:
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @common_options
 def finish_upgrade(dry_run: bool, yes: bool, settings: Settings) -> None:
-    """Raises a held level, which turns new features on and ends the way back.
+    """Raises a held level, which enables new features and rules out a rollback.
 
-    Nodes that start with QUOREPO_HOLD_LEVEL=1 hold the level. All members must serve with the new
-    release. If you came from 0.7.0 or earlier, copy the backup first: those releases cannot restore
-    it afterwards.
+    Nodes that start with QUOREPO_HOLD_LEVEL=1 hold the level. All members must be serving on the
+    new release. If you upgraded from 0.7.0 or earlier, copy the backup first: those releases cannot
+    restore it afterwards.
 
     \b
     Example:
@@ -136,7 +136,7 @@ def finish_upgrade(dry_run: bool, yes: bool, settings: Settings) -> None:
         elif dry_run:
             done = f"the level would rise {rise}: nothing was changed"
         else:
-            question = f"Raise the level {rise}? No node can go back to its former release then"
+            question = f"Raise the level {rise}? No node can be rolled back afterwards"
             confirm(question, yes=yes, again="quorepo cluster finish-upgrade --yes")
             client.call(cluster_pb2.FinishUpgradeRequest())
             done = f"done: the level rose {rise}"
@@ -156,7 +156,7 @@ def finish_upgrade(dry_run: bool, yes: bool, settings: Settings) -> None:
 @click.option("--dry-run", is_flag=True, help="Show the plan, change nothing.")
 @common_options
 def transfer_leader(settings: Settings, group: int | None, to_node: str, dry_run: bool) -> None:
-    """Hands the leadership to another node.
+    """Transfers leadership to another node.
 
     \b
     Example:

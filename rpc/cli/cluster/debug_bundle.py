@@ -93,10 +93,10 @@ def debug_bundle(
 ) -> None:
     """Writes a .tar.gz for diagnosing a problem; tokens, keys and passwords are left out.
 
-    The file contains status, health, the members and their history, versions, and the metrics and
-    a profile of two seconds of the nodes that answer. On a node's machine, --config adds the
-    configuration and doctor's findings. --log adds the last 4 MiB of a log. manifest.json lists
-    what could not be collected. The file reveals repository paths, node names and addresses.
+    The file contains status, health, the members and their history, versions, and the metrics and a
+    two-second profile of each reachable node. On a node's machine, --config adds the configuration
+    and doctor's findings. --log adds the last 4 MiB of a log. manifest.json lists what could not be
+    collected. The file reveals repository paths, node names and addresses.
 
     \b
     Examples:

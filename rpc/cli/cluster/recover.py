@@ -56,7 +56,7 @@ def recover(
     without_archive: bool,
     output: str,
 ) -> None:
-    """Recovers from a surviving node when the majority of a cluster is lost for good.
+    """Recovers from a surviving node when the majority of a cluster is permanently lost.
 
     Stop the survivor, and run this on its machine as the user that runs the node. The survivor
     becomes the only member of a new cluster, with everything that its log holds. It refuses the old
@@ -66,10 +66,10 @@ def recover(
     longest.
 
     With backup.url, the command also supersedes the old cluster in the archive, waits until its
-    lease has ended, and takes from the archive what this disk lacks.
+    lease has expired, and fetches any missing data from the archive.
 
     If you can still start a majority, do that instead. Members of the old cluster must stay off;
-    afterwards `quorepo cluster health` names the commands that add them again.
+    afterwards `quorepo cluster health` prints the commands to add them back.
 
     \b
     Examples:
@@ -99,7 +99,7 @@ def recover(
         if node.backup.url and not takeover.is_prepared:
             _refuse_working_cluster(best, node)
         confirm_by_name(
-            "what the lost members acknowledged and this disk never received is lost for good"
+            "what the lost members acknowledged and this disk never received is permanently lost"
             + (", unless the archive has it" if takeover.logs else ""),
             best.cluster_id,
             force=force,

@@ -15,14 +15,14 @@ from quorepo.rpc.cli.common.output import emit_done, note
 
 
 @click.command("rewind-time")
-@click.option("--dry-run", is_flag=True, help="Only say what would happen.")
+@click.option("--dry-run", is_flag=True, help="Only show what would happen.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @common_options
 def rewind_time(dry_run: bool, yes: bool, settings: Settings) -> None:
-    """Sets log time back to the clocks, after they were ahead for a while.
+    """Resets log time to the current time, after the clocks have run ahead.
 
-    Correct the clocks first. Changes that are dated in the future get the present time, which
-    cannot be undone. Use an admin token from auth.tokens_file, because other tokens may count as
+    Correct the clocks first. Changes that are dated in the future get the current time, which
+    cannot be undone. Use an admin token from auth.tokens_file, because other tokens may appear
     expired. See docs/clocks.md.
 
     \b

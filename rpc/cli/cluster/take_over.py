@@ -37,9 +37,9 @@ if TYPE_CHECKING:
 @click.option(
     "--planned",
     is_flag=True,
-    help="The old site runs: stop its writes, and wait until all of them are here.",
+    help="The old site is up: stop its writes and wait until they are replicated.",
 )
-@click.option("--force", is_flag=True, help="Continue although the old site has a leader.")
+@click.option("--force", is_flag=True, help="Continue even if the old site has a leader.")
 @without_archive_option
 @click.option("--dry-run", is_flag=True, help="Show what would be lost, change nothing.")
 @click.option("--yes", "-y", is_flag=True, help="Do not ask.")
@@ -48,11 +48,11 @@ def take_over(config: str, output: str, **flags: bool) -> None:
     """Makes a learner at the second site the only voter, in place of the old site.
 
     Stop one learner, run this on its machine as the user that runs the node, and start it again.
-    The command supersedes the old site in the archive, waits until its lease has ended, takes from
-    the archive what the learner lacks, and says what is lost. If it is interrupted, run it again.
+    The command supersedes the old site in the archive, waits until its lease has expired, fetches
+    any missing data from the archive, and reports what is lost. If it is interrupted, run it again.
 
-    Afterwards `quorepo cluster health` names the commands that add the other nodes of both sites
-    again. To give a learner a vote in a running cluster, use `quorepo node promote`.
+    Afterwards `quorepo cluster health` prints the commands to add back the other nodes of both
+    sites. To give a learner a vote in a running cluster, use `quorepo node promote`.
 
     \b
     Examples:
@@ -62,7 +62,7 @@ def take_over(config: str, output: str, **flags: bool) -> None:
     """
     require_linux()
     if flags["planned"] and (flags["force"] or flags["without_archive"]):
-        raise click.UsageError("--planned excludes --force and --without-archive")
+        raise click.UsageError("--planned conflicts with --force and --without-archive")
     with stopped_node(config, dry_run=flags["dry_run"]) as (node, scratch):
         report = _take_over(node, config, flags, scratch)
     report["lost"] = takeover_loss(report, is_planned=flags["planned"])
@@ -98,7 +98,7 @@ def _take_over(
 
     survivor = asyncio.run(look(node.node.data_dir, GROUPS, scratch))
     if not survivor.others:
-        raise _refused(f"{survivor.node} is the only member already", "start it")
+        raise _refused(f"{survivor.node} is already the only member", "start it")
     settings = takeover_settings(node, "promote", without_archive=flags["without_archive"])
     takeover, old = Takeover(survivor, settings), OldSite(survivor, load_peer_credentials(node))
     planned = flags["planned"] and not takeover.is_prepared
@@ -114,7 +114,7 @@ def _take_over(
         note("\n".join(_lines(preview, node, is_planned=planned)))
     given = "".join(f" --{name.replace('_', '-')}" for name, is_set in flags.items() if is_set)
     confirm(
-        f"Give up all other nodes for good, and go on with {survivor.node}?",
+        f"Permanently abandon all other nodes and continue with {survivor.node}?",
         yes=flags["yes"],
         again=f"quorepo cluster take-over --config {shlex.quote(config)}{given} --yes",
     )
@@ -140,7 +140,7 @@ def _check(old: OldSite, node: NodeConfig, flags: dict[str, bool]) -> None:
     elif old.leaders and not (flags["force"] or flags["dry_run"]):
         raise _refused(
             f"the old site still works, led by {', '.join(old.leaders)}",
-            "--planned switches without a loss; --force may lose its latest writes",
+            "--planned switches without data loss; --force may lose its latest writes",
         )
 
 

@@ -95,7 +95,7 @@ def after_claim() -> Iterator[None]:
     try:
         yield
     except (QuorepoError, FatalError, OSError, sqlite3.OperationalError) as error:
-        why, step = str(error), "remove the cause and run this again"
+        why, step = str(error), "fix the cause and run this again"
         if isinstance(error, QuorepoError):
             why, step = error.message, error.next_step or step
         raise Failure(
@@ -198,7 +198,7 @@ def _lock(data_dir: Path, stack: contextlib.ExitStack, *, writes: bool) -> None:
 
     if not data_dir.is_dir():
         raise Failure(
-            f"{data_dir} is not there; nothing was changed",
+            f"{data_dir} does not exist; nothing was changed",
             next_step="run this on a survivor's machine, with its configuration",
             exit_code=EXIT_REFUSED,
         )

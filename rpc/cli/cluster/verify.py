@@ -18,18 +18,18 @@ _POLL_S = 0.5
 
 @click.command("verify")
 @click.option("--no-wait", is_flag=True, help="Start the pass, show its progress and return.")
-@click.option("--show", is_flag=True, help="Start nothing: show the running pass, or the last.")
+@click.option("--show", is_flag=True, help="Only show the current or most recent pass.")
 @common_options
 @click.pass_context
 def verify(context: click.Context, /, settings: Settings, no_wait: bool, show: bool) -> None:
-    """Checks all packs of all nodes against their SHA-256, and replaces bad packs by good copies.
+    """Verifies the SHA-256 of every pack on every node, and replaces damaged packs.
 
     It also compares the repositories of all nodes, revision by revision. A repository that differs
     from the majority's has diverged: its node goes out of service, and `quorepo cluster
     health` says how to replace it.
 
-    The nodes also run such passes by themselves (storage.scrub_interval_s, scrub_bytes_per_s). An
-    interrupted command does not end the pass.
+    The nodes also run these passes automatically (storage.scrub_interval_s, scrub_bytes_per_s).
+    Interrupting the command does not stop the pass.
 
     Exit codes: 0 everything is intact or was repaired, 6 some packs are still damaged or missing, 3
     a member was not verified, because it did not answer or was still catching up.

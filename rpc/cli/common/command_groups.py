@@ -70,7 +70,7 @@ class CommandGroup(click.Group):
         similar = difflib.get_close_matches(typed, [*known, "help"], 1, _LIKENESS_MIN)
         if meant := list(_named(ctx, self, typed)) or similar:
             return _did_you_mean(ctx, meant)
-        listing, root = f"known are {', '.join(known)}", ctx.find_root()
+        listing, root = f"available: {', '.join(known)}", ctx.find_root()
         elsewhere = list(_named(root, root.command, typed))
         return f"{listing}; {_did_you_mean(root, elsewhere)}" if elsewhere else listing
 

@@ -57,7 +57,7 @@ def confirm_by_name(
     if not force:
         raise NeedsForce(
             f"refused: {danger}; nothing was changed",
-            next_step=f"{safe}; or, to do it all the same: {again}" if safe else again,
+            next_step=f"{safe}; or, to do it anyway: {again}" if safe else again,
             exit_code=EXIT_REFUSED,
         )
     if safe:

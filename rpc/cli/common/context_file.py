@@ -101,7 +101,7 @@ class Contexts:
         except OSError as error:
             raise Failure(
                 f"cannot write {str(path)!r}: {error.strerror}; the contexts were not changed",
-                next_step="set XDG_CONFIG_HOME to a folder that can be written",
+                next_step="set XDG_CONFIG_HOME to a writable folder",
             ) from error
 
 

@@ -24,18 +24,18 @@ EXIT_INTERRUPTED = 130
 EXIT_CODES = {
     0: "done; for a check: no problem found",
     EXIT_FAILED: "failed; nothing was changed by this run",
-    EXIT_USAGE: "wrong usage; nothing was tried",
+    EXIT_USAGE: "usage error; nothing was tried",
     EXIT_UNAVAILABLE: "no node or no majority answers; nothing was changed, try again later",
-    EXIT_UNKNOWN: "the outcome is not known; repeating with its request id is harmless",
+    EXIT_UNKNOWN: "the outcome is unknown; it is safe to retry with the same request id",
     EXIT_REFUSED: "refused by a safety check or not confirmed; nothing was changed",
     EXIT_FOUND: "a check found a problem; nothing was changed",
     EXIT_PARTLY: "mirror sync, node shrink, user, login, logout: may be only partly done",
-    69: "serve: the machine lacks a listener's address",
+    69: "serve: a listen address is not available",
     70: "serve: a process cannot start",
-    74: "serve: I/O error of the disk",
-    75: "serve: this node runs already",
-    78: "serve: wrong configuration, or an incompatible data directory",
-    EXIT_INTERRUPTED: "interrupted; what had been asked of the cluster may still be done",
+    74: "serve: disk I/O error",
+    75: "serve: this node is already running",
+    78: "serve: invalid configuration, or an incompatible data directory",
+    EXIT_INTERRUPTED: "interrupted; requests already sent may still take effect",
 }
 
 

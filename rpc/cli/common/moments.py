@@ -187,7 +187,7 @@ def _read(text: str, today: date) -> tuple[datetime, str]:
         raise ValueError(text)
     found = _day(" ".join(day).lower(), today)
     if any(weekday != found.isoweekday() for weekday in weekdays):
-        raise Unclear(f"names another weekday than {found}, which is a {found:%A}")
+        raise Unclear(f"names a different weekday than {found}, which is a {found:%A}")
     written = datetime.combine(found, _time(clock) if clock else time(), *offsets[:1])
     return written, "".join(names)
 

@@ -32,7 +32,7 @@ request_id_option = click.option(
     "--request-id",
     type=click.UUID,
     callback=lambda _context, _parameter, value: value and str(value),
-    help="Repeat an earlier request whose outcome is not known (a UUID).",
+    help="Retry an earlier request whose outcome is unknown (a UUID).",
 )
 
 
@@ -127,7 +127,7 @@ def output_option(
         "-o",
         "--output",
         type=click.Choice(formats),
-        help="How results are printed.  [default: table]",
+        help="Output format.  [default: table]",
     )
     @click.pass_context
     @functools.wraps(function)
@@ -143,7 +143,7 @@ def common_options(
 ) -> Callable[..., Any]:
     """Adds the options that all client commands share; the command gets `settings`."""
 
-    @click.option("--context", "cluster", metavar="NAME", help="A cluster by name.")
+    @click.option("--context", "cluster", metavar="NAME", help="The context to use.")
     @click.option(
         "--endpoint",
         "endpoints",
@@ -151,7 +151,7 @@ def common_options(
         multiple=True,
         help="A node's gRPC API. Repeat it to try several nodes in turn.",
     )
-    @click.option("--token-file", type=click.Path(dir_okay=False), help="File with the token.")
+    @click.option("--token-file", type=click.Path(dir_okay=False), help="Access token file.")
     @click.option("--ca-file", type=click.Path(dir_okay=False), help="CA certificates: use TLS.")
     @click.option(
         "--timeout",

@@ -26,7 +26,7 @@ _DEFAULT_DATA_DIR = "demo-data"
 @click.option(
     "--nodes",
     type=click.IntRange(1, 9),
-    help="How many nodes; never changes for a data directory.  [default: 3]",
+    help="Number of nodes; fixed for a data directory.  [default: 3]",
 )
 @click.option(
     "--data-dir",
@@ -36,10 +36,10 @@ _DEFAULT_DATA_DIR = "demo-data"
 @click.option(
     "--base-port",
     type=click.IntRange(1024, 65532),
-    help="Node i listens on P+10*(i-1) (http), +1 (grpc), +2 (metrics), +3 (peers); never changes "
-    "for a data directory.  [default: 7420]",
+    help="Node i listens on P+10*(i-1) (http), +1 (grpc), +2 (metrics), +3 (peers); fixed for a "
+    "data directory.  [default: 7420]",
 )
-@click.option("--ephemeral", is_flag=True, help="Remove the data at the end.")
+@click.option("--ephemeral", is_flag=True, help="Remove the data on exit.")
 @click.option(
     "--create-on-push/--no-create-on-push",
     default=True,
@@ -63,12 +63,12 @@ _DEFAULT_DATA_DIR = "demo-data"
 @click.option(
     "--restore-from",
     metavar="URL",
-    help="Begin with everything that this archive holds. The demo only reads the archive.",
+    help="Start with the contents of this archive. The demo only reads the archive.",
 )
 @click.option(
     "--at",
     type=PointInTime(or_revision=True),
-    help="The moment to restore: ISO 8601, or '10m ago'.",
+    help="The time to restore to: ISO 8601, or '10m ago'.",
 )
 @click.option(
     "--key-file",
@@ -87,10 +87,10 @@ def command(
     at: datetime | Revision | None,
     key_file: Path | None,
 ) -> None:
-    """Runs a cluster on localhost, each node with real processes and a directory of its own.
+    """Runs a cluster on localhost, each node with real processes and its own directory.
 
     Prints the clone URLs and things to try once every node is ready, and writes demo.json. Ctrl-C
-    stops every node. The data stays (unless --ephemeral), and the next start finds the same
+    stops every node. The data is kept (unless --ephemeral), and the next start finds the same
     repositories. The demo does not restart a node that was killed.
 
     \b

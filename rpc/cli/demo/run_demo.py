@@ -85,7 +85,7 @@ def check_ports_free(nodes: Sequence[DemoNode]) -> None:
         more = f" and {len(taken) - 1} more" if len(taken) > 1 else ""
         other = " and --data-dir" if nodes[0].data_dir.exists() else ""
         raise ConfigError(
-            f"taken already: {taken[0]}{more}; nothing was started",
+            f"already in use: {taken[0]}{more}; nothing was started",
             next_step=f"stop what listens there, or choose another --base-port{other}",
         )
 
@@ -96,7 +96,7 @@ def _refuse_running(nodes: Sequence[DemoNode]) -> None:
         who = ", ".join(f"{node.name} (process {found.pid})" for node, found in running)
         pids = " ".join(str(found.pid) for _node, found in running)
         raise ConfigError(
-            f"nodes of this demo are running already: {who}; nothing was started",
+            f"nodes of this demo are already running: {who}; nothing was started",
             next_step=f"kill {pids}",
         )
 

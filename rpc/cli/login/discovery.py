@@ -65,7 +65,7 @@ def candidate_urls(address: str) -> list[list[str]]:
     """Returns the git URLs that an address may stand for, grouped by server."""
     match = _ADDRESS.fullmatch(address.strip())
     if not match or int(match["port"] or 0) > 65535:  # not quoted, because it may hold a token
-        raise Failure("the address is no URL such as https://git.example.com", exit_code=EXIT_USAGE)
+        raise Failure("expected a URL such as https://git.example.com", exit_code=EXIT_USAGE)
     scheme, host, path = (match["scheme"] or "").lower(), match["host"].lower(), match["path"] or ""
     port = int(match["port"] or 0)
     if scheme in ("http", "https"):
@@ -154,7 +154,7 @@ def _ask_trusted(url: str, ca_pem: bytes | None, fingerprint: str | None) -> Clu
         confirm("Is that the fingerprint that your admin gave you?", yes=False, again=again)
     elif cluster and fingerprint and _digits(fingerprint) != actual:
         raise Failure(
-            f"the CA of {url} has another fingerprint: {actual}",
+            f"the CA of {url} has the wrong fingerprint: {actual}",
             next_step="do not trust it unless your admin confirms that one",
             exit_code=EXIT_REFUSED,
         )

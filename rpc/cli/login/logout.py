@@ -18,7 +18,7 @@ from quorepo.rpc.cli.login import git_config
 
 
 @click.command("logout")
-@click.option("--context", "name", metavar="NAME", help="A cluster by name.  [default: current]")
+@click.option("--context", "name", metavar="NAME", help="The context to use.  [default: current]")
 @output_option
 def command(name: str | None, output: str) -> None:
     """Removes the token, the context and the git settings that `login` saved.

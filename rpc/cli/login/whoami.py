@@ -13,7 +13,7 @@ from quorepo.rpc.common.labels import with_label
 @click.command("whoami")
 @common_options
 def command(settings: Settings) -> None:
-    """Asks the cluster for your name, your groups and your token's expiry.
+    """Shows your name, your groups and your token's expiry.
 
     \b
     Example:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 @click.command("mcp")
-@click.option("--read-only", is_flag=True, help="Leave out the tools that write.")
+@click.option("--read-only", is_flag=True, help="Offer only read-only tools.")
 @author_option(required=False)
 @common_options
 def command(read_only: bool, author: Signature | None, settings: Settings) -> None:

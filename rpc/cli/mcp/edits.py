@@ -54,7 +54,7 @@ def _listed(value: object) -> object:
     if not isinstance(value, dict):
         return value
     if not all(isinstance(text, str | None) for text in value.values()):
-        raise ValueError("this is no map from paths to texts; send a list of changes")
+        raise ValueError("this is not a map from paths to texts; send a list of changes")
     if _fields(value) - {"path", "text"}:
         raise ValueError("a map's keys are file names; send a list even for one change: [{...}]")
     return [{"path": path, "text": text, "delete": text is None} for path, text in value.items()]

@@ -53,7 +53,7 @@ class Reads:
         rows = self.client.refs.list(repository, prefix, page_size=_PAGE_ROWS)
         answer = _page(rows, page, lambda row: {"name": row.name, "oid": row.oid})
         if not answer["items"] and ("*" in prefix or not "refs/".startswith(prefix[:5])):
-            raise ToolError("prefix is the start of a full name, such as refs/heads/, and no glob")
+            raise ToolError("prefix is the start of a full name, such as refs/heads/, not a glob")
         return answer
 
     def list_files(

@@ -227,7 +227,7 @@ def _wait(settings: Settings, client: Client, change: Any) -> Any:
 def _goes_on(change: Any, why: str) -> Failure:
     cancel = "" if change.kind == "remove" else "; to undo it: quorepo node cancel"
     return Failure(
-        f"{why}; the change of {change.node} was recorded and goes on without this command",
+        f"{why}; the change of {change.node} was recorded and continues without this command",
         next_step="quorepo node list; to wait for it: the same command with --request-id "
         f"{uuid.UUID(hex=change.change_id)}{cancel}",
         exit_code=EXIT_UNKNOWN,

@@ -19,12 +19,12 @@ from quorepo.rpc.cli.common.platforms import require_linux
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @output_option
 def clear_disk_error(config: str, yes: bool, output: str) -> None:
-    """Lets a node start again after an error of its disk.
+    """Lets a node start again after a disk error.
 
-    A node notes a disk error in its data directory, and does not start while the note is there.
-    Clear the note only if you have checked the disk, found it healthy, and remounted it or
-    restarted the machine. Otherwise replace the disk. Run this on the node's machine, as the user
-    that runs the node. Without a note, the command changes nothing.
+    A node records a disk error in its data directory, and will not start while that record exists.
+    Clear the error only if the disk is checked and healthy, and you remounted it or restarted the
+    machine. Otherwise replace the disk. Run this on the node's machine, as the user that runs the
+    node. If no error is recorded, the command changes nothing.
 
     \b
     Examples:
@@ -50,8 +50,8 @@ def clear_disk_error(config: str, yes: bool, output: str) -> None:
         raise Failure(error.message, next_step=error.next_step) from error
     except OSError as error:
         raise Failure(
-            f"cannot clear the note: {error}",
-            next_step="run this as the user that runs the node, on a disk that can be written",
+            f"cannot clear the disk error: {error}",
+            next_step="run this as the user that runs the node, on a writable disk",
         ) from error
     line = "cleared: the node may start again" if found else f"{data_dir} has no disk error noted"
     emit({"data_dir": str(data_dir), "cleared": found}, output, lambda: say(line))

@@ -47,7 +47,7 @@ def _change_options(function: Callable[..., Any]) -> Callable[..., Any]:
     for option in (
         click.option("--dry-run", is_flag=True, help="Show the plan, change nothing."),
         click.option("--yes", is_flag=True, help="Do not ask when the plan is safe."),
-        click.option("--force", is_flag=True, help="Do it although the plan is refused."),
+        click.option("--force", is_flag=True, help="Proceed even if the plan is unsafe."),
         click.option("--cluster-name", help="The cluster's name, for --force without a terminal."),
         request_id_option,
     ):
@@ -58,7 +58,7 @@ def _change_options(function: Callable[..., Any]) -> Callable[..., Any]:
 @command.command("list")
 @common_options
 def node_list(settings: Settings) -> None:
-    """Lists the members, the newcomers and any running change.
+    """Lists the members, joining nodes and any change in progress.
 
     \b
     Example:
@@ -195,20 +195,20 @@ def _run(settings: Settings, verb: str, request: Any, **how: Any) -> None:
 @command.command("add")
 @click.argument("node")
 @click.option(
-    "--peer-address", default="", metavar="HOST:PORT", help="The newcomer's peer address."
+    "--peer-address", default="", metavar="HOST:PORT", help="The new node's peer address."
 )
 @click.option(
     "--wait",
     "wait_s",
     type=Duration(min_s=0, or_never=True),
     default=0,
-    help="How long to wait for a newcomer that does not answer yet.",
+    help="How long to wait for the new node to respond.",
 )
 @click.option("--learner", is_flag=True, help="Keep it a learner until `quorepo node promote`.")
 @_change_options
 @common_options
 def add(settings: Settings, node: str, peer_address: str, learner: bool, **how: Any) -> None:
-    """Adds a started, waiting node. It is a learner until it has caught up, and then a voter.
+    """Adds a node that is waiting to join. It is a learner until it catches up, then a voter.
 
     \b
     Examples:
@@ -226,7 +226,7 @@ def add(settings: Settings, node: str, peer_address: str, learner: bool, **how: 
 @_change_options
 @common_options
 def promote(settings: Settings, node: str, **how: Any) -> None:
-    """Gives a learner the vote, once it has caught up.
+    """Promotes a learner to a voter once it has caught up.
 
     \b
     Example:
@@ -258,7 +258,7 @@ def demote(settings: Settings, node: str, **how: Any) -> None:
 @_change_options
 @common_options
 def remove(settings: Settings, node: str, **how: Any) -> None:
-    """Removes a member for good, dead or alive; a leader hands over first.
+    """Permanently removes a member, running or not; a leader transfers leadership first.
 
     \b
     Example:
@@ -353,7 +353,7 @@ def _drain(
 @request_id_option
 @common_options
 def drain(settings: Settings, node: str, dry_run: bool, request_id: str | None) -> None:
-    """Makes a node hand over its leaderships and refuse pushes; it stays a member.
+    """Makes a node transfer leadership and refuse pushes; it stays a member.
 
     \b
     Example:
@@ -368,7 +368,7 @@ def drain(settings: Settings, node: str, dry_run: bool, request_id: str | None) 
 @request_id_option
 @common_options
 def undrain(settings: Settings, node: str, dry_run: bool, request_id: str | None) -> None:
-    """Lets a node lead and take pushes again.
+    """Lets a node lead and accept pushes again.
 
     \b
     Example:

@@ -26,8 +26,8 @@ def export(target: Path, config: str, below: str, output: str) -> None:
 
     It needs no cluster and no majority, and changes nothing in the data directory. It includes
     hidden refs, deleted repositories, and pushes that are only in the journal. DIR must be new or
-    empty. Every object that a ref reaches is read again; the exit code is 6 if a repository is
-    incomplete. Evicted files come from the tier, or else from the backup.
+    empty. Every reachable object is read back; the exit code is 6 if a repository is incomplete.
+    Evicted files come from the tier, or else from the backup.
 
     \b
     Examples:

@@ -20,8 +20,8 @@ _POLL_INTERVAL_S = 1.0
 def hold(file: Path) -> None:
     """Keeps a node from starting while FILE exists. Run it before `quorepo serve`.
 
-    The Helm chart runs it as an init container, so that another pod can use the node's volume for
-    a restore, a recovery or an export. The exit code is 0 only if FILE is not there.
+    The Helm chart runs it as an init container, so that another pod can use the node's volume for a
+    restore, a recovery or an export. The exit code is 0 only if FILE does not exist.
 
     \b
     Example:

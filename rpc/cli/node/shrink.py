@@ -33,7 +33,7 @@ _HEALTH_SAYS_HOW = "quorepo cluster health says how"
 
 
 @click.command("shrink")
-@click.option("--to", type=click.IntRange(min=0), required=True, help="How many nodes stay.")
+@click.option("--to", type=click.IntRange(min=0), required=True, help="How many nodes to keep.")
 @click.option("--prefix", required=True, help="The nodes' names without their numbers.")
 @click.option(
     "--statefulset",
@@ -41,17 +41,17 @@ _HEALTH_SAYS_HOW = "quorepo cluster health says how"
     help="In a pod: remove nothing unless this StatefulSet has more replicas, and fail if this "
     "release is too old for the cluster.",
 )
-@click.option("--dry-run", is_flag=True, help="Name the nodes, change nothing.")
+@click.option("--dry-run", is_flag=True, help="List the nodes, change nothing.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @common_options
 def shrink(
     settings: Settings, to: int, prefix: str, statefulset: str | None, dry_run: bool, yes: bool
 ) -> None:
-    """Removes the members with a number of --to or more: unreachable first, then the highest.
+    """Removes the members numbered --to or higher: unreachable ones first, then the highest.
 
-    The nodes are numbered from 0, as the pods of a StatefulSet are. Each removal has the checks of
-    `node remove`. Three voters must stay, and all voters that stay must serve within --timeout.
-    After an interruption, run the command again.
+    The nodes are numbered from 0, as the pods of a StatefulSet are. Each removal is checked as in
+    `node remove`. At least three voters must remain, and all of them must be serving within
+    --timeout. After an interruption, run the command again.
 
     \b
     Example:
@@ -93,7 +93,7 @@ def _refuse_older_image(settings: Settings) -> None:
         raise Failure(
             f"the cluster is at level {level}, and this image knows level {LEVEL}",
             conclusion="nothing was changed",
-            next_step="keep the newer image: a finished upgrade has no way back",
+            next_step="keep the newer image: a finished upgrade cannot be rolled back",
             exit_code=EXIT_REFUSED,
         )
 
@@ -203,7 +203,7 @@ def _remove_all(settings: Settings, prefix: str, to: int, first: Sequence[str]) 
             gone = ", ".join(name for name in seen if name not in left)
             raise Failure(
                 f"{gone} left the cluster, and then: {failure.cause}",
-                next_step=f"remove the cause, and run this again; {failure.next_step}".rstrip("; "),
+                next_step=f"fix the cause, and run this again; {failure.next_step}".rstrip("; "),
                 exit_code=EXIT_PARTLY,
             ) from failure
 

@@ -36,16 +36,16 @@ class _NodeState(NamedTuple):
     type=Duration(min_s=0, or_never=True),
     default="5min",
     show_default=True,
-    help="Longest time to wait.",
+    help="Maximum time to wait.",
 )
 @common_options
 def wait(settings: Settings, node: str, limit_s: float) -> None:
     """Waits until the node serves: it belongs to the cluster, has a leader and has caught up.
 
-    For a voter, it also waits while another voter lags so that no node could be stopped next.
+    For a voter, it also waits while another voter lags too far to stop the next node safely.
 
-    Nodes that are still starting are asked again. Exit code 3: the node does not serve in time; 1:
-    15 seconds after the first answer, no node and no join token has this name.
+    Nodes that are still starting are retried. Exit code 3: the node is not serving in time; 1: 15
+    seconds after the first answer, no node and no join token has this name.
 
     \b
     Example:

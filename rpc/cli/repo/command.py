@@ -168,7 +168,7 @@ def command() -> None:
     type=click.Choice(["sha1", "sha256"]),
     default="sha1",
     show_default=True,
-    help="Hash of the object ids; never changed afterwards.",
+    help="Hash algorithm for object ids; cannot be changed later.",
 )
 @_lifetime_option("--expires-in")
 @mint_option
@@ -229,18 +229,18 @@ def _compare(found: Repository, source_id: str, expires_in_s: float | None) -> C
 
 @command.command("list")
 @click.option("--prefix", default="", help="Only paths that start with this.")
-@click.option("--contains", default="", help="Only paths with this text.")
+@click.option("--contains", default="", help="Only paths containing this text.")
 @click.option(
     "--read-only/--writable",
     default=None,
     help="Only read-only or only writable repositories; default: both.",
 )
-@click.option("--forks/--no-forks", default=None, help="Only forks or no forks; default: both.")
+@click.option("--forks/--no-forks", default=None, help="Only forks or non-forks; default: both.")
 @common_options
 def list_(
     prefix: str, contains: str, read_only: bool | None, forks: bool | None, settings: Settings
 ) -> None:
-    """Lists repositories in order of their paths.
+    """Lists repositories sorted by path.
 
     \b
     Examples:
@@ -293,10 +293,10 @@ def info(path: str, settings: Settings) -> None:
 @request_id_option
 @common_options
 def delete(path: str, yes: bool, request_id: str | None, settings: Settings) -> None:
-    """Deletes a repository. For a while you can restore it, but not its grants.
+    """Deletes a repository. It can be restored for a limited time, without its grants.
 
-    The path is free at once. The repository is kept for the storage.undelete_retention_s of the
-    node that you ask; `quorepo repo deleted` lists what you can restore.
+    The path is freed immediately. The repository is kept for the storage.undelete_retention_s of
+    the node that you ask; `quorepo repo deleted` lists what you can restore.
 
     \b
     Example:
@@ -330,8 +330,8 @@ def expire(
 ) -> None:
     """Sets, changes or removes a repository's expiry.
 
-    The cluster deletes an expired repository, as `quorepo repo delete` does. So you need the
-    right to delete it.
+    The cluster deletes an expired repository, as `quorepo repo delete` does, so you need permission
+    to delete it.
 
     \b
     Examples:
@@ -370,9 +370,9 @@ def _document(repository: Repository) -> dict[str, Any]:
 @request_id_option
 @common_options
 def rename(path: str, new_path: str, request_id: str | None, settings: Settings) -> None:
-    """Moves a repository to another path; its id and its history stay.
+    """Moves a repository to another path; it keeps its id and history.
 
-    The old path is free at once: clients that use it find nothing there.
+    The old path is freed immediately: clients that use it find nothing there.
 
     \b
     Example:
@@ -396,14 +396,14 @@ def rename(path: str, new_path: str, request_id: str | None, settings: Settings)
     "--only",
     multiple=True,
     metavar="PATTERN",
-    help="Take only these refs, such as main or 'release/*'; HEAD is the default branch. "
+    help="Copy only these refs, such as main or 'release/*'; HEAD is the default branch. "
     "Repeatable.",
 )
 @click.option(
     "--separate",
     is_flag=True,
-    help="Share no pack, and hold nothing that the fork's refs do not reach. "
-    "This takes as long as an import.",
+    help="Share no packs, and copy only objects reachable from the fork's refs. This takes as long "
+    "as an import.",
 )
 @_lifetime_option("--expires-in")
 @mint_option

@@ -195,15 +195,15 @@ def _lines(rows: list[dict[str, Any]], since: datetime) -> str:
 @click.command("purge")
 @click.argument("path", metavar="[PATH|REPOSITORY_ID]", required=False, default="")
 @click.option("--id", "repository_id", default="", help="The repository's id, instead of PATH.")
-@click.option("--dry-run", is_flag=True, help="Name the repository and its forks; change nothing.")
+@click.option("--dry-run", is_flag=True, help="Show the repository and its forks; change nothing.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @common_options
 def purge(path: str, repository_id: str, dry_run: bool, yes: bool, settings: Settings) -> None:
-    """Removes a deleted repository for good.
+    """Permanently removes a deleted repository.
 
-    Its refs and their history go at once. Each node removes its files at its next sweep
-    (storage.sweep_interval_s), whatever the retention. Forks and the backup keep their copies,
-    and a tier keeps its copies until `quorepo tier expire`. Needs the role admin on /.
+    Its refs and their history are removed immediately. Each node removes its files at its next
+    sweep (storage.sweep_interval_s), regardless of retention. Forks and the backup keep their
+    copies, and a tier keeps its copies until `quorepo tier expire`. Requires the admin role on /.
 
     \b
     Examples:
@@ -223,7 +223,7 @@ def purge(path: str, repository_id: str, dry_run: bool, yes: bool, settings: Set
         tell_tier_copies(client)
         if not dry_run:
             again = f"quorepo repo purge --id {plan.repository_id} --yes"
-            confirm(f"Purge the deleted repository {name} for good?", yes=yes, again=again)
+            confirm(f"Permanently purge the deleted repository {name}?", yes=yes, again=again)
             client.repositories.purge(plan.repository_id)
     document = {**dataclasses.asdict(plan), "revision": str(plan.revision), "purged": not dry_run}
     emit_done(document, settings.output, f"{name} {'would be' if dry_run else 'is'} purged")

@@ -68,7 +68,7 @@ def import_(
     """Creates a repository from the branches, tags and LFS files of another git server.
 
     The node fetches them itself, over https from a public address unless its configuration says
-    otherwise. Interrupting this command does not end the import.
+    otherwise. Interrupting this command does not stop the import.
 
     \b
     Examples:
@@ -99,7 +99,7 @@ def import_(
 @click.command("imports")
 @common_options
 def imports(settings: Settings) -> None:
-    """Lists the imports that a node runs, and those that ended a short while ago.
+    """Lists a node's running and recently finished imports.
 
     \b
     Example:
@@ -127,7 +127,7 @@ def imports(settings: Settings) -> None:
 @click.argument("name")
 @common_options
 def cancel_import(name: str, settings: Settings) -> None:
-    """Stops an import, given by its name. It leaves nothing behind.
+    """Cancels an import by name. It leaves nothing behind.
 
     \b
     Example:
@@ -168,7 +168,7 @@ def bundle(path: str, file: str, refs: tuple[str, ...], settings: Settings) -> N
 @request_id_option
 @common_options
 def unbundle(path: str, file: str, request_id: str | None, settings: Settings) -> None:
-    """Makes a repository from a git bundle.
+    """Creates a repository from a git bundle.
 
     A bundle holds no Git LFS files: send them afterwards with `git lfs push --all`.
 
@@ -187,7 +187,7 @@ def unbundle(path: str, file: str, request_id: str | None, settings: Settings) -
 @click.argument("file", type=click.Path(dir_okay=False))
 @click.option("--revision", default="HEAD", show_default=True, help="A branch, tag or commit.")
 @click.option(
-    "--kind", type=click.Choice(_KINDS), help="[default: as the name of FILE ends, else tar.gz]"
+    "--kind", type=click.Choice(_KINDS), help="[default: from the extension of FILE, else tar.gz]"
 )
 @click.option("--folder", default="", help="Only files below this folder.")
 @click.option("--prefix", default="", help="Prefix for every path, such as project-1.0/.")

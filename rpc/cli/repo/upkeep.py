@@ -31,7 +31,7 @@ _TIMEOUT_S_MIN = 7200.0
 @click.argument("path", default="/", shell_complete=complete_repository)
 @common_options
 def usage(path: str, settings: Settings) -> None:
-    """Shows what the repositories at or below a path use together, and the path's quota.
+    """Shows the total size of the repositories at or below a path, and the path's quota.
 
     Packs and LFS files that forks share count once. Deleted repositories do not count, nor do those
     that you may not read.
@@ -53,9 +53,9 @@ def usage(path: str, settings: Settings) -> None:
 @request_id_option
 @common_options
 def optimize(path: str, incremental: bool, request_id: str | None, settings: Settings) -> None:
-    """Merges the packs of a repository into one, and makes the missing deltas.
+    """Merges the packs of a repository into one, and computes missing deltas.
 
-    Pushes and clones go on meanwhile. Waits until all replicas have switched. Without
+    Pushes and clones are not blocked. Waits until all replicas have switched. Without
     --incremental, a fork stops sharing packs with its source.
 
     \b
@@ -85,15 +85,15 @@ def optimize(path: str, incremental: bool, request_id: str | None, settings: Set
 @click.option(
     "--unnamed-lfs-files",
     is_flag=True,
-    help="Also remove the LFS files that no commit here has named, once the grace time is over.",
+    help="Also remove LFS files that no commit here has referenced, after the grace period.",
 )
 @click.option(
     "--erase",
     is_flag=True,
-    help="Remove all unreachable objects for good, as after a leak: no grace time, and each node "
-    "deletes the old packs at its next sweep. Needs the role admin on /.",
+    help="Permanently remove all unreachable objects, as after a leak: no grace period, and each "
+    "node deletes the old packs at its next sweep. Requires the admin role on /.",
 )
-@click.option("--dry-run", is_flag=True, help="With --erase: only say what would be lost.")
+@click.option("--dry-run", is_flag=True, help="With --erase: only show what would be lost.")
 @click.option("--yes", is_flag=True, help="With --erase: do not ask.")
 @request_id_option
 @common_options
@@ -107,10 +107,10 @@ def prune(
     request_id: str | None,
     settings: Settings,
 ) -> None:
-    """Removes objects that no ref has reached during the grace time, and their LFS files.
+    """Removes objects that were unreachable throughout the grace period, and their LFS files.
 
-    The cluster prunes by itself when there are many such objects ([storage] of the configuration).
-    Pushes go on meanwhile; a prune gives way to them, and is tried again.
+    The cluster prunes automatically when there are many such objects (see [storage] in the
+    configuration). Pushes are not blocked; a prune yields to them and is retried.
 
     \b
     Examples:
@@ -118,7 +118,7 @@ def prune(
       quorepo repo prune team/app --erase --dry-run
     """
     if erase and grace_s:
-        raise click.UsageError("--erase allows no --grace")
+        raise click.UsageError("--erase cannot be used with --grace")
     if dry_run and not erase:
         raise click.UsageError("--dry-run needs --erase")
     if erase:
@@ -159,7 +159,7 @@ def _erase(
             if dry_run or not (request_id and yes):  # only the real call finds an earlier attempt
                 raise
         if not dry_run:
-            confirm(f"Prune {path} for good?", yes=yes, again="repeat the command with --yes")
+            confirm(f"Permanently prune {path}?", yes=yes, again="repeat the command with --yes")
             erasure = erase(request_id=request_id)
             sentence = (
                 f"erased {erasure.change.objects_dropped} objects and "

@@ -61,8 +61,8 @@ def restore_cluster(
     """Restores a whole cluster into a stopped node's empty data directory. Raises Failure."""
     if config is None:
         raise Failure(
-            "a restore of everything fills the empty data directory of a stopped node, and needs "
-            "that node's configuration; nothing was changed",
+            "a full restore fills the empty data directory of a stopped node, and needs that "
+            "node's configuration; nothing was changed",
             next_step="stop all nodes, and run this on the machine of one node with --config FILE "
             "(quorepo init writes such a file). To restore into a running cluster: add "
             "--repository PATH or --below PATH. To rehearse: quorepo demo --restore-from URL",
@@ -114,7 +114,7 @@ def _as_failure() -> Iterator[None]:
     try:
         yield
     except (FatalError, OSError, sqlite3.Error) as error:
-        again = "remove the cause and run this again; the fetched packs are kept"
+        again = "fix the cause and run this again; the fetched packs are kept"
         raise Failure(f"the restore stopped: {error}", next_step=again) from error
     except QuorepoError as error:
         code = EXIT_REFUSED if isinstance(error, Rejected) else EXIT_UNKNOWN

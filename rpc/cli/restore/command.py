@@ -22,13 +22,13 @@ if TYPE_CHECKING:
     "--at",
     type=PointInTime(or_revision=True),
     help="ISO 8601, '10m ago', or before:REVISION with a revision from `quorepo ref log`.  "
-    "[default: the latest moment]",
+    "[default: latest]",
 )
 @click.option(
     "--timeline",
     type=click.IntRange(1, 10**18),
     metavar="NUMBER",
-    help="A timeline from `quorepo backup list`.  [default: the one in force at TIME]",
+    help="A timeline from `quorepo backup list`.  [default: the one active at TIME]",
 )
 @click.option("--repository", metavar="PATH", help="The repository that had this path at TIME.")
 @click.option("--below", metavar="PATH", help="All repositories at or below this path.")
@@ -37,12 +37,12 @@ if TYPE_CHECKING:
 @click.option(
     "--allow-partial",
     is_flag=True,
-    help="In a restore of everything, take what there is if the archive lacks entries or packs.",
+    help="In a full restore, continue even if the archive lacks entries or packs.",
 )
 @click.option(
     "--allow-unread-revocations",
     is_flag=True,
-    help="In a restore of everything, go on without the revocations that a newer release wrote.",
+    help="In a full restore, continue without the revocations that a newer release wrote.",
 )
 @click.option("--dry-run", is_flag=True, help="Show the plan and change nothing.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
@@ -61,16 +61,16 @@ def command(
     yes: bool,
     settings: Settings,
 ) -> None:
-    """Brings data back from the backup, as it was at any moment.
+    """Restores data from the backup to any point in time.
 
     With --repository or --below it writes into the running cluster, with your token. A repository
-    that still has the path gets its old refs back, and `quorepo ref restore` can undo that. If the
-    command is interrupted, run it again.
+    that still exists at that path gets its old refs back, and `quorepo ref restore` can undo that.
+    If the command is interrupted, run it again.
 
     Without them it restores everything into the empty data directory of the stopped node of
-    --config, which becomes the only member of a new cluster. What was revoked or purged since
-    stays so. If that node's backup.url names the archive, the old cluster is superseded and takes
-    no more writes; otherwise the archive is only read.
+    --config, which becomes the only member of a new cluster. Later revocations and purges remain in
+    effect. If that node's backup.url names the archive, the old cluster is superseded and stops
+    accepting writes; otherwise the archive is only read.
 
     Without --from, the archive is the backup.url of --config, or else of the running cluster.
 
@@ -92,10 +92,10 @@ def command(
         return
     if allow_partial or allow_unread_revocations:
         option = "--allow-partial" if allow_partial else "--allow-unread-revocations"
-        raise click.UsageError(f"{option} is only for a restore of everything.")
+        raise click.UsageError(f"{option} is only for a full restore.")
 
     if repository is not None and below is not None:
-        raise click.UsageError("--repository and --below exclude each other.")
+        raise click.UsageError("--repository and --below are mutually exclusive.")
 
     from quorepo.rpc.cli.restore.repositories import restore_repositories
     from quorepo.rpc.cli.restore.selection import Selection

@@ -68,7 +68,7 @@ def restore_repositories(
             elif selection.is_below:
                 note(f"{former.path} was purged and is left out")
         if not items:
-            raise Failure(f"{selection.path!r} was purged for good; no restore brings it back")
+            raise Failure(f"{selection.path!r} was purged and cannot be restored")
         for item in items:
             try:
                 item.plan = plan_restore(client, item.former, item.new_path)
@@ -128,7 +128,7 @@ def _run(client: Client, items: Sequence[_Item], scratch: Path) -> None:
 
 def _failure(error: QuorepoError | errors.ApiError) -> Failure:
     """Replaces the advice that is meant for a git client or for a caller of the API."""
-    step = error.next_step or "repeat the command when the cause is gone"
+    step = error.next_step or "fix the cause and rerun the command"
     cause = split_message(error)[0]
     if error.conclusion == "unknown":
         return Failure(cause, next_step=_REPEAT, exit_code=EXIT_UNKNOWN)

@@ -42,7 +42,7 @@ command.add_command(refill)
 @command.command("status")
 @common_options
 def status(settings: Settings) -> None:
-    """Shows how much is stored, how much waits, and the loads and evictions of each node.
+    """Shows the stored size, the upload backlog, and each node's loads and evictions.
 
     Problems go to standard error; `quorepo cluster health` reports them in its exit code.
 

@@ -43,7 +43,7 @@ _wait_option = click.option(
 
 def _options(function: Callable[..., Any]) -> Callable[..., Any]:
     options = (
-        click.option("--dry-run", is_flag=True, help="Only say what would happen."),
+        click.option("--dry-run", is_flag=True, help="Only show what would happen."),
         click.option("--yes", is_flag=True, help="Do not ask."),
         click.option(
             "--from",
@@ -72,10 +72,10 @@ def _options(function: Callable[..., Any]) -> Callable[..., Any]:
 def expire(settings: Settings, wait_s: float, dry_run: bool, yes: bool, **where: Any) -> None:
     """Deletes the stored files that the cluster does not need. Run it daily.
 
-    A replaced pack and the files of a deleted repository stay for storage.retired_retention_s; the
-    files of a purged repository go at once. Nothing is deleted while another cluster, or a copy of
-    this one, uses the tier. The command needs an admin's token, and credentials that may
-    delete in the store. Without --from and --config it asks the cluster where the tier is.
+    A replaced pack and the files of a deleted repository are kept for storage.retired_retention_s;
+    the files of a purged repository are not. Nothing is deleted while another cluster, or a copy of
+    this one, uses the tier. The command needs an admin's token, and credentials that can delete
+    from the store. Without --from and --config it asks the cluster where the tier is.
 
     \b
     Examples:
@@ -116,7 +116,7 @@ def expire(settings: Settings, wait_s: float, dry_run: bool, yes: bool, **where:
 @click.command("forget")
 @click.argument("cluster_id")
 @click.option(
-    "--force", is_flag=True, help="Forget a cluster with the same id although it is the newer one."
+    "--force", is_flag=True, help="Forget a cluster with the same id even if it is the newer one."
 )
 @_wait_option
 @_options

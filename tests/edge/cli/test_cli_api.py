@@ -114,7 +114,7 @@ def test_a_reader_that_leaves_does_not_turn_a_change_into_a_failure(endpoint, cl
         (("TransferLeader", "-"), 2, "the request is empty"),
         (("GetRef", "@none.json"), 2, "cannot read 'none.json'"),
         (("GetRef", "--request-id", "1" * 32), 2, "has no request id"),
-        (("SetHead", '{"request_id": "2"}', "--request-id", "1" * 32), 2, "another request_id"),
+        (("SetHead", '{"request_id": "2"}', "--request-id", "1" * 32), 2, "different request_id"),
     ],
 )
 def test_a_failure_has_the_exit_code_and_the_conclusion(run, arguments, code, words):

@@ -230,7 +230,7 @@ def test_an_erasure_needs_the_right_to_purge_and_takes_no_grace(api, client, end
     for options in ({"erase": True, "grace_s": 1}, {"dry_run": True, "grace_s": 0}):
         with pytest.raises(errors.InvalidArgument):
             client.call(PruneRepositoryRequest(path=APP, **options))
-    assert "no --grace" in run(f"repo prune {APP} --erase --yes --grace 1d", False)
+    assert "used with --grace" in run(f"repo prune {APP} --erase --yes --grace 1d", False)
     assert "needs --erase" in run(f"repo prune {APP} --dry-run --grace 0", False)
     assert client.commits.get(APP, leaked)
 

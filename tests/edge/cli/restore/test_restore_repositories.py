@@ -263,7 +263,7 @@ def test_below_goes_past_a_refusal_and_leaves_the_purged_out(site, path, app, oi
     repositories.create(path)
     repositories.create(f"{path}-neighbour")
     site.archive.note_purge(repositories.create(f"{path}/purged").repository_id)
-    assert "purged for good" in site.refusal(f"{path}/purged", site.moment(), "--as", f"{app}2")
+    assert "purged and cannot" in site.refusal(f"{path}/purged", site.moment(), "--as", f"{app}2")
     repositories.create(f"{path}/old/app")
     options = "--below", path, "--as", f"{path}/old", "--yes", "-o", "json"
     assert "2 restored and 1 failed" in site.command(*options, code=4).stderr

@@ -193,5 +193,5 @@ def test_a_learner_that_is_promoted_while_the_leader_dies(
     with background(demo, "node", "promote", "n4", "--yes", node="n1") as promoting:
         wait_until_killed(demo, "n1")
         _, said = promoting.communicate(timeout=PATIENCE_S)
-        assert promoting.returncode == 0 or "goes on without this command" in said, said
+        assert promoting.returncode == 0 or "continues without this command" in said, said
     all_is_well(demo, work, pushed, "n1", "n2", "n3", "n4")

@@ -118,7 +118,7 @@ def test_what_would_cost_the_majority_needs_force_and_the_typed_name(own_cluster
         (("--yes",), "would lose its majority: 1 of 2 voters reachable"),
         (
             (),
-            "next: bring back n3 first; or, to do it all the same: quorepo node remove n2 --force",
+            "next: bring back n3 first; or, to do it anyway: quorepo node remove n2 --force",
         ),
         (("--force",), "(the safe way: bring back n3 first)"),
         (("--force",), f"next: quorepo node remove n2 --force --cluster-name {cluster_id}"),

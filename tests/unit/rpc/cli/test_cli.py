@@ -239,7 +239,7 @@ def test_a_token_that_ends_during_a_change_of_members_does_not_deny_the_change(s
         with api_client(settings) as client, pytest.raises(Failure) as caught:
             _wait(settings, client, change)
     assert caught.value.exit_code == 4
-    assert "has expired; the change of n4 was recorded and goes on" in caught.value.message
+    assert "has expired; the change of n4 was recorded and continues" in caught.value.message
 
 
 @pytest.mark.parametrize(

@@ -71,8 +71,8 @@ def test_what_init_writes_is_a_node(tmp_path: Path, options: list[str], files: s
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ([], "say how the node gets into its cluster"),
-        (["--bootstrap", "--join", "n1:7423"], "say how the node gets into its cluster"),
+        ([], "specify exactly one of"),
+        (["--bootstrap", "--join", "n1:7423"], "specify exactly one of"),
         (["--bootstrap-expect", "3", "--join", "n1:7423"], "join lists 1"),
         (["--join", "0.0.0.0:7423"], "name the one to connect to"),
         (["--bootstrap", "--name", "N 1"], "node name 'N 1' must be"),

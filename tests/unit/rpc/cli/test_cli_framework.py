@@ -73,7 +73,7 @@ def test_yaml_and_json_are_the_same_document(run: Run, command: tuple[str, ...])
 
 def test_a_group_lists_whole_sentences_and_no_hidden_command(run: Run) -> None:
     listed = " ".join(run("cluster", "--help").stdout.partition("Commands:")[2].split())
-    assert "audited changes for good" in listed
+    assert "events and audited changes." in listed
     assert "..." not in listed
     assert "promote" not in listed + run("cluster", "xyz").stderr
 
@@ -112,11 +112,11 @@ def test_an_unknown_command_is_answered_with_the_nearest(
 
 def test_a_command_of_another_group_is_named_after_this_groups_own(run: Run) -> None:
     said = run("cluster", "drain").stderr.replace("root", "quorepo")
-    assert re.search(r"known are .*health.*; did you mean quorepo node drain\?", said)
+    assert re.search(r"available: .*health.*; did you mean quorepo node drain\?", said)
 
 
 def test_a_word_that_resembles_no_command_gets_the_list_and_no_guess(run: Run) -> None:
-    assert "nothing was tried; known are access, api, audit, " in run("clone").stderr
+    assert "nothing was tried; available: access, api, audit, " in run("clone").stderr
 
 
 @pytest.mark.parametrize(

@@ -214,8 +214,8 @@ def test_a_taken_port_is_named_before_anything_starts(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ([], "taken already"),
-        (["--data-dir", "named"], "taken already"),
+        ([], "already in use"),
+        (["--data-dir", "named"], "already in use"),
         (["--ssh-key", __file__], "is no public key"),
         (["--set", "wrong"], "cannot set"),
     ],

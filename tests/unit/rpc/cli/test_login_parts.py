@@ -107,7 +107,7 @@ def test_a_server_gets_its_ca_trusted_only_by_its_fingerprint_and_for_its_url(se
     describe(ours_server)
     for offered in (b"", ours, ours + theirs, theirs + ours):
         describe(server, ca_pem=offered.decode(), git_url=ours_server.url)
-        with pytest.raises(Failure, match=r"cannot verify|another fingerprint"):
+        with pytest.raises(Failure, match=r"cannot verify|wrong fingerprint"):
             discovery.find_cluster(server.url, None, fingerprint(ours))
     found = discovery.find_cluster(server.url, None, fingerprint(theirs))
     assert (found.url, found.ca_pem) == (server.url, theirs)

@@ -75,7 +75,7 @@ def test_the_picture_is_drawn_again_and_again_until_ctrl_c(stub: Stub, tmp_path:
     drawn.read_until("Cluster c1, as n1 sees it", times=3)
     looked = len(stub.requests)
     assert looked >= 3
-    assert "Ctrl-C ends" in drawn.text
+    assert "Ctrl-C quits" in drawn.text
     assert "n2 does not answer" in drawn.text, "what is wrong stands below"
     drawn.press(b"\x03")
     assert drawn.end() == 0
@@ -88,7 +88,7 @@ def test_a_node_that_does_not_answer_is_asked_again(stub: Stub, tmp_path: Path) 
     drawn = screen(stub, tmp_path)
     drawn.read_until("Cluster c1")
     stub.code = grpc.StatusCode.UNAVAILABLE
-    drawn.read_until("asking again")
+    drawn.read_until("retrying")
     stub.code = None
     before = drawn.text.count("Cluster c1")
     drawn.read_until("Cluster c1", times=before + 1)
