@@ -26,6 +26,7 @@ from quorepo.cluster.core_calls import (
 from quorepo.cluster.lfs_copies import LfsCopies
 from quorepo.cluster.members.admission import Admission
 from quorepo.cluster.members.member_calls import MemberCalls
+from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.packs.gate import pack_header
 from quorepo.cluster.packs.merged_packs import MergedPacks
@@ -512,7 +513,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
             for group in status.groups:
                 self._describe_replica(group)
                 group.fetching = self._driver is not None and self._driver.is_fetching(group.group)
-        status.ready = status.phase == "serving" and all(g.leader for g in status.groups)
+        status.ready = status.phase == NodePhase.SERVING and all(g.leader for g in status.groups)
         return status
 
     async def CreateJoinToken(

@@ -19,6 +19,7 @@ from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.members.formation import Formation
 from quorepo.cluster.members.member_watch import MemberWatch
 from quorepo.cluster.members.membership import Membership
+from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.peer.narrow_links import NarrowLinks
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.replica_upkeep import ReplicaMaintenance
@@ -134,22 +135,22 @@ class NodeReport:
             condition.deletion_pause_s = math.ceil(self.pause.left_s())
         return condition
 
-    def _phase(self) -> str:
+    def _phase(self) -> NodePhase:
         if self.wrong_disk is not None:
-            return "wrong disk"
+            return NodePhase.WRONG_DISK
         if self.host is None:
             return self.formation.phase
         if self.fence is not None and self.fence.superseded_by:
-            return "superseded"
+            return NodePhase.SUPERSEDED
         if self._is_removed():
-            return "removed"
+            return NodePhase.REMOVED
         if self._is_draining():
             leads = any(self.host.status(group).role == "leader" for group in self.groups)
-            return "draining" if leads else "drained"
+            return NodePhase.DRAINING if leads else NodePhase.DRAINED
         if self.maintenance is not None and self.maintenance.installs_snapshot():
-            return "installing a snapshot"
+            return NodePhase.INSTALLING_SNAPSHOT
         is_whole = self.registered and self._is_settled() and self._was_found()
-        return "serving" if is_whole else "catching-up"
+        return NodePhase.SERVING if is_whole else NodePhase.CATCHING_UP
 
     def _was_found(self) -> bool:
         """Whether all living members have reached this node since it started, perhaps at a new IP

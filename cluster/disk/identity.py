@@ -26,10 +26,6 @@ from quorepo.storage.errors import FatalError
 FORMAT_VERSION = 1
 RESTORING = "restoring"  # a file in the data directory; see cluster/backup/restore/target_disk.py
 RESTORED = "restored"
-# The phases of a node without a cluster that only an operator can take in.
-WAITS_FOR_ADD, WAITS_FOR_REPLACE = "waiting to be added", "waiting to be replaced"
-# The phases of a founder that must not found: cluster/members/cluster_record.py.
-WAITS_FOR_RECORD, WAITS_FOR_CLUSTER = "waiting for the record", "waiting for the recorded cluster"
 _NOT_STARTED = Boot(0, b"")
 
 

@@ -35,14 +35,11 @@ from typing import Protocol
 import grpc
 
 from quorepo.cluster.disk.identity import (
-    WAITS_FOR_ADD,
-    WAITS_FOR_CLUSTER,
-    WAITS_FOR_RECORD,
-    WAITS_FOR_REPLACE,
     NodeIdentity,
 )
 from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, ClusterRecord, Founding
 from quorepo.cluster.members.membership_steps import replica_of
+from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.peer.authority import read_bootstrap_secret
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.state.levels import LEVEL
@@ -113,7 +110,7 @@ class Formation:
         calls: PeerCalls,
     ) -> None:
         self.identity = identity
-        self.phase = "forming"
+        self.phase = NodePhase.FORMING
         self._data_dir = data_dir
         self._plan = plan
         self._calls = calls
@@ -244,7 +241,7 @@ class Formation:
         else:
             await asyncio.sleep(_RECORD_INTERVAL_S)
             return
-        self.phase = "forming"
+        self.phase = NodePhase.FORMING
         if is_first:
             self._found(founding.cluster_id, founders)
         else:
@@ -270,14 +267,14 @@ class Formation:
             try:
                 found = await record.fill(wanted) if fill else await record.read() or wanted
             except Unavailable as error:
-                self.phase = WAITS_FOR_RECORD
+                self.phase = NodePhase.WAITS_FOR_RECORD
                 message = "no cluster is founded until its record can be read and written"
                 self._tell(message, level=logging.WARNING, error=str(error))
                 return None
             if found.cluster_id and found.replica_ids == wanted.replica_ids:
                 return found
             former = found.cluster_id
-        self.phase = WAITS_FOR_CLUSTER
+        self.phase = NodePhase.WAITS_FOR_CLUSTER
         self._tell(
             "the founders' disks are empty, but a cluster is on record, so no other cluster is "
             f"founded; {FIND_THE_CLUSTER}",
@@ -383,7 +380,7 @@ class Formation:
             self._wait_for_an_operator(list(members.values()))
             await asyncio.sleep(_ASK_INTERVAL_S)
             return
-        phase = "joining" if new_here else "rejoining"
+        phase = NodePhase.JOINING if new_here else NodePhase.REJOINING
         if self.phase != phase:
             self.phase = phase
             what = "asking to join the cluster" if new_here else "disk is empty, rejoining"
@@ -416,14 +413,14 @@ class Formation:
     def _wait_for_an_operator(self, members: Sequence[peer_pb2.IdentifyResponse]) -> None:
         node = self.identity.node
         if self._has_other_replica(members):
-            self.phase = WAITS_FOR_REPLACE
+            self.phase = NodePhase.WAITS_FOR_REPLACE
             message = (
                 "the disk is empty, but the cluster knows this node under another replica id: this "
                 "node waits, and takes part in nothing. Restore the data directory; or, to come "
                 f"back as a new replica, on another node: quorepo node replace {node}"
             )
         else:
-            self.phase = WAITS_FOR_ADD
+            self.phase = NodePhase.WAITS_FOR_ADD
             message = (
                 "this node is no member of the cluster, and waits; on a member: quorepo node add "
                 f"{node} --peer-address {self._plan.peer_address}"

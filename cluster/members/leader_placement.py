@@ -13,6 +13,7 @@ import time
 from collections.abc import Collection, Mapping
 
 from quorepo.cluster.members.member_watch import INTERVAL_S, MemberAnswer
+from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.peer.distances import majority_distances_ms
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import GroupStatus
@@ -131,4 +132,4 @@ def _would_stay(status: core_pb2.CoreStatus, voters: Collection[str]) -> bool:
     condition = status.condition
     sound = sum(link.peer in voters and not link.slow for link in condition.links)
     agrees = not condition.preferred_leaders or status.node in condition.preferred_leaders
-    return status.phase == "serving" and agrees and sound >= len(voters) // 2
+    return status.phase == NodePhase.SERVING and agrees and sound >= len(voters) // 2

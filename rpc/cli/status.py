@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from quorepo.cluster.node_phase import DRAIN_PHASES, NodePhase
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.failures import Failure
 from quorepo.rpc.cli.common.options import OUTPUT_FORMATS, Settings, common_options
@@ -295,7 +296,7 @@ def node_state(node: dict[str, Any], document: dict[str, Any]) -> str:
     if not node["reachable"]:
         return "not reachable"
     state = "ready" if node["ready"] else f"not ready ({node['phase']})"
-    if not node["ready"] and node["phase"] == "serving":  # it would, and takes part in all groups
+    if not node["ready"] and node["phase"] == NodePhase.SERVING:  # it is in all groups
         leaderless = any(group["leader"] is None for group in document["groups"])
         state = "no leader" if leaderless else "catching up"
         if not leaderless and _is_current_leader(node["name"], document["groups"]):
@@ -306,7 +307,7 @@ def node_state(node: dict[str, Any], document: dict[str, Any]) -> str:
         state += ", no lease: no writes"
     if node.get("file_users_only"):
         state += ", file users only"
-    if node["draining"] and node["phase"] not in ("draining", "drained"):
+    if node["draining"] and node["phase"] not in DRAIN_PHASES:
         state += ", to be drained"
     return state
 

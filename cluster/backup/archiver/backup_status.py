@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from quorepo.cluster.backup.backup_config import BackupSection
+from quorepo.cluster.node_phase import NodePhase
 from quorepo.internal.v1 import archiver_pb2, core_pb2
 from quorepo.v1 import backup_pb2
 
@@ -94,7 +95,7 @@ def _of_nodes(
     same = "give every node the same [backup] section and version, and restart it"
     variants: dict[str, list[str]] = {}
     for view in sorted(status.views, key=lambda view: view.node):
-        if view.groups and view.phase != "removed":
+        if view.groups and view.phase != NodePhase.REMOVED:
             variants.setdefault(view.backup.url, []).append(view.node)
     for node in variants.pop("", ()):
         what = f"{node} has no backup.url: nothing is archived while it leads"

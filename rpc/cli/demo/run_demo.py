@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from quorepo import aio, errors
+from quorepo.cluster.node_phase import NodePhase
 from quorepo.rpc.cli.demo.demo_folder import DemoLayout, DemoNode
 from quorepo.rpc.cli.demo.guide import guide, majority_hint
 from quorepo.rpc.client.options import ClientOptions
@@ -247,7 +248,7 @@ class _Demo:
     async def _is_drained(self, node: DemoNode) -> bool:
         """Returns whether a node is drained, which outlasts a restart: it serves only clones."""
         status = await self._status(node, this_node_only=True)
-        return any(found.phase == "drained" for found in status.nodes)
+        return any(found.phase == NodePhase.DRAINED for found in status.nodes)
 
     async def _status(
         self, node: DemoNode, *, this_node_only: bool = False

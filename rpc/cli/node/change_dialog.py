@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from quorepo.cluster.node_phase import NodePhase
 from quorepo.rpc.cli.common.client import api_client, split_message
 from quorepo.rpc.cli.common.confirm import confirm, confirm_by_name
 from quorepo.rpc.cli.common.failures import (
@@ -253,5 +254,5 @@ def _left(client: Client, node: str) -> bool:
 
     with contextlib.suppress(errors.ApiError):  # the caller reports a node that stays silent
         status = client.cluster.status(this_node_only=True)
-        return any(n.name == node and n.phase == "removed" for n in status.nodes)
+        return any(n.name == node and n.phase == NodePhase.REMOVED for n in status.nodes)
     return False

@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from quorepo.cluster.node_phase import NodePhase
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.options import (
@@ -171,7 +172,7 @@ def info(settings: Settings, node: str) -> None:
 def _phase(node: Any) -> str:
     """Describes what a node does. A node that takes part in all groups but does not serve lacks
     either a leader or the writes that it missed."""
-    if node.phase == "serving" and not node.ready:
+    if node.phase == NodePhase.SERVING and not node.ready:
         return "no leader, or behind"
     return str(node.phase) or "not reachable"
 

@@ -16,7 +16,8 @@ import time
 
 from quorepo.cluster.backup.archiver.backup_status import backup_status
 from quorepo.cluster.backup.backup_config import BackupSection
-from quorepo.cluster.disk.identity import WAITS_FOR_ADD, restored_voters
+from quorepo.cluster.disk.identity import restored_voters
+from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.state.machine_membership import HISTORY_ROWS_MAX
 from quorepo.cluster.state.members import configurations, desired_members
 from quorepo.cluster.state.rows import NodeRow
@@ -177,7 +178,7 @@ class ClusterStatus:
                 node.other_cluster_id = found.cluster_id
                 node.other_cluster_removed_us = found.removed_us
             elif node.member == "removed" and not found.cluster_id and not found.problem:
-                node.phase = WAITS_FOR_ADD
+                node.phase = NodePhase.WAITS_FOR_ADD
 
     async def _mark_other_site(self, removed: list[cluster_pb2.NodeStatus]) -> None:
         """Marks the other site's removed nodes, by roles before the last take-over or recovery."""

@@ -14,14 +14,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
 from quorepo.cluster.backup.site.fence_record import superseded_text
-from quorepo.cluster.disk.identity import (
-    WAITS_FOR_ADD,
-    WAITS_FOR_CLUSTER,
-    WAITS_FOR_RECORD,
-    WAITS_FOR_REPLACE,
-)
 from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, MEND_THE_RECORD
 from quorepo.cluster.members.lag import is_lagging
+from quorepo.cluster.node_phase import DRAIN_PHASES, NodePhase
 from quorepo.cluster.state.commands import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.edge.health.certificate_problems import certificate_problems
@@ -96,7 +91,6 @@ _NOT_SERVED = frozenset(
 
 LAG_ENTRIES_MAX = 1000
 _BEHIND_S_MAX = 60.0
-_DRAINED = ("draining", "drained")
 _MAY_BE_OLD = "there is no majority: they may be old"
 _LEARNER_MAY_BE_OLD = "this learner is behind, or has no majority: clones may be old"
 _WHAT_A_CACHE_KEEPS = (
@@ -278,7 +272,7 @@ def service_of(
     if why := _serves_nothing(node):
         return Service(node.name, clones=False, pushes=False, why=why)
     why = ""
-    if node.phase in _DRAINED or node.draining:
+    if node.phase in DRAIN_PHASES or node.draining:
         why = "it is drained"
     elif node.condition.disk_lacks:
         why = f"its disk is full: fewer free {node.condition.disk_lacks} than its reserve"
@@ -308,13 +302,13 @@ def _serves_nothing(node: cluster_pb2.NodeStatus) -> str:
     if node.condition.disk_full:  # it is behind from the next push on
         lacks = node.condition.disk_lacks or "bytes"
         return f"its disk is full: fewer free {lacks} than half of its reserve"
-    if not node.ready and node.phase not in _DRAINED:
+    if not node.ready and node.phase not in DRAIN_PHASES:
         return _why_not_ready(node)
     return ""
 
 
 def _why_not_ready(node: cluster_pb2.NodeStatus) -> str:
-    phase = node.phase if node.phase != "serving" else ""
+    phase = node.phase if node.phase != NodePhase.SERVING else ""
     return phase or "it has no leader, or has not caught up"
 
 
@@ -348,13 +342,13 @@ def _of_the_cluster(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
 
 
 def _into_a_group(name: str, peer_address: str, phase: str) -> str:
-    if phase == WAITS_FOR_RECORD:
+    if phase == NodePhase.WAITS_FOR_RECORD:
         return MEND_THE_RECORD
-    if phase == WAITS_FOR_CLUSTER:
+    if phase == NodePhase.WAITS_FOR_CLUSTER:
         return FIND_THE_CLUSTER
-    if phase == WAITS_FOR_REPLACE:
+    if phase == NodePhase.WAITS_FOR_REPLACE:
         return f"on another node: quorepo node replace {name}"
-    if phase == WAITS_FOR_ADD:
+    if phase == NodePhase.WAITS_FOR_ADD:
         return (
             f"on another node: quorepo node add {name} --peer-address {peer_address}; at a second "
             "site, with --learner"
@@ -621,7 +615,7 @@ def _how_to_start(node: cluster_pb2.NodeStatus) -> str:
 def _for_a_removed_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> str:
     if node.name == status.answered_by:
         return f"stop {node.name}: what is on its disk belongs to no cluster any more"
-    if node.phase == WAITS_FOR_ADD:
+    if node.phase == NodePhase.WAITS_FOR_ADD:
         return come_back(node, status)
     return (
         f"to add it again: {come_back(node, status)}. If it is not to come back, leave it stopped: "
@@ -717,7 +711,7 @@ def _of_part(
             "warning",
             f"{name} answers but does not serve ({_why_not_ready(node)})",
             f"it has no data; to make it a member again: quorepo node replace {name}"
-            if node.phase == WAITS_FOR_REPLACE
+            if node.phase == NodePhase.WAITS_FOR_REPLACE
             else f"quorepo --endpoint {node.grpc_address} status; it serves once every group has a "
             "leader it can reach and it has caught up; if it stays so, look at its log",
         )
@@ -729,7 +723,7 @@ def _learner(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse
     step = f"it votes once it has caught up; one that was kept a learner: {promote}"
     if not all(group.leader for group in status.groups):
         how_far, step = "not known how far behind", "nothing, until there is a majority"
-    elif node.phase == "serving":  # only a learner that is kept one serves
+    elif node.phase == NodePhase.SERVING:  # only a learner that is kept one serves
         step = f"nothing, if it is to stay one. To give it a vote: {promote}"
     what = f"{name} is a learner ({how_far}): it does not count for the majority"
     return Problem("learner", "info", what, step)

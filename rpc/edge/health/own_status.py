@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from quorepo import __version__
+from quorepo.cluster.node_phase import NodePhase
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
@@ -55,7 +56,7 @@ class OwnStatus:
                 min(timeout_s, CORE_TIMEOUT_S), this_node_only=this_node_only
             )
         except Unavailable:  # the edge lives, its core does not: that is worth showing
-            return core_pb2.CoreStatus(phase="core is not running")
+            return core_pb2.CoreStatus(phase=NodePhase.NO_CORE)
 
     def message(self, status: core_pb2.CoreStatus, *, caught_up: bool) -> cluster_pb2.NodeStatus:
         """Returns this node's status as a message of the API."""

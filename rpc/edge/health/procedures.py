@@ -7,7 +7,7 @@ actions. Must not know when a step is due.
 
 from __future__ import annotations
 
-from quorepo.cluster.disk.identity import WAITS_FOR_ADD
+from quorepo.cluster.node_phase import NodePhase
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.v1.cluster_pb2 import GetStatusResponse, NodeStatus
 
@@ -53,7 +53,7 @@ def come_back(node: NodeStatus, status: GetStatusResponse) -> str:
 
     The other site's nodes get no vote, so that no write waits for them.
     """
-    if node.phase == WAITS_FOR_ADD:
+    if node.phase == NodePhase.WAITS_FOR_ADD:
         return _add(node, _asked(status), as_learner=node.of_other_site)
     return _bring_back(node, _asked(status), status.joins_by, as_learner=node.of_other_site)
 

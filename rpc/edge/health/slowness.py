@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator
 
 from quorepo.cluster.members.lag import LAG_MS_MAX
+from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.peer.distances import RoundTrips, majority_distances_ms
 from quorepo.rpc.edge.health.problem import Problem
 from quorepo.v1 import cluster_pb2
@@ -62,7 +63,9 @@ def lagging_nodes(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
     """Yields the nodes that apply commits late, unless another problem already gives the cause."""
     for node in status.nodes:
         condition = node.condition
-        is_explained = condition.disk_full or condition.write_stalled_ms or node.phase != "serving"
+        is_explained = (
+            condition.disk_full or condition.write_stalled_ms or node.phase != NodePhase.SERVING
+        )
         if condition.lag_ms < LAG_MS_MAX or is_explained:
             continue
         leaders = sorted({group.leader for group in status.groups} - {node.name, ""})

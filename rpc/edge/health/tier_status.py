@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from sqlite3 import Connection
 
+from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.state.tier_lookups import backlog_after, tier_of
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.common.units import size_text
@@ -48,7 +49,7 @@ def stored_figures(now_ms: int, state: Connection) -> pb.TierStatus:
 
 def members_of(status: core_pb2.CoreStatus) -> _Views:
     """The members that answered."""
-    views = (view for view in status.views if view.groups and view.phase != "removed")
+    views = (view for view in status.views if view.groups and view.phase != NodePhase.REMOVED)
     return sorted(views, key=lambda view: view.node)
 
 

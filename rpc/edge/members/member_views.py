@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.state.levels import LEVEL_MIN, parse_version, registered_wait
 from quorepo.cluster.state.members import ChangeRow, ConfigurationRow, JoinTokenRow
 from quorepo.cluster.state.rows import NodeRow
@@ -29,7 +30,7 @@ _KINDS: dict[int, str] = {
 def node_message(row: NodeRow, ready: bool | None) -> cluster_pb2.NodeStatus:
     """Another node as it registered itself; `ready` is None when it does not answer."""
     version, level = parse_version(row.version)
-    phase = "" if ready is None else ("serving" if ready else "not serving")
+    phase = "" if ready is None else (NodePhase.SERVING if ready else NodePhase.NOT_SERVING)
     return cluster_pb2.NodeStatus(
         name=row.name,
         replica_id=row.replica_id,

@@ -16,13 +16,11 @@ from support.waiting import PATIENCE_S, eventually
 
 from quorepo.cluster.backup.restore.target_disk import TargetDisk
 from quorepo.cluster.disk.identity import (
-    WAITS_FOR_CLUSTER,
-    WAITS_FOR_RECORD,
-    WAITS_FOR_REPLACE,
     NodeIdentity,
 )
 from quorepo.cluster.members import formation
 from quorepo.cluster.members.cluster_record import Founding, keep_filled
+from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.peer.authority import make_bootstrap_secret
 from quorepo.rpc.node.kubernetes_record import KubernetesRecord
 from quorepo.storage import failpoints
@@ -78,12 +76,12 @@ async def test_three_lost_volumes_beside_two_silent_members(pods: Pods, api: Api
     await pods.machines.stop("n5")
     await pods.lose_founders()
     pods.start(*ADDRESSES)
-    await pods.founders_wait(WAITS_FOR_CLUSTER)
+    await pods.founders_wait(NodePhase.WAITS_FOR_CLUSTER)
     assert "quorepo cluster recover" in caplog.text
     assert api.objects[RECORD] == filled
     pods.start("n4")
     pods.machines.running["n1"].called_from("x:1")
-    await pods.machines.waits("n1", WAITS_FOR_REPLACE)
+    await pods.machines.waits("n1", NodePhase.WAITS_FOR_REPLACE)
 
 
 async def test_a_founder_that_died_after_the_record_goes_on(pods: Pods, api: Api) -> None:
@@ -101,7 +99,7 @@ async def test_a_founder_that_lost_its_volume_there_needs_a_new_record(pods, api
         await founder
     await pods.machines.lose_volume("n1")
     again = pods.start("n1")
-    await pods.founders_wait(WAITS_FOR_CLUSTER)
+    await pods.founders_wait(NodePhase.WAITS_FOR_CLUSTER)
     api.put(RECORD)
     assert len({one.cluster_id for one in await asyncio.gather(*again, *others)}) == 1
 
@@ -113,7 +111,7 @@ async def test_an_empty_record_does_not_outweigh_the_file_of_a_former_member(pod
         pods.machines.wipe(name)
     api.put(RECORD)
     pods.start(*ADDRESSES)
-    await pods.founders_wait(WAITS_FOR_CLUSTER)
+    await pods.founders_wait(NodePhase.WAITS_FOR_CLUSTER)
 
 
 @pytest.mark.parametrize("cause", ["does not exist", "HTTP 401", "CERTIFICATE_VERIFY_FAILED"])
@@ -127,7 +125,7 @@ async def test_nobody_founds_until_the_record_can_be_read(pods, api, tmp_path, c
     else:
         ca_file.write_bytes(authority("another").certificate_pem)
     tasks = pods.start(*ADDRESSES)
-    await pods.founders_wait(WAITS_FOR_RECORD)
+    await pods.founders_wait(NodePhase.WAITS_FOR_RECORD)
     assert any(cause in str(vars(line)) for line in caplog.records)
     api.put(RECORD)
     write_durably(ca_file, trusted)
@@ -158,7 +156,7 @@ async def test_the_first_writer_wins(pods: Pods, api: Api) -> None:
 async def test_another_config_map_is_not_overwritten(pods: Pods, api: Api) -> None:
     api.put(RECORD, data={"quorepo.toml": "…"})
     pods.start(*ADDRESSES)
-    await pods.founders_wait(WAITS_FOR_CLUSTER)
+    await pods.founders_wait(NodePhase.WAITS_FOR_CLUSTER)
     assert api.objects[RECORD]["data"] == {"quorepo.toml": "…"}
 
 

@@ -10,9 +10,9 @@ from types import SimpleNamespace
 import pytest
 from support.nodes.forming import ADDRESSES, Machines
 
-from quorepo.cluster.disk.identity import WAITS_FOR_ADD
 from quorepo.cluster.members.formation import voter
 from quorepo.cluster.members.membership import Membership
+from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.peer.authority import make_bootstrap_secret
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.cluster.state.member_levels import Levels
@@ -60,7 +60,7 @@ async def test_a_node_that_was_a_member_waits_for_an_operator(machines, secret) 
     await machines.stop("n4")
     machines.wipe("n4")
     machines.start("n4", secret_file=secret)
-    await machines.waits("n4", WAITS_FOR_ADD)
+    await machines.waits("n4", NodePhase.WAITS_FOR_ADD)
 
 
 async def test_a_proof_is_for_one_replica_and_one_secret(machines, secret) -> None:
