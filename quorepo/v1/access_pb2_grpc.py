@@ -131,7 +131,7 @@ class AccessServiceServicer:
 
     def RevokeGrantsBelow(self, request, context):
         """Removes the grants of a name on a path and below it, in one step. It keeps `none` grants, and grants that narrow
-        a role from above, so it never widens a right. Needs an admin of the path or above.
+        an inherited role, so it never widens access. Needs an admin of the path or above.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -166,8 +166,8 @@ class AccessServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def MintToken(self, request, context):
-        """Signs a token for a path. It opens no more than the caller may at the moment of its use, and ends with the
-        caller's own token at the latest. The cluster stores nothing for it.
+        """Signs a token for a path. It never allows more than the caller's current permissions, and never outlives
+        the caller's own token. The cluster stores nothing for it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -181,42 +181,43 @@ class AccessServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListIssuers(self, request, context):
-        """All issuers, in the order of their names.
+        """All issuers, sorted by name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RevokeIssued(self, request, context):
-        """Ends the tokens that an issuer has minted until now.
+        """Revokes all tokens that an issuer has minted so far.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveIssuer(self, request, context):
-        """Removes an issuer and its bindings, which ends all of its tokens.
+        """Removes an issuer and its bindings, which revokes all of its tokens.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetBinding(self, request, context):
-        """Gives the tokens of an issuer with a URL rights by their claims. Replaces the binding of this name.
+        """Grants permissions to an OIDC issuer's tokens, based on their claims. Replaces the binding of this name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveBinding(self, request, context):
-        """Removes a binding, which ends the rights that it gave, also in running requests.
+        """Removes a binding, which revokes its permissions, even for running requests.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RotateSigningKey(self, request, context):
-        """Replaces the cluster's own key, which ends all tokens and bundle URLs that it signed. Needs an admin of `/`.
+        """Replaces the cluster's own key, which revokes all tokens and bundle URLs that it signed. Needs an admin of
+        `/`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -42,7 +42,7 @@ class AccessServiceStub:
     """Removes the grant of a name on exactly this path, under the same conditions."""
     RevokeGrantsBelow: _grpc.UnaryUnaryMultiCallable[_access_pb2.RevokeGrantsBelowRequest, _access_pb2.AccessChange]
     """Removes the grants of a name on a path and below it, in one step. It keeps `none` grants, and grants that narrow
-    a role from above, so it never widens a right. Needs an admin of the path or above.
+    an inherited role, so it never widens access. Needs an admin of the path or above.
     """
     ListGrants: _grpc.UnaryUnaryMultiCallable[_access_pb2.ListGrantsRequest, _access_pb2.ListGrantsResponse]
     """The grants on a path and below it. Needs an admin of the path or above."""
@@ -53,23 +53,25 @@ class AccessServiceStub:
     GetCaller: _grpc.UnaryUnaryMultiCallable[_access_pb2.GetCallerRequest, _access_pb2.Caller]
     """Who the caller is. Any valid credential may ask."""
     MintToken: _grpc.UnaryUnaryMultiCallable[_access_pb2.MintTokenRequest, _access_pb2.MintedToken]
-    """Signs a token for a path. It opens no more than the caller may at the moment of its use, and ends with the
-    caller's own token at the latest. The cluster stores nothing for it.
+    """Signs a token for a path. It never allows more than the caller's current permissions, and never outlives
+    the caller's own token. The cluster stores nothing for it.
     """
     AddIssuer: _grpc.UnaryUnaryMultiCallable[_access_pb2.AddIssuerRequest, _access_pb2.AddIssuerResponse]
     """Registers the public keys of a platform that signs tokens itself. The calls on issuers need an admin of `/`."""
     ListIssuers: _grpc.UnaryUnaryMultiCallable[_access_pb2.ListIssuersRequest, _access_pb2.ListIssuersResponse]
-    """All issuers, in the order of their names."""
+    """All issuers, sorted by name."""
     RevokeIssued: _grpc.UnaryUnaryMultiCallable[_access_pb2.RevokeIssuedRequest, _access_pb2.AccessChange]
-    """Ends the tokens that an issuer has minted until now."""
+    """Revokes all tokens that an issuer has minted so far."""
     RemoveIssuer: _grpc.UnaryUnaryMultiCallable[_access_pb2.RemoveIssuerRequest, _access_pb2.AccessChange]
-    """Removes an issuer and its bindings, which ends all of its tokens."""
+    """Removes an issuer and its bindings, which revokes all of its tokens."""
     SetBinding: _grpc.UnaryUnaryMultiCallable[_access_pb2.SetBindingRequest, _access_pb2.AccessChange]
-    """Gives the tokens of an issuer with a URL rights by their claims. Replaces the binding of this name."""
+    """Grants permissions to an OIDC issuer's tokens, based on their claims. Replaces the binding of this name."""
     RemoveBinding: _grpc.UnaryUnaryMultiCallable[_access_pb2.RemoveBindingRequest, _access_pb2.AccessChange]
-    """Removes a binding, which ends the rights that it gave, also in running requests."""
+    """Removes a binding, which revokes its permissions, even for running requests."""
     RotateSigningKey: _grpc.UnaryUnaryMultiCallable[_access_pb2.RotateSigningKeyRequest, _access_pb2.AccessChange]
-    """Replaces the cluster's own key, which ends all tokens and bundle URLs that it signed. Needs an admin of `/`."""
+    """Replaces the cluster's own key, which revokes all tokens and bundle URLs that it signed. Needs an admin of
+    `/`.
+    """
 
 @_typing.type_check_only
 class AccessServiceAsyncStub(AccessServiceStub):
@@ -82,7 +84,7 @@ class AccessServiceAsyncStub(AccessServiceStub):
     """Removes the grant of a name on exactly this path, under the same conditions."""
     RevokeGrantsBelow: _aio.UnaryUnaryMultiCallable[_access_pb2.RevokeGrantsBelowRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
     """Removes the grants of a name on a path and below it, in one step. It keeps `none` grants, and grants that narrow
-    a role from above, so it never widens a right. Needs an admin of the path or above.
+    an inherited role, so it never widens access. Needs an admin of the path or above.
     """
     ListGrants: _aio.UnaryUnaryMultiCallable[_access_pb2.ListGrantsRequest, _access_pb2.ListGrantsResponse]  # type: ignore[assignment]
     """The grants on a path and below it. Needs an admin of the path or above."""
@@ -93,23 +95,25 @@ class AccessServiceAsyncStub(AccessServiceStub):
     GetCaller: _aio.UnaryUnaryMultiCallable[_access_pb2.GetCallerRequest, _access_pb2.Caller]  # type: ignore[assignment]
     """Who the caller is. Any valid credential may ask."""
     MintToken: _aio.UnaryUnaryMultiCallable[_access_pb2.MintTokenRequest, _access_pb2.MintedToken]  # type: ignore[assignment]
-    """Signs a token for a path. It opens no more than the caller may at the moment of its use, and ends with the
-    caller's own token at the latest. The cluster stores nothing for it.
+    """Signs a token for a path. It never allows more than the caller's current permissions, and never outlives
+    the caller's own token. The cluster stores nothing for it.
     """
     AddIssuer: _aio.UnaryUnaryMultiCallable[_access_pb2.AddIssuerRequest, _access_pb2.AddIssuerResponse]  # type: ignore[assignment]
     """Registers the public keys of a platform that signs tokens itself. The calls on issuers need an admin of `/`."""
     ListIssuers: _aio.UnaryUnaryMultiCallable[_access_pb2.ListIssuersRequest, _access_pb2.ListIssuersResponse]  # type: ignore[assignment]
-    """All issuers, in the order of their names."""
+    """All issuers, sorted by name."""
     RevokeIssued: _aio.UnaryUnaryMultiCallable[_access_pb2.RevokeIssuedRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
-    """Ends the tokens that an issuer has minted until now."""
+    """Revokes all tokens that an issuer has minted so far."""
     RemoveIssuer: _aio.UnaryUnaryMultiCallable[_access_pb2.RemoveIssuerRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
-    """Removes an issuer and its bindings, which ends all of its tokens."""
+    """Removes an issuer and its bindings, which revokes all of its tokens."""
     SetBinding: _aio.UnaryUnaryMultiCallable[_access_pb2.SetBindingRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
-    """Gives the tokens of an issuer with a URL rights by their claims. Replaces the binding of this name."""
+    """Grants permissions to an OIDC issuer's tokens, based on their claims. Replaces the binding of this name."""
     RemoveBinding: _aio.UnaryUnaryMultiCallable[_access_pb2.RemoveBindingRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
-    """Removes a binding, which ends the rights that it gave, also in running requests."""
+    """Removes a binding, which revokes its permissions, even for running requests."""
     RotateSigningKey: _aio.UnaryUnaryMultiCallable[_access_pb2.RotateSigningKeyRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
-    """Replaces the cluster's own key, which ends all tokens and bundle URLs that it signed. Needs an admin of `/`."""
+    """Replaces the cluster's own key, which revokes all tokens and bundle URLs that it signed. Needs an admin of
+    `/`.
+    """
 
 class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -137,7 +141,7 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
         """Removes the grants of a name on a path and below it, in one step. It keeps `none` grants, and grants that narrow
-        a role from above, so it never widens a right. Needs an admin of the path or above.
+        an inherited role, so it never widens access. Needs an admin of the path or above.
         """
 
     @_abc_1.abstractmethod
@@ -178,8 +182,8 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.MintTokenRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.MintedToken, _abc.Awaitable[_access_pb2.MintedToken]]:
-        """Signs a token for a path. It opens no more than the caller may at the moment of its use, and ends with the
-        caller's own token at the latest. The cluster stores nothing for it.
+        """Signs a token for a path. It never allows more than the caller's current permissions, and never outlives
+        the caller's own token. The cluster stores nothing for it.
         """
 
     @_abc_1.abstractmethod
@@ -196,7 +200,7 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.ListIssuersRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.ListIssuersResponse, _abc.Awaitable[_access_pb2.ListIssuersResponse]]:
-        """All issuers, in the order of their names."""
+        """All issuers, sorted by name."""
 
     @_abc_1.abstractmethod
     def RevokeIssued(
@@ -204,7 +208,7 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.RevokeIssuedRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
-        """Ends the tokens that an issuer has minted until now."""
+        """Revokes all tokens that an issuer has minted so far."""
 
     @_abc_1.abstractmethod
     def RemoveIssuer(
@@ -212,7 +216,7 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.RemoveIssuerRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
-        """Removes an issuer and its bindings, which ends all of its tokens."""
+        """Removes an issuer and its bindings, which revokes all of its tokens."""
 
     @_abc_1.abstractmethod
     def SetBinding(
@@ -220,7 +224,7 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.SetBindingRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
-        """Gives the tokens of an issuer with a URL rights by their claims. Replaces the binding of this name."""
+        """Grants permissions to an OIDC issuer's tokens, based on their claims. Replaces the binding of this name."""
 
     @_abc_1.abstractmethod
     def RemoveBinding(
@@ -228,7 +232,7 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.RemoveBindingRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
-        """Removes a binding, which ends the rights that it gave, also in running requests."""
+        """Removes a binding, which revokes its permissions, even for running requests."""
 
     @_abc_1.abstractmethod
     def RotateSigningKey(
@@ -236,6 +240,8 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.RotateSigningKeyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
-        """Replaces the cluster's own key, which ends all tokens and bundle URLs that it signed. Needs an admin of `/`."""
+        """Replaces the cluster's own key, which revokes all tokens and bundle URLs that it signed. Needs an admin of
+        `/`.
+        """
 
 def add_AccessServiceServicer_to_server(servicer: AccessServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

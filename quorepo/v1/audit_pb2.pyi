@@ -33,7 +33,7 @@ class ListAuditRecordsRequest(_message.Message):
     path: _builtins.str
     """one repository (`team/app`), or all below a path (`team/`); empty: `/`"""
     user: _builtins.str
-    """NAME includes `NAME:sub`; `@anyone`: callers without a name; empty: all"""
+    """NAME includes `NAME:sub`; `@anyone`: anonymous callers; empty: all"""
     page_size: _builtins.int
     """default and maximum: 1000. A page may be shorter or empty before the end"""
     page_token: _builtins.str
@@ -81,7 +81,7 @@ class ListAuditRecordsResponse(_message.Message):
 
     @_builtins.property
     def cut_time(self) -> _timestamp_pb2.Timestamp:
-        """Set if the request reaches into history that was cut: changes up to then are missing."""
+        """Set if the request reaches into truncated history: changes up to then are missing."""
 
     def __init__(
         self,
@@ -176,13 +176,13 @@ class AuditRecord(_message.Message):
     reason: _builtins.str
     """of a refusal, as in ErrorInfo"""
     detail: _builtins.str
-    """for people"""
+    """human-readable"""
     refs_more: _builtins.int
     """how many refs are left out"""
     request_id: _builtins.str
     """of a change"""
     count: _builtins.int
-    """equal requests within a few seconds have one record"""
+    """identical requests within a few seconds share one record"""
     node: _builtins.str
     """that served a read or refused a request"""
     via: _builtins.str
@@ -231,7 +231,7 @@ Global___AuditRecord: _TypeAlias = AuditRecord  # noqa: Y015
 
 @_typing.final
 class AuditNode(_message.Message):
-    """One node's part in a page of the audit."""
+    """One node's contribution to a page of the audit log."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

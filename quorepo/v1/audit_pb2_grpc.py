@@ -45,8 +45,8 @@ class AuditServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def ListAuditRecords(self, request, context):
-        """Lists changes from the replicated history, and refusals and reads from the files of all nodes
-        that answer, the oldest first. Needs the role admin on the path.
+        """Lists changes from the replicated history, and refusals and reads from the files of all nodes that
+        answer, the oldest first. Needs the admin role on the path.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -32,16 +32,16 @@ class AuditServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> AuditServiceAsyncStub: ...
     ListAuditRecords: _grpc.UnaryUnaryMultiCallable[_audit_pb2.ListAuditRecordsRequest, _audit_pb2.ListAuditRecordsResponse]
-    """Lists changes from the replicated history, and refusals and reads from the files of all nodes
-    that answer, the oldest first. Needs the role admin on the path.
+    """Lists changes from the replicated history, and refusals and reads from the files of all nodes that
+    answer, the oldest first. Needs the admin role on the path.
     """
 
 @_typing.type_check_only
 class AuditServiceAsyncStub(AuditServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListAuditRecords: _aio.UnaryUnaryMultiCallable[_audit_pb2.ListAuditRecordsRequest, _audit_pb2.ListAuditRecordsResponse]  # type: ignore[assignment]
-    """Lists changes from the replicated history, and refusals and reads from the files of all nodes
-    that answer, the oldest first. Needs the role admin on the path.
+    """Lists changes from the replicated history, and refusals and reads from the files of all nodes that
+    answer, the oldest first. Needs the admin role on the path.
     """
 
 class AuditServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -51,8 +51,8 @@ class AuditServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _audit_pb2.ListAuditRecordsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_audit_pb2.ListAuditRecordsResponse, _abc.Awaitable[_audit_pb2.ListAuditRecordsResponse]]:
-        """Lists changes from the replicated history, and refusals and reads from the files of all nodes
-        that answer, the oldest first. Needs the role admin on the path.
+        """Lists changes from the replicated history, and refusals and reads from the files of all nodes that
+        answer, the oldest first. Needs the admin role on the path.
         """
 
 def add_AuditServiceServicer_to_server(servicer: AuditServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -114,9 +114,9 @@ class BackupStatus(_message.Message):
     enabled: _builtins.bool
     """a node that answered has a backup.url"""
     url: _builtins.str
-    """of the answering node; only BackupService tells it, and only to admins"""
+    """of the answering node; only BackupService returns it, and only to admins"""
     key_file: _builtins.str
-    """its path on that node; told like the url"""
+    """its path on that node; same visibility as the url"""
     timeline: _builtins.int
     """0: not known yet"""
     behind_s: _builtins.float
@@ -129,7 +129,7 @@ class BackupStatus(_message.Message):
     written_bytes: _builtins.int
     """by the answering node's archiver, since it started"""
     key_id: _builtins.str
-    """of the key with which that archiver encrypts; told like the url"""
+    """of the key with which that archiver encrypts; same visibility as the url"""
     @_builtins.property
     def oldest_time(self) -> _timestamp_pb2.Timestamp:
         """the oldest moment that can be restored"""
@@ -184,11 +184,11 @@ class BackupGroup(_message.Message):
     node: _builtins.str
     """the leader, which uploads; empty: none"""
     archived_index: _builtins.int
-    """as last heard; 0: not known"""
+    """as last reported; 0: not known"""
     behind_entries: _builtins.int
     behind_s: _builtins.float
     behind_unknown: _builtins.bool
-    """no leader tells how far the archive is, so the two `behind` are 0"""
+    """no leader reports the archive's position, so both `behind` fields are 0"""
     @_builtins.property
     def base_time(self) -> _timestamp_pb2.Timestamp:
         """when the newest base was made"""
@@ -228,7 +228,7 @@ class BackupProblem(_message.Message):
     what: _builtins.str
     next_step: _builtins.str
     detail: _builtins.str
-    """the store's own words; told like the url"""
+    """the store's error message; same visibility as the url"""
     def __init__(
         self,
         *,

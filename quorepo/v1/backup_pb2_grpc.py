@@ -50,16 +50,16 @@ class BackupServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def GetBackupStatus(self, request, context):
-        """Tells how far the archive is. It also answers without a leader, and while the store is down.
+        """Reports how up to date the archive is. It also works without a leader, and while the store is down.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BackupNow(self, request, context):
-        """Returns when the archive can restore everything that was acknowledged before the call. Only for
-        admins; a repeat is harmless. FAILED_PRECONDITION: no backup.url is set, or an operator must
-        act. UNAVAILABLE: the deadline came first, and the upload goes on.
+        """Returns when the archive can restore everything that was acknowledged before the call. Only for admins;
+        safe to retry. FAILED_PRECONDITION: no backup.url is set, or an operator must act. UNAVAILABLE: the
+        deadline expired, and the upload continues.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

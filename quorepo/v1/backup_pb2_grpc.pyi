@@ -32,22 +32,22 @@ class BackupServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> BackupServiceAsyncStub: ...
     GetBackupStatus: _grpc.UnaryUnaryMultiCallable[_backup_pb2.GetBackupStatusRequest, _backup_pb2.GetBackupStatusResponse]
-    """Tells how far the archive is. It also answers without a leader, and while the store is down."""
+    """Reports how up to date the archive is. It also works without a leader, and while the store is down."""
     BackupNow: _grpc.UnaryUnaryMultiCallable[_backup_pb2.BackupNowRequest, _backup_pb2.BackupNowResponse]
-    """Returns when the archive can restore everything that was acknowledged before the call. Only for
-    admins; a repeat is harmless. FAILED_PRECONDITION: no backup.url is set, or an operator must
-    act. UNAVAILABLE: the deadline came first, and the upload goes on.
+    """Returns when the archive can restore everything that was acknowledged before the call. Only for admins;
+    safe to retry. FAILED_PRECONDITION: no backup.url is set, or an operator must act. UNAVAILABLE: the
+    deadline expired, and the upload continues.
     """
 
 @_typing.type_check_only
 class BackupServiceAsyncStub(BackupServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetBackupStatus: _aio.UnaryUnaryMultiCallable[_backup_pb2.GetBackupStatusRequest, _backup_pb2.GetBackupStatusResponse]  # type: ignore[assignment]
-    """Tells how far the archive is. It also answers without a leader, and while the store is down."""
+    """Reports how up to date the archive is. It also works without a leader, and while the store is down."""
     BackupNow: _aio.UnaryUnaryMultiCallable[_backup_pb2.BackupNowRequest, _backup_pb2.BackupNowResponse]  # type: ignore[assignment]
-    """Returns when the archive can restore everything that was acknowledged before the call. Only for
-    admins; a repeat is harmless. FAILED_PRECONDITION: no backup.url is set, or an operator must
-    act. UNAVAILABLE: the deadline came first, and the upload goes on.
+    """Returns when the archive can restore everything that was acknowledged before the call. Only for admins;
+    safe to retry. FAILED_PRECONDITION: no backup.url is set, or an operator must act. UNAVAILABLE: the
+    deadline expired, and the upload continues.
     """
 
 class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -57,7 +57,7 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _backup_pb2.GetBackupStatusRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_backup_pb2.GetBackupStatusResponse, _abc.Awaitable[_backup_pb2.GetBackupStatusResponse]]:
-        """Tells how far the archive is. It also answers without a leader, and while the store is down."""
+        """Reports how up to date the archive is. It also works without a leader, and while the store is down."""
 
     @_abc_1.abstractmethod
     def BackupNow(
@@ -65,9 +65,9 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _backup_pb2.BackupNowRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_backup_pb2.BackupNowResponse, _abc.Awaitable[_backup_pb2.BackupNowResponse]]:
-        """Returns when the archive can restore everything that was acknowledged before the call. Only for
-        admins; a repeat is harmless. FAILED_PRECONDITION: no backup.url is set, or an operator must
-        act. UNAVAILABLE: the deadline came first, and the upload goes on.
+        """Returns when the archive can restore everything that was acknowledged before the call. Only for admins;
+        safe to retry. FAILED_PRECONDITION: no backup.url is set, or an operator must act. UNAVAILABLE: the
+        deadline expired, and the upload continues.
         """
 
 def add_BackupServiceServicer_to_server(servicer: BackupServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

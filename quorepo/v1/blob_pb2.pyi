@@ -85,7 +85,7 @@ class ReadBlobRequest(_message.Message):
     repository: _builtins.str
     oid: _builtins.str
     lfs: _builtins.bool
-    """If the blob is a pointer of Git LFS, send its file instead; NOT_FOUND if the repository lacks it."""
+    """If the blob is a Git LFS pointer, send its file instead; NOT_FOUND if the repository lacks it."""
     @_builtins.property
     def consistency(self) -> _common_pb2.Consistency: ...
     def __init__(
@@ -120,7 +120,7 @@ class ReadBlobResponse(_message.Message):
         size: _builtins.int
         """of all chunks"""
         lfs: _builtins.bool
-        """the request's; a node before 0.4.0 leaves it false, and sends the pointer"""
+        """echoes the request; a node before 0.4.0 leaves it false, and sends the pointer"""
         @_builtins.property
         def revision(self) -> _common_pb2.Revision: ...
         def __init__(
@@ -143,7 +143,7 @@ class ReadBlobResponse(_message.Message):
 
         SHA256_FIELD_NUMBER: _builtins.int
         sha256: _builtins.bytes
-        """of the content; a stream without a trailer was cut"""
+        """of the content; a stream without a trailer was truncated"""
         def __init__(
             self,
             *,
@@ -295,7 +295,7 @@ class BatchGetBlobsResponse(_message.Message):
         size: _builtins.int
         path: _builtins.bytes
         missing: _builtins.bool
-        """no such object or path, or no blob"""
+        """no such object or path, or not a blob"""
         content_left_out: _builtins.bool
         """larger than blob_bytes_max"""
         data: _builtins.bytes
@@ -343,7 +343,7 @@ class BatchGetBlobsResponse(_message.Message):
 
         SHA256_FIELD_NUMBER: _builtins.int
         sha256: _builtins.bytes
-        """of all content that was sent, in order; a stream without it was cut"""
+        """of all content that was sent, in order; a stream without it was truncated"""
         def __init__(
             self,
             *,

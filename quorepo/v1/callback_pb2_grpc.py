@@ -28,7 +28,7 @@ if _version_not_supported:
 
 class CallbackServiceStub:
     """All calls need an admin of the path or above. Only an admin of `/` sets, replaces or removes a callback that
-    `authenticates`. A callback stops when the user who set it is no admin of its path any more.
+    `authenticates`. A callback stops when the user who set it is no longer an admin of its path.
     """
 
     def __init__(self, channel):
@@ -56,11 +56,11 @@ class CallbackServiceStub:
 
 class CallbackServiceServicer:
     """All calls need an admin of the path or above. Only an admin of `/` sets, replaces or removes a callback that
-    `authenticates`. A callback stops when the user who set it is no admin of its path any more.
+    `authenticates`. A callback stops when the user who set it is no longer an admin of its path.
     """
 
     def SetCallback(self, request, context):
-        """Sets the callback of a path, in place of the former callback of that path.
+        """Sets the callback of a path, replacing any existing one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -108,7 +108,7 @@ def add_CallbackServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class CallbackService:
     """All calls need an admin of the path or above. Only an admin of `/` sets, replaces or removes a callback that
-    `authenticates`. A callback stops when the user who set it is no admin of its path any more.
+    `authenticates`. A callback stops when the user who set it is no longer an admin of its path.
     """
 
     @staticmethod

@@ -3,11 +3,11 @@
 isort:skip_file
 Commits and the trees under them.
 
-A revision is a `bytes` field that names an object as git does: `HEAD`, a full ref name, a short
-name that is looked up as refs/NAME, refs/tags/NAME, refs/heads/NAME, or an object id,
-abbreviated to no less than four digits. A whole id is that object, even where a ref has the same
-name. Any number of these suffixes may follow: `~N` (N times the first parent), `^N` (the Nth
-parent), `^{commit}`, `^{tree}`, `^{blob}`, `^{tag}` and `^{}`. Tags are followed.
+A revision is a `bytes` field that names an object as git does: `HEAD`, a full ref name, a short name that
+is looked up as refs/NAME, refs/tags/NAME, refs/heads/NAME, or an object id, abbreviated to no less than
+four digits. A full id is that object, even where a ref has the same name. Any number of these suffixes may
+follow: `~N` (N times the first parent), `^N` (the Nth parent), `^{commit}`, `^{tree}`, `^{blob}`, `^{tag}`
+and `^{}`. Tags are followed.
 """
 
 from collections import abc as _abc
@@ -60,11 +60,11 @@ class Signature(_message.Message):
     name: _builtins.bytes
     email: _builtins.bytes
     utc_offset_minutes: _builtins.int
-    """The zone. If a request in JSON leaves it out, the zone in the text of `time` holds."""
+    """The time zone. If a JSON request omits it, the offset in `time` applies."""
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp:
-        """A new one is in the years 1970 to 9999. A stored time beyond the year 9999 is read as its end,
-        and a broken one as 1970.
+        """A new time must be in the years 1970 to 9999. A later stored time is read as the end of 9999, and a
+        malformed one as 1970.
         """
 
     def __init__(
@@ -105,9 +105,9 @@ class Commit(_message.Message):
     pgp_signature: _builtins.bytes
     """as stored in the gpgsig or gpgsig-sha256 header; empty: not signed"""
     message_size: _builtins.int
-    """bytes of the whole message, when `message` is only its beginning; else 0"""
+    """bytes of the whole message, when `message` is truncated; else 0"""
     is_cut: _builtins.bool
-    """a name, an email, the encoding, the signature or the list of parents was too long and was cut"""
+    """a name, an email, the encoding, the signature or the list of parents was too long and was truncated"""
     @_builtins.property
     def parent_oids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -210,9 +210,9 @@ class Tag(_message.Message):
     signature: _builtins.bytes
     """empty: not signed"""
     message_size: _builtins.int
-    """bytes of the whole message, when `message` is only its beginning; else 0"""
+    """bytes of the whole message, when `message` is truncated; else 0"""
     is_cut: _builtins.bool
-    """a name, the email or the signature was too long and was cut"""
+    """a name, the email or the signature was too long and was truncated"""
     @_builtins.property
     def tagger(self) -> Global___Signature:
         """not set in some very old tags"""
@@ -572,7 +572,7 @@ class ListCommitsRequest(_message.Message):
     author: _builtins.bytes
     """only commits whose author, "Name <email>", has this text"""
     ignore_case: _builtins.bool
-    """applies to `author` and `message_contains`, also beyond ASCII"""
+    """applies to `author` and `message_contains`, including non-ASCII text"""
     first_parent: _builtins.bool
     order: Global___CommitOrder.ValueType
     page_size: _builtins.int
@@ -686,7 +686,7 @@ class CountCommitsRequest(_message.Message):
     repository: _builtins.str
     first_parent: _builtins.bool
     count_max: _builtins.int
-    """counting stops there; 0: no bound"""
+    """counting stops there; 0: no limit"""
     @_builtins.property
     def revisions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """as in ListCommitsRequest"""
@@ -765,7 +765,7 @@ class CountDivergingCommitsRequest(_message.Message):
     """revisions"""
     right: _builtins.bytes
     count_max: _builtins.int
-    """counting stops when both counts add up to this; 0: no bound"""
+    """counting stops when both counts add up to this; 0: no limit"""
     @_builtins.property
     def consistency(self) -> _common_pb2.Consistency: ...
     @_builtins.property
@@ -1017,7 +1017,7 @@ class BlameResponse(_message.Message):
         commit_oid: _builtins.str
         """the commit that the lines come from"""
         first_line: _builtins.int
-        """in the file that was asked about, from 1"""
+        """in the requested file, from 1"""
         line_count: _builtins.int
         original_first_line: _builtins.int
         """in the commit that they come from"""
@@ -1104,7 +1104,7 @@ class BlameResponse(_message.Message):
     def hunk(self) -> Global___BlameResponse.Hunk: ...
     @_builtins.property
     def trailer(self) -> Global___BlameResponse.Trailer:
-        """a stream without a trailer was cut"""
+        """a stream without a trailer was truncated"""
 
     @_builtins.property
     def group(self) -> Global___BlameResponse.HunkGroup:
@@ -1234,7 +1234,7 @@ class CheckObjectsExistResponse(_message.Message):
         OID_FIELD_NUMBER: _builtins.int
         TYPE_FIELD_NUMBER: _builtins.int
         name: _builtins.bytes
-        """as asked"""
+        """as requested"""
         oid: _builtins.str
         """empty: it names nothing"""
         type: _common_pb2.ObjectType.ValueType
@@ -1360,13 +1360,13 @@ class SearchContentRequest(_message.Message):
     commit: _builtins.bytes
     """a revision"""
     pattern: _builtins.bytes
-    """a text, without a line end"""
+    """a string, without a newline"""
     regular_expression: _builtins.bool
-    """Of Python's `re`, over the UTF-8 characters of each line; any other byte is one character. An
-    expression that names a byte beyond ASCII, such as `\\xff`, matches bytes instead.
+    """Python `re` syntax, matched against the UTF-8 characters of each line; any other byte is one character.
+    An expression that names a non-ASCII byte, such as `\\xff`, matches bytes instead.
     """
     ignore_case: _builtins.bool
-    """also beyond ASCII, as `git grep -i` in a UTF-8 locale"""
+    """includes non-ASCII text, as `git grep -i` in a UTF-8 locale"""
     matches_max: _builtins.int
     """default 100, at most api.search_matches_max"""
     @_builtins.property
@@ -1412,7 +1412,7 @@ class SearchContentResponse(_message.Message):
         line_number: _builtins.int
         """from 1"""
         line: _builtins.bytes
-        """without its end; at most 1024 bytes of it"""
+        """without the line ending; at most 1024 bytes of it"""
         column: _builtins.int
         """of the first match in the line, in bytes, from 1"""
         blob_oid: _builtins.str
@@ -1437,12 +1437,12 @@ class SearchContentResponse(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     commit_oid: _builtins.str
     truncated_by: _builtins.str
-    """The configuration key of the limit that ended the search early, or "matches_max" (also when the
-    answer has no room for more matches); empty: the search is complete.
+    """The configuration key of the limit that ended the search early, or "matches_max" (also when the response
+    has no room for more matches); empty: the search is complete.
     """
     @_builtins.property
     def matches(self) -> _containers.RepeatedCompositeFieldContainer[Global___SearchContentResponse.Match]:
-        """in order of paths and lines; files with a zero byte are left out"""
+        """sorted by path and line; files with a NUL byte are skipped"""
 
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...

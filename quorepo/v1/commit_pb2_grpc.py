@@ -144,7 +144,7 @@ class CommitServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetTreeEntry(self, request, context):
-        """Returns the entry at one path of a commit, on request with a blob's content.
+        """Returns the entry at one path of a commit, optionally with a blob's content.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -186,8 +186,8 @@ class CommitServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Blame(self, request, context):
-        """Which commit each line of a file comes from, as `git blame` tells: a header, then hunks in the
-        order of the lines, then a trailer.
+        """Which commit each line of a file comes from, as `git blame` reports: a header, then hunks in the order of
+        the lines, then a trailer.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -215,8 +215,8 @@ class CommitServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SearchContent(self, request, context):
-        """Lines of the files of a commit that contain a text or match a regular expression. Limits apply
-        to matches, bytes read and time; the answer says when it is not complete.
+        """Lines of the files of a commit that contain a string or match a regular expression. Limits apply to
+        matches, bytes read and time; the response says when it is not complete.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -3,11 +3,11 @@
 isort:skip_file
 Commits and the trees under them.
 
-A revision is a `bytes` field that names an object as git does: `HEAD`, a full ref name, a short
-name that is looked up as refs/NAME, refs/tags/NAME, refs/heads/NAME, or an object id,
-abbreviated to no less than four digits. A whole id is that object, even where a ref has the same
-name. Any number of these suffixes may follow: `~N` (N times the first parent), `^N` (the Nth
-parent), `^{commit}`, `^{tree}`, `^{blob}`, `^{tag}` and `^{}`. Tags are followed.
+A revision is a `bytes` field that names an object as git does: `HEAD`, a full ref name, a short name that
+is looked up as refs/NAME, refs/tags/NAME, refs/heads/NAME, or an object id, abbreviated to no less than
+four digits. A full id is that object, even where a ref has the same name. Any number of these suffixes may
+follow: `~N` (N times the first parent), `^N` (the Nth parent), `^{commit}`, `^{tree}`, `^{blob}`, `^{tag}`
+and `^{}`. Tags are followed.
 """
 
 from collections import abc as _abc
@@ -49,7 +49,7 @@ class CommitServiceStub:
     ListTree: _grpc.UnaryUnaryMultiCallable[_commit_pb2.ListTreeRequest, _commit_pb2.ListTreeResponse]
     """Lists one level of a tree, or everything below it, in git's own order."""
     GetTreeEntry: _grpc.UnaryUnaryMultiCallable[_commit_pb2.GetTreeEntryRequest, _commit_pb2.GetTreeEntryResponse]
-    """Returns the entry at one path of a commit, on request with a blob's content."""
+    """Returns the entry at one path of a commit, optionally with a blob's content."""
     ListCommits: _grpc.UnaryUnaryMultiCallable[_commit_pb2.ListCommitsRequest, _commit_pb2.ListCommitsResponse]
     """The commits of a range, as `git log` lists them."""
     CountCommits: _grpc.UnaryUnaryMultiCallable[_commit_pb2.CountCommitsRequest, _commit_pb2.CountCommitsResponse]
@@ -61,8 +61,8 @@ class CommitServiceStub:
     GetLastCommitForPath: _grpc.UnaryUnaryMultiCallable[_commit_pb2.GetLastCommitForPathRequest, _commit_pb2.GetLastCommitForPathResponse]
     """The last commit that changed a path, as `git log -1 -- PATH` finds it."""
     Blame: _grpc.UnaryStreamMultiCallable[_commit_pb2.BlameRequest, _commit_pb2.BlameResponse]
-    """Which commit each line of a file comes from, as `git blame` tells: a header, then hunks in the
-    order of the lines, then a trailer.
+    """Which commit each line of a file comes from, as `git blame` reports: a header, then hunks in the order of
+    the lines, then a trailer.
     """
     GetCommitStats: _grpc.UnaryUnaryMultiCallable[_commit_pb2.GetCommitStatsRequest, _commit_pb2.GetCommitStatsResponse]
     """Counts the files and lines that a commit changed against its first parent."""
@@ -71,8 +71,8 @@ class CommitServiceStub:
     ListFiles: _grpc.UnaryUnaryMultiCallable[_commit_pb2.ListFilesRequest, _commit_pb2.ListFilesResponse]
     """The paths of all files of a commit, in order."""
     SearchContent: _grpc.UnaryUnaryMultiCallable[_commit_pb2.SearchContentRequest, _commit_pb2.SearchContentResponse]
-    """Lines of the files of a commit that contain a text or match a regular expression. Limits apply
-    to matches, bytes read and time; the answer says when it is not complete.
+    """Lines of the files of a commit that contain a string or match a regular expression. Limits apply to
+    matches, bytes read and time; the response says when it is not complete.
     """
 
 @_typing.type_check_only
@@ -89,7 +89,7 @@ class CommitServiceAsyncStub(CommitServiceStub):
     ListTree: _aio.UnaryUnaryMultiCallable[_commit_pb2.ListTreeRequest, _commit_pb2.ListTreeResponse]  # type: ignore[assignment]
     """Lists one level of a tree, or everything below it, in git's own order."""
     GetTreeEntry: _aio.UnaryUnaryMultiCallable[_commit_pb2.GetTreeEntryRequest, _commit_pb2.GetTreeEntryResponse]  # type: ignore[assignment]
-    """Returns the entry at one path of a commit, on request with a blob's content."""
+    """Returns the entry at one path of a commit, optionally with a blob's content."""
     ListCommits: _aio.UnaryUnaryMultiCallable[_commit_pb2.ListCommitsRequest, _commit_pb2.ListCommitsResponse]  # type: ignore[assignment]
     """The commits of a range, as `git log` lists them."""
     CountCommits: _aio.UnaryUnaryMultiCallable[_commit_pb2.CountCommitsRequest, _commit_pb2.CountCommitsResponse]  # type: ignore[assignment]
@@ -101,8 +101,8 @@ class CommitServiceAsyncStub(CommitServiceStub):
     GetLastCommitForPath: _aio.UnaryUnaryMultiCallable[_commit_pb2.GetLastCommitForPathRequest, _commit_pb2.GetLastCommitForPathResponse]  # type: ignore[assignment]
     """The last commit that changed a path, as `git log -1 -- PATH` finds it."""
     Blame: _aio.UnaryStreamMultiCallable[_commit_pb2.BlameRequest, _commit_pb2.BlameResponse]  # type: ignore[assignment]
-    """Which commit each line of a file comes from, as `git blame` tells: a header, then hunks in the
-    order of the lines, then a trailer.
+    """Which commit each line of a file comes from, as `git blame` reports: a header, then hunks in the order of
+    the lines, then a trailer.
     """
     GetCommitStats: _aio.UnaryUnaryMultiCallable[_commit_pb2.GetCommitStatsRequest, _commit_pb2.GetCommitStatsResponse]  # type: ignore[assignment]
     """Counts the files and lines that a commit changed against its first parent."""
@@ -111,8 +111,8 @@ class CommitServiceAsyncStub(CommitServiceStub):
     ListFiles: _aio.UnaryUnaryMultiCallable[_commit_pb2.ListFilesRequest, _commit_pb2.ListFilesResponse]  # type: ignore[assignment]
     """The paths of all files of a commit, in order."""
     SearchContent: _aio.UnaryUnaryMultiCallable[_commit_pb2.SearchContentRequest, _commit_pb2.SearchContentResponse]  # type: ignore[assignment]
-    """Lines of the files of a commit that contain a text or match a regular expression. Limits apply
-    to matches, bytes read and time; the answer says when it is not complete.
+    """Lines of the files of a commit that contain a string or match a regular expression. Limits apply to
+    matches, bytes read and time; the response says when it is not complete.
     """
 
 class CommitServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -156,7 +156,7 @@ class CommitServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _commit_pb2.GetTreeEntryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_commit_pb2.GetTreeEntryResponse, _abc.Awaitable[_commit_pb2.GetTreeEntryResponse]]:
-        """Returns the entry at one path of a commit, on request with a blob's content."""
+        """Returns the entry at one path of a commit, optionally with a blob's content."""
 
     @_abc_1.abstractmethod
     def ListCommits(
@@ -204,8 +204,8 @@ class CommitServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _commit_pb2.BlameRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_commit_pb2.BlameResponse], _abc.AsyncIterator[_commit_pb2.BlameResponse]]:
-        """Which commit each line of a file comes from, as `git blame` tells: a header, then hunks in the
-        order of the lines, then a trailer.
+        """Which commit each line of a file comes from, as `git blame` reports: a header, then hunks in the order of
+        the lines, then a trailer.
         """
 
     @_abc_1.abstractmethod
@@ -238,8 +238,8 @@ class CommitServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _commit_pb2.SearchContentRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_commit_pb2.SearchContentResponse, _abc.Awaitable[_commit_pb2.SearchContentResponse]]:
-        """Lines of the files of a commit that contain a text or match a regular expression. Limits apply
-        to matches, bytes read and time; the answer says when it is not complete.
+        """Lines of the files of a commit that contain a string or match a regular expression. Limits apply to
+        matches, bytes read and time; the response says when it is not complete.
         """
 
 def add_CommitServiceServicer_to_server(servicer: CommitServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

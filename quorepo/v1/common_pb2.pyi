@@ -65,10 +65,10 @@ Global___ObjectType: _TypeAlias = ObjectType  # noqa: Y015
 
 @_typing.final
 class Revision(_message.Message):
-    """A repository's version: every applied change advances `counter`, and `incarnation` advances with
-    each restore or recovery of the cluster, which may use counters again. A read refuses a revision
-    that was lost in this way. A repository that is made again at the path of a
-    deleted one has another `repository_id` and counts from the beginning.
+    """A repository's version: every applied change advances `counter`, and `incarnation` advances with each
+    restore or recovery of the cluster, which may reuse counters. A read refuses a revision that was lost in
+    this way. A repository that is recreated at the path of a deleted one has another `repository_id` and
+    counts from the beginning.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -116,9 +116,9 @@ class Consistency(_message.Message):
 
     @_typing.final
     class Local(_message.Message):
-        """Shows what this node has; may be stale, and works without a leader. It waits only if the node
-        has the rename of the repository, but lacks pushes from before it. A learner
-        says how old the answer may be in the trailer `quorepo-state-age-ms`.
+        """Shows what this node has; may be stale, and works without a leader. It waits only if the node has the
+        rename of the repository, but lacks pushes from before it. A learner says how old the response may be in
+        the trailer `quorepo-state-age-ms`.
         """
 
         DESCRIPTOR: _descriptor.Descriptor
@@ -162,9 +162,9 @@ Global___Consistency: _TypeAlias = Consistency  # noqa: Y015
 
 @_typing.final
 class ForeignRevision(_message.Message):
-    """A revision of another repository, the source. The caller needs the right to read the source, and
-    gets only what the refs that it sees there reach. The request leaves out the revision for which
-    this message stands, so a node of an older release refuses the request.
+    """A revision of another repository, the source. The caller needs read access to the source, and gets only
+    what the refs that it sees there reach. The request omits the revision that this message replaces, so an
+    older node refuses the request.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

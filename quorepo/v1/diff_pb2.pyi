@@ -128,8 +128,8 @@ class DiffOptions(_message.Message):
     find_copies: _builtins.bool
     """from files that changed, as `git diff -C`"""
     apply_attributes: _builtins.bool
-    """The head's .gitattributes says which files are binary (`binary`, `-diff`) or text (`diff`).
-    Otherwise the content alone decides. See `attributes_applied` in the answer.
+    """The head's .gitattributes says which files are binary (`binary`, `-diff`) or text (`diff`). Otherwise the
+    content alone decides. See `attributes_applied` in the response.
     """
     @_builtins.property
     def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
@@ -314,13 +314,13 @@ class DiffResponse(_message.Message):
         DELETIONS_FIELD_NUMBER: _builtins.int
         TRUNCATED_BY_FIELD_NUMBER: _builtins.int
         sha256: _builtins.bytes
-        """of all patches; a stream without a trailer was cut"""
+        """of all patches; a stream without a trailer was truncated"""
         files: _builtins.int
         """files that were sent"""
         additions: _builtins.int
         deletions: _builtins.int
         truncated_by: _builtins.str
-        """the configuration key of the limit that ended it early; empty: whole"""
+        """the configuration key of the limit that ended it early; empty: complete"""
         def __init__(
             self,
             *,
@@ -458,7 +458,7 @@ class ListChangedPathsResponse(_message.Message):
     next_page_token: _builtins.str
     """empty at the end"""
     truncated_by: _builtins.str
-    """the configuration key of a limit; empty: whole"""
+    """the configuration key of a limit; empty: complete"""
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___FileChange]:
         """without line counts"""

@@ -45,12 +45,11 @@ class EventServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Watch(self, request, context):
-        """Streams every committed change after a cursor, in log order, and does not end. Delivery is at
-        least once: a client that resumes, on any node, gets all events after its cursor again.
-        OUT_OF_RANGE when the cursor is older than what is kept, newer than the log, or after the
-        moment from which a restore or recovery went on. The stream has only the events of
-        repositories that the caller may read when they are sent. The readers of a path are also told
-        that a repository left it.
+        """Streams every committed change after a cursor, in log order, and does not end. Delivery is at least once:
+        a client that resumes, on any node, gets all events after its cursor again. OUT_OF_RANGE when the cursor
+        is older than what is kept, newer than the log, or after the point from which a restore or recovery
+        continued. The stream has only the events of repositories that the caller may read when they are sent.
+        The readers of a path are also told that a repository left it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

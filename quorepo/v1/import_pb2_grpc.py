@@ -70,57 +70,55 @@ class ImportServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def CreateRepositoryFromBundle(self, request_iterator, context):
-        """Makes a repository from a git bundle (versions 2 and 3, without prerequisites and filters).
-        First `header`, then `chunk`s of at most 256 KiB, last `sha256`. Answers when the repository
-        exists with all its refs, never with a part of them; on an error nothing was made, unless the
-        reason is OUTCOME_UNKNOWN. ALREADY_EXISTS when the path has a repository, unless this same
-        request made it.
+        """Creates a repository from a git bundle (versions 2 and 3, without prerequisites and filters). First
+        `header`, then `chunk`s of at most 256 KiB, last `sha256`. Returns when the repository exists with all
+        its refs, never with only some; on an error nothing was created, unless the reason is OUTCOME_UNKNOWN.
+        ALREADY_EXISTS when the path has a repository, unless this same request created it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ImportRepository(self, request, context):
-        """Creates a repository, in the background, from the branches and tags of another git server (HTTP
-        or HTTPS), with their files of Git LFS. It runs on the node that is asked; the repository is
-        made with all these refs or not at all, whatever becomes of that node.
-        A repeat with the same request id starts nothing while the import runs or after it succeeded;
-        after a failure it tries again.
+        """Creates a repository, in the background, from the branches and tags of another git server (HTTP or
+        HTTPS), with their Git LFS files. It runs on the node that receives the call; the repository is created
+        with all these refs or not at all, even if that node fails. A retry with the same request id starts
+        nothing while the import runs or after it succeeded; after a failure it tries again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetOperation(self, request, context):
-        """Reports the progress of a background operation. Any node answers, by asking the node in the
-        operation's name. That node remembers the operation until it restarts, or for `imports.kept_s`
-        after the end. If that node does not answer or has forgotten, a successful operation is still
-        reported for the window of request ids (two hours). Otherwise the call gives NOT_FOUND: repeat
-        ImportRepository with the same request id, which is harmless.
+        """Reports the progress of a background operation. Any node answers, by asking the node in the operation's
+        name. That node remembers the operation until it restarts, or for `imports.kept_s` after it finishes. If
+        that node does not answer or has forgotten, a successful operation is still reported while its request id
+        is remembered (two hours). Otherwise the call returns NOT_FOUND: retry ImportRepository with the same
+        request id, which is harmless.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListOperations(self, request, context):
-        """Lists the operations that this node knows, oldest first. With grants or a signed token, a
-        caller sees its own, those at paths that it is an admin of, and those that made a repository
-        that it may read. The other calls on operations find the same ones.
+        """Lists the operations that this node knows, oldest first. With grants or a signed token, a caller sees its
+        own, those at paths that it is an admin of, and those that created a repository that it may read. The
+        other calls on operations find the same ones.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WaitOperation(self, request, context):
-        """Answers when the operation is over, or after `timeout_s`, with its progress.
+        """Returns when the operation finishes, or after `timeout_s`, with its progress.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CancelOperation(self, request, context):
-        """Stops a background operation and leaves nothing behind. Any node takes the call. An operation
-        that is already being committed continues; the answer reports its state.
+        """Stops a background operation and leaves nothing behind. Any node accepts the call. An operation that is
+        already being committed continues; the response reports its state.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -32,72 +32,68 @@ class ImportServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ImportServiceAsyncStub: ...
     CreateRepositoryFromBundle: _grpc.StreamUnaryMultiCallable[_import_pb2.CreateRepositoryFromBundleRequest, _import_pb2.CreateRepositoryFromBundleResponse]
-    """Makes a repository from a git bundle (versions 2 and 3, without prerequisites and filters).
-    First `header`, then `chunk`s of at most 256 KiB, last `sha256`. Answers when the repository
-    exists with all its refs, never with a part of them; on an error nothing was made, unless the
-    reason is OUTCOME_UNKNOWN. ALREADY_EXISTS when the path has a repository, unless this same
-    request made it.
+    """Creates a repository from a git bundle (versions 2 and 3, without prerequisites and filters). First
+    `header`, then `chunk`s of at most 256 KiB, last `sha256`. Returns when the repository exists with all
+    its refs, never with only some; on an error nothing was created, unless the reason is OUTCOME_UNKNOWN.
+    ALREADY_EXISTS when the path has a repository, unless this same request created it.
     """
     ImportRepository: _grpc.UnaryUnaryMultiCallable[_import_pb2.ImportRepositoryRequest, _import_pb2.ImportRepositoryResponse]
-    """Creates a repository, in the background, from the branches and tags of another git server (HTTP
-    or HTTPS), with their files of Git LFS. It runs on the node that is asked; the repository is
-    made with all these refs or not at all, whatever becomes of that node.
-    A repeat with the same request id starts nothing while the import runs or after it succeeded;
-    after a failure it tries again.
+    """Creates a repository, in the background, from the branches and tags of another git server (HTTP or
+    HTTPS), with their Git LFS files. It runs on the node that receives the call; the repository is created
+    with all these refs or not at all, even if that node fails. A retry with the same request id starts
+    nothing while the import runs or after it succeeded; after a failure it tries again.
     """
     GetOperation: _grpc.UnaryUnaryMultiCallable[_import_pb2.GetOperationRequest, _import_pb2.GetOperationResponse]
-    """Reports the progress of a background operation. Any node answers, by asking the node in the
-    operation's name. That node remembers the operation until it restarts, or for `imports.kept_s`
-    after the end. If that node does not answer or has forgotten, a successful operation is still
-    reported for the window of request ids (two hours). Otherwise the call gives NOT_FOUND: repeat
-    ImportRepository with the same request id, which is harmless.
+    """Reports the progress of a background operation. Any node answers, by asking the node in the operation's
+    name. That node remembers the operation until it restarts, or for `imports.kept_s` after it finishes. If
+    that node does not answer or has forgotten, a successful operation is still reported while its request id
+    is remembered (two hours). Otherwise the call returns NOT_FOUND: retry ImportRepository with the same
+    request id, which is harmless.
     """
     ListOperations: _grpc.UnaryUnaryMultiCallable[_import_pb2.ListOperationsRequest, _import_pb2.ListOperationsResponse]
-    """Lists the operations that this node knows, oldest first. With grants or a signed token, a
-    caller sees its own, those at paths that it is an admin of, and those that made a repository
-    that it may read. The other calls on operations find the same ones.
+    """Lists the operations that this node knows, oldest first. With grants or a signed token, a caller sees its
+    own, those at paths that it is an admin of, and those that created a repository that it may read. The
+    other calls on operations find the same ones.
     """
     WaitOperation: _grpc.UnaryUnaryMultiCallable[_import_pb2.WaitOperationRequest, _import_pb2.WaitOperationResponse]
-    """Answers when the operation is over, or after `timeout_s`, with its progress."""
+    """Returns when the operation finishes, or after `timeout_s`, with its progress."""
     CancelOperation: _grpc.UnaryUnaryMultiCallable[_import_pb2.CancelOperationRequest, _import_pb2.CancelOperationResponse]
-    """Stops a background operation and leaves nothing behind. Any node takes the call. An operation
-    that is already being committed continues; the answer reports its state.
+    """Stops a background operation and leaves nothing behind. Any node accepts the call. An operation that is
+    already being committed continues; the response reports its state.
     """
 
 @_typing.type_check_only
 class ImportServiceAsyncStub(ImportServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     CreateRepositoryFromBundle: _aio.StreamUnaryMultiCallable[_import_pb2.CreateRepositoryFromBundleRequest, _import_pb2.CreateRepositoryFromBundleResponse]  # type: ignore[assignment]
-    """Makes a repository from a git bundle (versions 2 and 3, without prerequisites and filters).
-    First `header`, then `chunk`s of at most 256 KiB, last `sha256`. Answers when the repository
-    exists with all its refs, never with a part of them; on an error nothing was made, unless the
-    reason is OUTCOME_UNKNOWN. ALREADY_EXISTS when the path has a repository, unless this same
-    request made it.
+    """Creates a repository from a git bundle (versions 2 and 3, without prerequisites and filters). First
+    `header`, then `chunk`s of at most 256 KiB, last `sha256`. Returns when the repository exists with all
+    its refs, never with only some; on an error nothing was created, unless the reason is OUTCOME_UNKNOWN.
+    ALREADY_EXISTS when the path has a repository, unless this same request created it.
     """
     ImportRepository: _aio.UnaryUnaryMultiCallable[_import_pb2.ImportRepositoryRequest, _import_pb2.ImportRepositoryResponse]  # type: ignore[assignment]
-    """Creates a repository, in the background, from the branches and tags of another git server (HTTP
-    or HTTPS), with their files of Git LFS. It runs on the node that is asked; the repository is
-    made with all these refs or not at all, whatever becomes of that node.
-    A repeat with the same request id starts nothing while the import runs or after it succeeded;
-    after a failure it tries again.
+    """Creates a repository, in the background, from the branches and tags of another git server (HTTP or
+    HTTPS), with their Git LFS files. It runs on the node that receives the call; the repository is created
+    with all these refs or not at all, even if that node fails. A retry with the same request id starts
+    nothing while the import runs or after it succeeded; after a failure it tries again.
     """
     GetOperation: _aio.UnaryUnaryMultiCallable[_import_pb2.GetOperationRequest, _import_pb2.GetOperationResponse]  # type: ignore[assignment]
-    """Reports the progress of a background operation. Any node answers, by asking the node in the
-    operation's name. That node remembers the operation until it restarts, or for `imports.kept_s`
-    after the end. If that node does not answer or has forgotten, a successful operation is still
-    reported for the window of request ids (two hours). Otherwise the call gives NOT_FOUND: repeat
-    ImportRepository with the same request id, which is harmless.
+    """Reports the progress of a background operation. Any node answers, by asking the node in the operation's
+    name. That node remembers the operation until it restarts, or for `imports.kept_s` after it finishes. If
+    that node does not answer or has forgotten, a successful operation is still reported while its request id
+    is remembered (two hours). Otherwise the call returns NOT_FOUND: retry ImportRepository with the same
+    request id, which is harmless.
     """
     ListOperations: _aio.UnaryUnaryMultiCallable[_import_pb2.ListOperationsRequest, _import_pb2.ListOperationsResponse]  # type: ignore[assignment]
-    """Lists the operations that this node knows, oldest first. With grants or a signed token, a
-    caller sees its own, those at paths that it is an admin of, and those that made a repository
-    that it may read. The other calls on operations find the same ones.
+    """Lists the operations that this node knows, oldest first. With grants or a signed token, a caller sees its
+    own, those at paths that it is an admin of, and those that created a repository that it may read. The
+    other calls on operations find the same ones.
     """
     WaitOperation: _aio.UnaryUnaryMultiCallable[_import_pb2.WaitOperationRequest, _import_pb2.WaitOperationResponse]  # type: ignore[assignment]
-    """Answers when the operation is over, or after `timeout_s`, with its progress."""
+    """Returns when the operation finishes, or after `timeout_s`, with its progress."""
     CancelOperation: _aio.UnaryUnaryMultiCallable[_import_pb2.CancelOperationRequest, _import_pb2.CancelOperationResponse]  # type: ignore[assignment]
-    """Stops a background operation and leaves nothing behind. Any node takes the call. An operation
-    that is already being committed continues; the answer reports its state.
+    """Stops a background operation and leaves nothing behind. Any node accepts the call. An operation that is
+    already being committed continues; the response reports its state.
     """
 
 class ImportServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -107,11 +103,10 @@ class ImportServiceServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_import_pb2.CreateRepositoryFromBundleRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_import_pb2.CreateRepositoryFromBundleResponse, _abc.Awaitable[_import_pb2.CreateRepositoryFromBundleResponse]]:
-        """Makes a repository from a git bundle (versions 2 and 3, without prerequisites and filters).
-        First `header`, then `chunk`s of at most 256 KiB, last `sha256`. Answers when the repository
-        exists with all its refs, never with a part of them; on an error nothing was made, unless the
-        reason is OUTCOME_UNKNOWN. ALREADY_EXISTS when the path has a repository, unless this same
-        request made it.
+        """Creates a repository from a git bundle (versions 2 and 3, without prerequisites and filters). First
+        `header`, then `chunk`s of at most 256 KiB, last `sha256`. Returns when the repository exists with all
+        its refs, never with only some; on an error nothing was created, unless the reason is OUTCOME_UNKNOWN.
+        ALREADY_EXISTS when the path has a repository, unless this same request created it.
         """
 
     @_abc_1.abstractmethod
@@ -120,11 +115,10 @@ class ImportServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _import_pb2.ImportRepositoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_import_pb2.ImportRepositoryResponse, _abc.Awaitable[_import_pb2.ImportRepositoryResponse]]:
-        """Creates a repository, in the background, from the branches and tags of another git server (HTTP
-        or HTTPS), with their files of Git LFS. It runs on the node that is asked; the repository is
-        made with all these refs or not at all, whatever becomes of that node.
-        A repeat with the same request id starts nothing while the import runs or after it succeeded;
-        after a failure it tries again.
+        """Creates a repository, in the background, from the branches and tags of another git server (HTTP or
+        HTTPS), with their Git LFS files. It runs on the node that receives the call; the repository is created
+        with all these refs or not at all, even if that node fails. A retry with the same request id starts
+        nothing while the import runs or after it succeeded; after a failure it tries again.
         """
 
     @_abc_1.abstractmethod
@@ -133,11 +127,11 @@ class ImportServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _import_pb2.GetOperationRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_import_pb2.GetOperationResponse, _abc.Awaitable[_import_pb2.GetOperationResponse]]:
-        """Reports the progress of a background operation. Any node answers, by asking the node in the
-        operation's name. That node remembers the operation until it restarts, or for `imports.kept_s`
-        after the end. If that node does not answer or has forgotten, a successful operation is still
-        reported for the window of request ids (two hours). Otherwise the call gives NOT_FOUND: repeat
-        ImportRepository with the same request id, which is harmless.
+        """Reports the progress of a background operation. Any node answers, by asking the node in the operation's
+        name. That node remembers the operation until it restarts, or for `imports.kept_s` after it finishes. If
+        that node does not answer or has forgotten, a successful operation is still reported while its request id
+        is remembered (two hours). Otherwise the call returns NOT_FOUND: retry ImportRepository with the same
+        request id, which is harmless.
         """
 
     @_abc_1.abstractmethod
@@ -146,9 +140,9 @@ class ImportServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _import_pb2.ListOperationsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_import_pb2.ListOperationsResponse, _abc.Awaitable[_import_pb2.ListOperationsResponse]]:
-        """Lists the operations that this node knows, oldest first. With grants or a signed token, a
-        caller sees its own, those at paths that it is an admin of, and those that made a repository
-        that it may read. The other calls on operations find the same ones.
+        """Lists the operations that this node knows, oldest first. With grants or a signed token, a caller sees its
+        own, those at paths that it is an admin of, and those that created a repository that it may read. The
+        other calls on operations find the same ones.
         """
 
     @_abc_1.abstractmethod
@@ -157,7 +151,7 @@ class ImportServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _import_pb2.WaitOperationRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_import_pb2.WaitOperationResponse, _abc.Awaitable[_import_pb2.WaitOperationResponse]]:
-        """Answers when the operation is over, or after `timeout_s`, with its progress."""
+        """Returns when the operation finishes, or after `timeout_s`, with its progress."""
 
     @_abc_1.abstractmethod
     def CancelOperation(
@@ -165,8 +159,8 @@ class ImportServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _import_pb2.CancelOperationRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_import_pb2.CancelOperationResponse, _abc.Awaitable[_import_pb2.CancelOperationResponse]]:
-        """Stops a background operation and leaves nothing behind. Any node takes the call. An operation
-        that is already being committed continues; the answer reports its state.
+        """Stops a background operation and leaves nothing behind. Any node accepts the call. An operation that is
+        already being committed continues; the response reports its state.
         """
 
 def add_ImportServiceServicer_to_server(servicer: ImportServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

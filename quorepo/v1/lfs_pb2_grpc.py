@@ -60,25 +60,25 @@ class LfsServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def ListLfsFiles(self, request, context):
-        """The files that a repository stores, in the order of their ids. A file has no path of its own:
-        BlobService.ListBlobs tells which paths of a commit point to it. Only an admin of / sees the files
-        that a fork got from its source.
+        """The files that a repository stores, sorted by id. A file has no path of its own: BlobService.ListBlobs
+        shows which paths of a commit point to it. Only an admin of / sees the files that a fork got from its
+        source.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UploadLfsFile(self, request_iterator, context):
-        """Gives an existing repository a file, under the rights and limits of an upload by git-lfs. It is
-        answered when a majority has the file. The content names the file, so a repeat needs no request
-        id. An upload makes no revision.
+        """Uploads a file to an existing repository, with the same permissions and limits as git-lfs. Returns when a
+        majority has the file. Files are content-addressed, so a retry needs no request id. An upload does not
+        change the revision.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListLfsLocks(self, request, context):
-        """The locks of a repository, in the order of their paths. `git lfs lock` makes them.
+        """The locks of a repository, sorted by path. `git lfs lock` creates them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

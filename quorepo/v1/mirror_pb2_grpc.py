@@ -70,10 +70,11 @@ class MirrorServiceServicer:
     """
 
     def AddMirror(self, request, context):
-        """Adds a mirror, which starts at once. A repository has at most one pull mirror, and one mirror for each URL.
-        A pull mirror creates a missing repository, with the object format and the default branch of the source.
-        A pull mirror on a folder (`github/`, level 12) follows the repositories below its URL: the first fetch of a free
-        path creates the repository and its mirror. Whoever may read the folder reads all that the credential can.
+        """Adds a mirror, which starts at once. A repository has at most one pull mirror, and one mirror for each URL. A
+        pull mirror creates a missing repository, with the object format and the default branch of the source. A pull
+        mirror on a folder (`github/`, level 12) follows the repositories below its URL: the first fetch of a free path
+        creates the repository and its mirror. Anyone who can read the folder can read everything that the credential
+        can.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -88,7 +89,7 @@ class MirrorServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ResumeMirror(self, request, context):
-        """Lets one mirror go on after a restore or a recovery, or after its admin lost the right. The caller becomes its
+        """Resumes one mirror after a restore or a recovery, or after its admin lost access. The caller becomes its
         admin. It can also change some options. `url` may be empty if the repository has only one mirror.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -96,8 +97,8 @@ class MirrorServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SyncMirrors(self, request, context):
-        """Runs mirrors now, and answers when runs that began after the call are over. A run that failed is no error of
-        the call: see `is_failing`, `left_alone` and `warning` of each mirror.
+        """Runs mirrors now, and returns when runs that started after the call have finished. A failed run does not
+        fail the call: see `is_failing`, `left_alone` and `warning` of each mirror.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -37,22 +37,23 @@ class MirrorServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> MirrorServiceAsyncStub: ...
     AddMirror: _grpc.UnaryUnaryMultiCallable[_mirror_pb2.AddMirrorRequest, _access_pb2.AccessChange]
-    """Adds a mirror, which starts at once. A repository has at most one pull mirror, and one mirror for each URL.
-    A pull mirror creates a missing repository, with the object format and the default branch of the source.
-    A pull mirror on a folder (`github/`, level 12) follows the repositories below its URL: the first fetch of a free
-    path creates the repository and its mirror. Whoever may read the folder reads all that the credential can.
+    """Adds a mirror, which starts at once. A repository has at most one pull mirror, and one mirror for each URL. A
+    pull mirror creates a missing repository, with the object format and the default branch of the source. A pull
+    mirror on a folder (`github/`, level 12) follows the repositories below its URL: the first fetch of a free path
+    creates the repository and its mirror. Anyone who can read the folder can read everything that the credential
+    can.
     """
     RemoveMirror: _grpc.UnaryUnaryMultiCallable[_mirror_pb2.RemoveMirrorRequest, _access_pb2.AccessChange]
     """Removes one mirror and keeps the repository. `url` may be empty if the repository has only one mirror.
     The refs of a pull mirror are open for pushes afterwards.
     """
     ResumeMirror: _grpc.UnaryUnaryMultiCallable[_mirror_pb2.ResumeMirrorRequest, _access_pb2.AccessChange]
-    """Lets one mirror go on after a restore or a recovery, or after its admin lost the right. The caller becomes its
+    """Resumes one mirror after a restore or a recovery, or after its admin lost access. The caller becomes its
     admin. It can also change some options. `url` may be empty if the repository has only one mirror.
     """
     SyncMirrors: _grpc.UnaryUnaryMultiCallable[_mirror_pb2.SyncMirrorsRequest, _mirror_pb2.SyncMirrorsResponse]
-    """Runs mirrors now, and answers when runs that began after the call are over. A run that failed is no error of
-    the call: see `is_failing`, `left_alone` and `warning` of each mirror.
+    """Runs mirrors now, and returns when runs that started after the call have finished. A failed run does not
+    fail the call: see `is_failing`, `left_alone` and `warning` of each mirror.
     """
     ListMirrors: _grpc.UnaryUnaryMultiCallable[_mirror_pb2.ListMirrorsRequest, _mirror_pb2.ListMirrorsResponse]
     """The mirrors of a repository, or of all below a path (`team/`, `/`), without their credentials."""
@@ -65,22 +66,23 @@ class MirrorServiceAsyncStub(MirrorServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     AddMirror: _aio.UnaryUnaryMultiCallable[_mirror_pb2.AddMirrorRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
-    """Adds a mirror, which starts at once. A repository has at most one pull mirror, and one mirror for each URL.
-    A pull mirror creates a missing repository, with the object format and the default branch of the source.
-    A pull mirror on a folder (`github/`, level 12) follows the repositories below its URL: the first fetch of a free
-    path creates the repository and its mirror. Whoever may read the folder reads all that the credential can.
+    """Adds a mirror, which starts at once. A repository has at most one pull mirror, and one mirror for each URL. A
+    pull mirror creates a missing repository, with the object format and the default branch of the source. A pull
+    mirror on a folder (`github/`, level 12) follows the repositories below its URL: the first fetch of a free path
+    creates the repository and its mirror. Anyone who can read the folder can read everything that the credential
+    can.
     """
     RemoveMirror: _aio.UnaryUnaryMultiCallable[_mirror_pb2.RemoveMirrorRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
     """Removes one mirror and keeps the repository. `url` may be empty if the repository has only one mirror.
     The refs of a pull mirror are open for pushes afterwards.
     """
     ResumeMirror: _aio.UnaryUnaryMultiCallable[_mirror_pb2.ResumeMirrorRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
-    """Lets one mirror go on after a restore or a recovery, or after its admin lost the right. The caller becomes its
+    """Resumes one mirror after a restore or a recovery, or after its admin lost access. The caller becomes its
     admin. It can also change some options. `url` may be empty if the repository has only one mirror.
     """
     SyncMirrors: _aio.UnaryUnaryMultiCallable[_mirror_pb2.SyncMirrorsRequest, _mirror_pb2.SyncMirrorsResponse]  # type: ignore[assignment]
-    """Runs mirrors now, and answers when runs that began after the call are over. A run that failed is no error of
-    the call: see `is_failing`, `left_alone` and `warning` of each mirror.
+    """Runs mirrors now, and returns when runs that started after the call have finished. A failed run does not
+    fail the call: see `is_failing`, `left_alone` and `warning` of each mirror.
     """
     ListMirrors: _aio.UnaryUnaryMultiCallable[_mirror_pb2.ListMirrorsRequest, _mirror_pb2.ListMirrorsResponse]  # type: ignore[assignment]
     """The mirrors of a repository, or of all below a path (`team/`, `/`), without their credentials."""
@@ -96,10 +98,11 @@ class MirrorServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _mirror_pb2.AddMirrorRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
-        """Adds a mirror, which starts at once. A repository has at most one pull mirror, and one mirror for each URL.
-        A pull mirror creates a missing repository, with the object format and the default branch of the source.
-        A pull mirror on a folder (`github/`, level 12) follows the repositories below its URL: the first fetch of a free
-        path creates the repository and its mirror. Whoever may read the folder reads all that the credential can.
+        """Adds a mirror, which starts at once. A repository has at most one pull mirror, and one mirror for each URL. A
+        pull mirror creates a missing repository, with the object format and the default branch of the source. A pull
+        mirror on a folder (`github/`, level 12) follows the repositories below its URL: the first fetch of a free path
+        creates the repository and its mirror. Anyone who can read the folder can read everything that the credential
+        can.
         """
 
     @_abc_1.abstractmethod
@@ -118,7 +121,7 @@ class MirrorServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _mirror_pb2.ResumeMirrorRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
-        """Lets one mirror go on after a restore or a recovery, or after its admin lost the right. The caller becomes its
+        """Resumes one mirror after a restore or a recovery, or after its admin lost access. The caller becomes its
         admin. It can also change some options. `url` may be empty if the repository has only one mirror.
         """
 
@@ -128,8 +131,8 @@ class MirrorServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _mirror_pb2.SyncMirrorsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_mirror_pb2.SyncMirrorsResponse, _abc.Awaitable[_mirror_pb2.SyncMirrorsResponse]]:
-        """Runs mirrors now, and answers when runs that began after the call are over. A run that failed is no error of
-        the call: see `is_failing`, `left_alone` and `warning` of each mirror.
+        """Runs mirrors now, and returns when runs that started after the call have finished. A failed run does not
+        fail the call: see `is_failing`, `left_alone` and `warning` of each mirror.
         """
 
     @_abc_1.abstractmethod

@@ -62,17 +62,17 @@ class ObservationServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CancelRequest(self, request, context):
-        """Ends a running request of any node, unless the request has proposed a change. NOT_FOUND: the
-        request has ended.
+        """Cancels a running request on any node, unless the request has proposed a change. NOT_FOUND: the request
+        has ended.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Profile(self, request, context):
-        """Samples all threads of all processes of one node, and answers when the time is over. Cancelling
-        the call ends the sampling. FAILED_PRECONDITION: the node is being profiled already, does not
-        answer, or runs an older release.
+        """Samples all threads of all processes of one node, and returns after the given duration. Cancelling the
+        call ends the sampling. FAILED_PRECONDITION: the node is already being profiled, does not answer, or runs
+        an older release.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

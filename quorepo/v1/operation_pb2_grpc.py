@@ -95,9 +95,9 @@ class OperationServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def CommitFiles(self, request_iterator, context):
-        """Commits files to a branch: first `header`, then for each file an `action` and the `chunk`s of
-        its content, last `sha256`. A stream that was cut writes nothing. A small commit is one message: its
-        header has the actions. A `patch` and its `chunk`s can take the place of the actions.
+        """Commits files to a branch: first `header`, then for each file an `action` and the `chunk`s of its
+        content, last `sha256`. A truncated stream writes nothing. A small commit is one message: its header has
+        the actions. A `patch` and its `chunk`s can take the place of the actions.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -149,8 +149,8 @@ class OperationServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def MergeCheck(self, request, context):
-        """Does what Merge does with the commits, and writes nothing. It does not look at rights, rules
-        and callbacks, which judge the caller of Merge.
+        """Does what Merge does with the commits, and writes nothing. It does not check the permissions, rules and
+        callbacks that apply to the caller of Merge.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -171,8 +171,7 @@ class OperationServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Rebase(self, request, context):
-        """Replays the commits of a branch on another commit; merges are left out, as are commits that
-        change nothing there any more.
+        """Replays the commits of a branch on another commit; merges are left out, as are commits that become empty.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -4,8 +4,8 @@ isort:skip_file
 Commits made by the server: files written, branches merged, commits replayed; each call is one
 transaction through the log.
 
-Exactly once: a call that is repeated with its request_id, on any node, makes no second commit
-and gets the first answer. The node fills in omitted times from its own clock.
+Exactly once: a call that is retried with its request_id, on any node, makes no second commit and gets the
+original response. The node fills in omitted times from its own clock.
 """
 
 from collections import abc as _abc
@@ -37,9 +37,9 @@ class OperationServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> OperationServiceAsyncStub: ...
     CommitFiles: _grpc.StreamUnaryMultiCallable[_operation_pb2.CommitFilesRequest, _operation_pb2.CommitFilesResponse]
-    """Commits files to a branch: first `header`, then for each file an `action` and the `chunk`s of
-    its content, last `sha256`. A stream that was cut writes nothing. A small commit is one message: its
-    header has the actions. A `patch` and its `chunk`s can take the place of the actions.
+    """Commits files to a branch: first `header`, then for each file an `action` and the `chunk`s of its
+    content, last `sha256`. A truncated stream writes nothing. A small commit is one message: its header has
+    the actions. A `patch` and its `chunk`s can take the place of the actions.
     """
     CreateBranch: _grpc.UnaryUnaryMultiCallable[_operation_pb2.CreateBranchRequest, _operation_pb2.CreateBranchResponse]
     """Creates a branch; ABORTED when it exists."""
@@ -59,25 +59,23 @@ class OperationServiceStub:
     MergeConflict.
     """
     MergeCheck: _grpc.UnaryUnaryMultiCallable[_operation_pb2.MergeCheckRequest, _operation_pb2.MergeCheckResponse]
-    """Does what Merge does with the commits, and writes nothing. It does not look at rights, rules
-    and callbacks, which judge the caller of Merge.
+    """Does what Merge does with the commits, and writes nothing. It does not check the permissions, rules and
+    callbacks that apply to the caller of Merge.
     """
     CherryPick: _grpc.UnaryUnaryMultiCallable[_operation_pb2.CherryPickRequest, _operation_pb2.CherryPickResponse]
     """Applies the changes of a commit to a branch."""
     Revert: _grpc.UnaryUnaryMultiCallable[_operation_pb2.RevertRequest, _operation_pb2.RevertResponse]
     """Undoes the changes of a commit on a branch."""
     Rebase: _grpc.UnaryUnaryMultiCallable[_operation_pb2.RebaseRequest, _operation_pb2.RebaseResponse]
-    """Replays the commits of a branch on another commit; merges are left out, as are commits that
-    change nothing there any more.
-    """
+    """Replays the commits of a branch on another commit; merges are left out, as are commits that become empty."""
 
 @_typing.type_check_only
 class OperationServiceAsyncStub(OperationServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     CommitFiles: _aio.StreamUnaryMultiCallable[_operation_pb2.CommitFilesRequest, _operation_pb2.CommitFilesResponse]  # type: ignore[assignment]
-    """Commits files to a branch: first `header`, then for each file an `action` and the `chunk`s of
-    its content, last `sha256`. A stream that was cut writes nothing. A small commit is one message: its
-    header has the actions. A `patch` and its `chunk`s can take the place of the actions.
+    """Commits files to a branch: first `header`, then for each file an `action` and the `chunk`s of its
+    content, last `sha256`. A truncated stream writes nothing. A small commit is one message: its header has
+    the actions. A `patch` and its `chunk`s can take the place of the actions.
     """
     CreateBranch: _aio.UnaryUnaryMultiCallable[_operation_pb2.CreateBranchRequest, _operation_pb2.CreateBranchResponse]  # type: ignore[assignment]
     """Creates a branch; ABORTED when it exists."""
@@ -97,17 +95,15 @@ class OperationServiceAsyncStub(OperationServiceStub):
     MergeConflict.
     """
     MergeCheck: _aio.UnaryUnaryMultiCallable[_operation_pb2.MergeCheckRequest, _operation_pb2.MergeCheckResponse]  # type: ignore[assignment]
-    """Does what Merge does with the commits, and writes nothing. It does not look at rights, rules
-    and callbacks, which judge the caller of Merge.
+    """Does what Merge does with the commits, and writes nothing. It does not check the permissions, rules and
+    callbacks that apply to the caller of Merge.
     """
     CherryPick: _aio.UnaryUnaryMultiCallable[_operation_pb2.CherryPickRequest, _operation_pb2.CherryPickResponse]  # type: ignore[assignment]
     """Applies the changes of a commit to a branch."""
     Revert: _aio.UnaryUnaryMultiCallable[_operation_pb2.RevertRequest, _operation_pb2.RevertResponse]  # type: ignore[assignment]
     """Undoes the changes of a commit on a branch."""
     Rebase: _aio.UnaryUnaryMultiCallable[_operation_pb2.RebaseRequest, _operation_pb2.RebaseResponse]  # type: ignore[assignment]
-    """Replays the commits of a branch on another commit; merges are left out, as are commits that
-    change nothing there any more.
-    """
+    """Replays the commits of a branch on another commit; merges are left out, as are commits that become empty."""
 
 class OperationServiceServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -116,9 +112,9 @@ class OperationServiceServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_operation_pb2.CommitFilesRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_operation_pb2.CommitFilesResponse, _abc.Awaitable[_operation_pb2.CommitFilesResponse]]:
-        """Commits files to a branch: first `header`, then for each file an `action` and the `chunk`s of
-        its content, last `sha256`. A stream that was cut writes nothing. A small commit is one message: its
-        header has the actions. A `patch` and its `chunk`s can take the place of the actions.
+        """Commits files to a branch: first `header`, then for each file an `action` and the `chunk`s of its
+        content, last `sha256`. A truncated stream writes nothing. A small commit is one message: its header has
+        the actions. A `patch` and its `chunk`s can take the place of the actions.
         """
 
     @_abc_1.abstractmethod
@@ -180,8 +176,8 @@ class OperationServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _operation_pb2.MergeCheckRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_operation_pb2.MergeCheckResponse, _abc.Awaitable[_operation_pb2.MergeCheckResponse]]:
-        """Does what Merge does with the commits, and writes nothing. It does not look at rights, rules
-        and callbacks, which judge the caller of Merge.
+        """Does what Merge does with the commits, and writes nothing. It does not check the permissions, rules and
+        callbacks that apply to the caller of Merge.
         """
 
     @_abc_1.abstractmethod
@@ -206,8 +202,6 @@ class OperationServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _operation_pb2.RebaseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_operation_pb2.RebaseResponse, _abc.Awaitable[_operation_pb2.RebaseResponse]]:
-        """Replays the commits of a branch on another commit; merges are left out, as are commits that
-        change nothing there any more.
-        """
+        """Replays the commits of a branch on another commit; merges are left out, as are commits that become empty."""
 
 def add_OperationServiceServicer_to_server(servicer: OperationServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

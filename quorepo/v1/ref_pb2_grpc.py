@@ -105,7 +105,7 @@ class RefServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def ListRefs(self, request, context):
-        """Lists refs in order of their names (bytewise), or in another order on request.
+        """Lists refs sorted by name (bytewise), or in another order on request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -139,7 +139,7 @@ class RefServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListRefsContaining(self, request, context):
-        """The branches and tags whose history has a commit, in order of their names.
+        """The branches and tags whose history has a commit, sorted by name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -154,9 +154,8 @@ class RefServiceServicer:
 
     def BatchUpdateRefs(self, request, context):
         """Runs many such transactions, of one or several repositories, in one call. Each transaction is
-        independent: it has its own request id and its own outcome, and no order is promised between
-        them. When the call itself fails, the outcome of all of them is unknown: repeat it with the
-        same request ids.
+        independent: it has its own request id and its own outcome, and their order is not guaranteed. When the
+        call itself fails, the outcome of all of them is unknown: retry it with the same request ids.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -184,15 +183,15 @@ class RefServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListRefLog(self, request, context):
-        """Lists the changes of refs, the newest first. Needs the right to write.
+        """Lists ref changes, newest first. Needs write access.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RestoreRefs(self, request, context):
-        """Sets refs to the values that they had at an earlier moment, in one transaction: all or none.
-        The restore deletes the refs that did not exist then. HEAD stays as it is.
+        """Sets refs to the values that they had at an earlier moment, in one transaction: all or none. The restore
+        deletes the refs that did not exist then. HEAD is unchanged.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -32,7 +32,7 @@ class RefServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> RefServiceAsyncStub: ...
     ListRefs: _grpc.UnaryUnaryMultiCallable[_ref_pb2.ListRefsRequest, _ref_pb2.ListRefsResponse]
-    """Lists refs in order of their names (bytewise), or in another order on request."""
+    """Lists refs sorted by name (bytewise), or in another order on request."""
     GetRef: _grpc.UnaryUnaryMultiCallable[_ref_pb2.GetRefRequest, _ref_pb2.GetRefResponse]
     """Returns one ref, given as `HEAD` or by its full name."""
     CheckRefExists: _grpc.UnaryUnaryMultiCallable[_ref_pb2.CheckRefExistsRequest, _ref_pb2.CheckRefExistsResponse]
@@ -41,14 +41,13 @@ class RefServiceStub:
     FindMergeBase: _grpc.UnaryUnaryMultiCallable[_ref_pb2.FindMergeBaseRequest, _ref_pb2.FindMergeBaseResponse]
     """The best common ancestors of two or more commits, as `git merge-base --all` finds them."""
     ListRefsContaining: _grpc.UnaryUnaryMultiCallable[_ref_pb2.ListRefsContainingRequest, _ref_pb2.ListRefsContainingResponse]
-    """The branches and tags whose history has a commit, in order of their names."""
+    """The branches and tags whose history has a commit, sorted by name."""
     UpdateRefs: _grpc.UnaryUnaryMultiCallable[_ref_pb2.UpdateRefsRequest, _ref_pb2.UpdateRefsResponse]
     """Creates, moves and deletes refs to objects that the repository has, in one transaction."""
     BatchUpdateRefs: _grpc.UnaryUnaryMultiCallable[_ref_pb2.BatchUpdateRefsRequest, _ref_pb2.BatchUpdateRefsResponse]
     """Runs many such transactions, of one or several repositories, in one call. Each transaction is
-    independent: it has its own request id and its own outcome, and no order is promised between
-    them. When the call itself fails, the outcome of all of them is unknown: repeat it with the
-    same request ids.
+    independent: it has its own request id and its own outcome, and their order is not guaranteed. When the
+    call itself fails, the outcome of all of them is unknown: retry it with the same request ids.
     """
     DeleteRefs: _grpc.UnaryUnaryMultiCallable[_ref_pb2.DeleteRefsRequest, _ref_pb2.DeleteRefsResponse]
     """Deletes refs in one transaction: all or none. A missing ref is not an error."""
@@ -57,17 +56,17 @@ class RefServiceStub:
     SetHead: _grpc.UnaryUnaryMultiCallable[_ref_pb2.SetHeadRequest, _ref_pb2.SetHeadResponse]
     """Makes HEAD point to a branch, or detaches it: to a commit and no branch."""
     ListRefLog: _grpc.UnaryUnaryMultiCallable[_ref_pb2.ListRefLogRequest, _ref_pb2.ListRefLogResponse]
-    """Lists the changes of refs, the newest first. Needs the right to write."""
+    """Lists ref changes, newest first. Needs write access."""
     RestoreRefs: _grpc.UnaryUnaryMultiCallable[_ref_pb2.RestoreRefsRequest, _ref_pb2.RestoreRefsResponse]
-    """Sets refs to the values that they had at an earlier moment, in one transaction: all or none.
-    The restore deletes the refs that did not exist then. HEAD stays as it is.
+    """Sets refs to the values that they had at an earlier moment, in one transaction: all or none. The restore
+    deletes the refs that did not exist then. HEAD is unchanged.
     """
 
 @_typing.type_check_only
 class RefServiceAsyncStub(RefServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListRefs: _aio.UnaryUnaryMultiCallable[_ref_pb2.ListRefsRequest, _ref_pb2.ListRefsResponse]  # type: ignore[assignment]
-    """Lists refs in order of their names (bytewise), or in another order on request."""
+    """Lists refs sorted by name (bytewise), or in another order on request."""
     GetRef: _aio.UnaryUnaryMultiCallable[_ref_pb2.GetRefRequest, _ref_pb2.GetRefResponse]  # type: ignore[assignment]
     """Returns one ref, given as `HEAD` or by its full name."""
     CheckRefExists: _aio.UnaryUnaryMultiCallable[_ref_pb2.CheckRefExistsRequest, _ref_pb2.CheckRefExistsResponse]  # type: ignore[assignment]
@@ -76,14 +75,13 @@ class RefServiceAsyncStub(RefServiceStub):
     FindMergeBase: _aio.UnaryUnaryMultiCallable[_ref_pb2.FindMergeBaseRequest, _ref_pb2.FindMergeBaseResponse]  # type: ignore[assignment]
     """The best common ancestors of two or more commits, as `git merge-base --all` finds them."""
     ListRefsContaining: _aio.UnaryUnaryMultiCallable[_ref_pb2.ListRefsContainingRequest, _ref_pb2.ListRefsContainingResponse]  # type: ignore[assignment]
-    """The branches and tags whose history has a commit, in order of their names."""
+    """The branches and tags whose history has a commit, sorted by name."""
     UpdateRefs: _aio.UnaryUnaryMultiCallable[_ref_pb2.UpdateRefsRequest, _ref_pb2.UpdateRefsResponse]  # type: ignore[assignment]
     """Creates, moves and deletes refs to objects that the repository has, in one transaction."""
     BatchUpdateRefs: _aio.UnaryUnaryMultiCallable[_ref_pb2.BatchUpdateRefsRequest, _ref_pb2.BatchUpdateRefsResponse]  # type: ignore[assignment]
     """Runs many such transactions, of one or several repositories, in one call. Each transaction is
-    independent: it has its own request id and its own outcome, and no order is promised between
-    them. When the call itself fails, the outcome of all of them is unknown: repeat it with the
-    same request ids.
+    independent: it has its own request id and its own outcome, and their order is not guaranteed. When the
+    call itself fails, the outcome of all of them is unknown: retry it with the same request ids.
     """
     DeleteRefs: _aio.UnaryUnaryMultiCallable[_ref_pb2.DeleteRefsRequest, _ref_pb2.DeleteRefsResponse]  # type: ignore[assignment]
     """Deletes refs in one transaction: all or none. A missing ref is not an error."""
@@ -92,10 +90,10 @@ class RefServiceAsyncStub(RefServiceStub):
     SetHead: _aio.UnaryUnaryMultiCallable[_ref_pb2.SetHeadRequest, _ref_pb2.SetHeadResponse]  # type: ignore[assignment]
     """Makes HEAD point to a branch, or detaches it: to a commit and no branch."""
     ListRefLog: _aio.UnaryUnaryMultiCallable[_ref_pb2.ListRefLogRequest, _ref_pb2.ListRefLogResponse]  # type: ignore[assignment]
-    """Lists the changes of refs, the newest first. Needs the right to write."""
+    """Lists ref changes, newest first. Needs write access."""
     RestoreRefs: _aio.UnaryUnaryMultiCallable[_ref_pb2.RestoreRefsRequest, _ref_pb2.RestoreRefsResponse]  # type: ignore[assignment]
-    """Sets refs to the values that they had at an earlier moment, in one transaction: all or none.
-    The restore deletes the refs that did not exist then. HEAD stays as it is.
+    """Sets refs to the values that they had at an earlier moment, in one transaction: all or none. The restore
+    deletes the refs that did not exist then. HEAD is unchanged.
     """
 
 class RefServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -105,7 +103,7 @@ class RefServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _ref_pb2.ListRefsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ref_pb2.ListRefsResponse, _abc.Awaitable[_ref_pb2.ListRefsResponse]]:
-        """Lists refs in order of their names (bytewise), or in another order on request."""
+        """Lists refs sorted by name (bytewise), or in another order on request."""
 
     @_abc_1.abstractmethod
     def GetRef(
@@ -144,7 +142,7 @@ class RefServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _ref_pb2.ListRefsContainingRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ref_pb2.ListRefsContainingResponse, _abc.Awaitable[_ref_pb2.ListRefsContainingResponse]]:
-        """The branches and tags whose history has a commit, in order of their names."""
+        """The branches and tags whose history has a commit, sorted by name."""
 
     @_abc_1.abstractmethod
     def UpdateRefs(
@@ -161,9 +159,8 @@ class RefServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_ref_pb2.BatchUpdateRefsResponse, _abc.Awaitable[_ref_pb2.BatchUpdateRefsResponse]]:
         """Runs many such transactions, of one or several repositories, in one call. Each transaction is
-        independent: it has its own request id and its own outcome, and no order is promised between
-        them. When the call itself fails, the outcome of all of them is unknown: repeat it with the
-        same request ids.
+        independent: it has its own request id and its own outcome, and their order is not guaranteed. When the
+        call itself fails, the outcome of all of them is unknown: retry it with the same request ids.
         """
 
     @_abc_1.abstractmethod
@@ -196,7 +193,7 @@ class RefServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _ref_pb2.ListRefLogRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ref_pb2.ListRefLogResponse, _abc.Awaitable[_ref_pb2.ListRefLogResponse]]:
-        """Lists the changes of refs, the newest first. Needs the right to write."""
+        """Lists ref changes, newest first. Needs write access."""
 
     @_abc_1.abstractmethod
     def RestoreRefs(
@@ -204,8 +201,8 @@ class RefServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _ref_pb2.RestoreRefsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ref_pb2.RestoreRefsResponse, _abc.Awaitable[_ref_pb2.RestoreRefsResponse]]:
-        """Sets refs to the values that they had at an earlier moment, in one transaction: all or none.
-        The restore deletes the refs that did not exist then. HEAD stays as it is.
+        """Sets refs to the values that they had at an earlier moment, in one transaction: all or none. The restore
+        deletes the refs that did not exist then. HEAD is unchanged.
         """
 
 def add_RefServiceServicer_to_server(servicer: RefServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

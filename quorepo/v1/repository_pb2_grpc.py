@@ -135,8 +135,8 @@ class RepositoryServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def CreateRepository(self, request, context):
-        """Creates an empty repository. ALREADY_EXISTS when the path has a repository, unless this same
-        request made it.
+        """Creates an empty repository. ALREADY_EXISTS when the path has a repository, unless this same request
+        created it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -149,7 +149,7 @@ class RepositoryServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListRepositories(self, request, context):
-        """Lists the repositories that the caller may read, in order of their paths.
+        """Lists the repositories that the caller may read, sorted by path.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -164,16 +164,16 @@ class RepositoryServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RenameRepository(self, request, context):
-        """Moves a repository to another path atomically; its id and its revision stay. ALREADY_EXISTS
-        when the new path has a repository.
+        """Moves a repository to another path atomically; its id and its revision are unchanged. ALREADY_EXISTS when
+        the new path has a repository.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ForkRepository(self, request, context):
-        """Makes a repository with the refs and the objects of another repository. It takes no disk space:
-        the packs are shared until either of the two rewrites its own.
+        """Creates a repository with the refs and the objects of another repository. It takes no disk space: the
+        packs are shared until either of the two rewrites its own.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -188,47 +188,47 @@ class RepositoryServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ExpireRepository(self, request, context):
-        """Sets, moves or lifts the time at which the cluster deletes a repository. Needs the right to
-        delete it.
+        """Sets, changes or clears the time at which the cluster deletes a repository. Needs permission to delete
+        it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UndeleteRepository(self, request, context):
-        """Restores a deleted repository, at its old path or at another path. The caller needs the
-        right to delete in the folder that it was deleted from, and to create where it goes.
+        """Restores a deleted repository, at its old path or at another path. The caller needs permission to delete
+        in the folder that it was deleted from, and to create at the destination.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListDeletedRepositories(self, request, context):
-        """Lists deleted repositories that the caller can still restore, in order of their ids.
+        """Lists deleted repositories that the caller can still restore, sorted by id.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PurgeRepository(self, request, context):
-        """Removes a deleted repository for good: its refs and their history at once, and its files at each
-        node's next sweep. Forks and the backup keep their copies. Needs the role admin on `/`.
+        """Permanently removes a deleted repository: its refs and their history at once, and its files at each
+        node's next sweep. Forks and the backup keep their copies. Needs the admin role on `/`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def OptimizeRepository(self, request, context):
-        """Merges the packs of a repository, on the node that is asked; all replicas check the result and
-        switch at the same revision. Answers when that is done, which takes minutes for large
-        repositories. Nothing a client sees changes.
+        """Merges the packs of a repository, on the node that receives the call; all replicas check the result and
+        switch at the same revision. Returns when that is done, which takes minutes for large repositories.
+        Nothing a client sees changes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PruneRepository(self, request, context):
-        """Removes objects that were unreachable throughout the grace time. Answers when that is done.
+        """Removes objects that were unreachable throughout the grace period. Returns when that is done.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -255,7 +255,7 @@ class RepositoryServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def FsckRepository(self, request, context):
-        """Reads every object of the repository on the node that is asked, checks it as `git fsck` does,
+        """Reads every object of the repository on the node that receives the call, checks it as `git fsck` does,
         and checks that everything it refers to exists. Takes minutes for large repositories.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -32,56 +32,56 @@ class RepositoryServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> RepositoryServiceAsyncStub: ...
     CreateRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.CreateRepositoryRequest, _repository_pb2.CreateRepositoryResponse]
-    """Creates an empty repository. ALREADY_EXISTS when the path has a repository, unless this same
-    request made it.
+    """Creates an empty repository. ALREADY_EXISTS when the path has a repository, unless this same request
+    created it.
     """
     GetRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.GetRepositoryRequest, _repository_pb2.GetRepositoryResponse]
     ListRepositories: _grpc.UnaryUnaryMultiCallable[_repository_pb2.ListRepositoriesRequest, _repository_pb2.ListRepositoriesResponse]
-    """Lists the repositories that the caller may read, in order of their paths."""
+    """Lists the repositories that the caller may read, sorted by path."""
     UpdateRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.UpdateRepositoryRequest, _repository_pb2.UpdateRepositoryResponse]
     """Changes the description, or whether refs can be changed at all. It changes only the fields that
     are set.
     """
     RenameRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.RenameRepositoryRequest, _repository_pb2.RenameRepositoryResponse]
-    """Moves a repository to another path atomically; its id and its revision stay. ALREADY_EXISTS
-    when the new path has a repository.
+    """Moves a repository to another path atomically; its id and its revision are unchanged. ALREADY_EXISTS when
+    the new path has a repository.
     """
     ForkRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.ForkRepositoryRequest, _repository_pb2.ForkRepositoryResponse]
-    """Makes a repository with the refs and the objects of another repository. It takes no disk space:
-    the packs are shared until either of the two rewrites its own.
+    """Creates a repository with the refs and the objects of another repository. It takes no disk space: the
+    packs are shared until either of the two rewrites its own.
     """
     DeleteRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.DeleteRepositoryRequest, _repository_pb2.DeleteRepositoryResponse]
     """Deletes a repository and frees its path at once. UndeleteRepository can restore it until
     `purge_time`. Its id is never reused.
     """
     ExpireRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.ExpireRepositoryRequest, _repository_pb2.ExpireRepositoryResponse]
-    """Sets, moves or lifts the time at which the cluster deletes a repository. Needs the right to
-    delete it.
+    """Sets, changes or clears the time at which the cluster deletes a repository. Needs permission to delete
+    it.
     """
     UndeleteRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.UndeleteRepositoryRequest, _repository_pb2.UndeleteRepositoryResponse]
-    """Restores a deleted repository, at its old path or at another path. The caller needs the
-    right to delete in the folder that it was deleted from, and to create where it goes.
+    """Restores a deleted repository, at its old path or at another path. The caller needs permission to delete
+    in the folder that it was deleted from, and to create at the destination.
     """
     ListDeletedRepositories: _grpc.UnaryUnaryMultiCallable[_repository_pb2.ListDeletedRepositoriesRequest, _repository_pb2.ListDeletedRepositoriesResponse]
-    """Lists deleted repositories that the caller can still restore, in order of their ids."""
+    """Lists deleted repositories that the caller can still restore, sorted by id."""
     PurgeRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.PurgeRepositoryRequest, _repository_pb2.PurgeRepositoryResponse]
-    """Removes a deleted repository for good: its refs and their history at once, and its files at each
-    node's next sweep. Forks and the backup keep their copies. Needs the role admin on `/`.
+    """Permanently removes a deleted repository: its refs and their history at once, and its files at each
+    node's next sweep. Forks and the backup keep their copies. Needs the admin role on `/`.
     """
     OptimizeRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.OptimizeRepositoryRequest, _repository_pb2.OptimizeRepositoryResponse]
-    """Merges the packs of a repository, on the node that is asked; all replicas check the result and
-    switch at the same revision. Answers when that is done, which takes minutes for large
-    repositories. Nothing a client sees changes.
+    """Merges the packs of a repository, on the node that receives the call; all replicas check the result and
+    switch at the same revision. Returns when that is done, which takes minutes for large repositories.
+    Nothing a client sees changes.
     """
     PruneRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.PruneRepositoryRequest, _repository_pb2.PruneRepositoryResponse]
-    """Removes objects that were unreachable throughout the grace time. Answers when that is done."""
+    """Removes objects that were unreachable throughout the grace period. Returns when that is done."""
     CheckRepositoryExists: _grpc.UnaryUnaryMultiCallable[_repository_pb2.CheckRepositoryExistsRequest, _repository_pb2.CheckRepositoryExistsResponse]
     """Whether a path has a repository that the caller may read, without an error when it has none."""
     GetRepositorySize: _grpc.UnaryUnaryMultiCallable[_repository_pb2.GetRepositorySizeRequest, _repository_pb2.GetRepositorySizeResponse]
     GetRepositoryChecksum: _grpc.UnaryUnaryMultiCallable[_repository_pb2.GetRepositoryChecksumRequest, _repository_pb2.GetRepositoryChecksumResponse]
     """A digest of all refs, kept by the replicated log: equal on all replicas at one revision."""
     FsckRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.FsckRepositoryRequest, _repository_pb2.FsckRepositoryResponse]
-    """Reads every object of the repository on the node that is asked, checks it as `git fsck` does,
+    """Reads every object of the repository on the node that receives the call, checks it as `git fsck` does,
     and checks that everything it refers to exists. Takes minutes for large repositories.
     """
     GetArchive: _grpc.UnaryStreamMultiCallable[_repository_pb2.GetArchiveRequest, _repository_pb2.GetArchiveResponse]
@@ -93,56 +93,56 @@ class RepositoryServiceStub:
 class RepositoryServiceAsyncStub(RepositoryServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     CreateRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.CreateRepositoryRequest, _repository_pb2.CreateRepositoryResponse]  # type: ignore[assignment]
-    """Creates an empty repository. ALREADY_EXISTS when the path has a repository, unless this same
-    request made it.
+    """Creates an empty repository. ALREADY_EXISTS when the path has a repository, unless this same request
+    created it.
     """
     GetRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.GetRepositoryRequest, _repository_pb2.GetRepositoryResponse]  # type: ignore[assignment]
     ListRepositories: _aio.UnaryUnaryMultiCallable[_repository_pb2.ListRepositoriesRequest, _repository_pb2.ListRepositoriesResponse]  # type: ignore[assignment]
-    """Lists the repositories that the caller may read, in order of their paths."""
+    """Lists the repositories that the caller may read, sorted by path."""
     UpdateRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.UpdateRepositoryRequest, _repository_pb2.UpdateRepositoryResponse]  # type: ignore[assignment]
     """Changes the description, or whether refs can be changed at all. It changes only the fields that
     are set.
     """
     RenameRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.RenameRepositoryRequest, _repository_pb2.RenameRepositoryResponse]  # type: ignore[assignment]
-    """Moves a repository to another path atomically; its id and its revision stay. ALREADY_EXISTS
-    when the new path has a repository.
+    """Moves a repository to another path atomically; its id and its revision are unchanged. ALREADY_EXISTS when
+    the new path has a repository.
     """
     ForkRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.ForkRepositoryRequest, _repository_pb2.ForkRepositoryResponse]  # type: ignore[assignment]
-    """Makes a repository with the refs and the objects of another repository. It takes no disk space:
-    the packs are shared until either of the two rewrites its own.
+    """Creates a repository with the refs and the objects of another repository. It takes no disk space: the
+    packs are shared until either of the two rewrites its own.
     """
     DeleteRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.DeleteRepositoryRequest, _repository_pb2.DeleteRepositoryResponse]  # type: ignore[assignment]
     """Deletes a repository and frees its path at once. UndeleteRepository can restore it until
     `purge_time`. Its id is never reused.
     """
     ExpireRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.ExpireRepositoryRequest, _repository_pb2.ExpireRepositoryResponse]  # type: ignore[assignment]
-    """Sets, moves or lifts the time at which the cluster deletes a repository. Needs the right to
-    delete it.
+    """Sets, changes or clears the time at which the cluster deletes a repository. Needs permission to delete
+    it.
     """
     UndeleteRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.UndeleteRepositoryRequest, _repository_pb2.UndeleteRepositoryResponse]  # type: ignore[assignment]
-    """Restores a deleted repository, at its old path or at another path. The caller needs the
-    right to delete in the folder that it was deleted from, and to create where it goes.
+    """Restores a deleted repository, at its old path or at another path. The caller needs permission to delete
+    in the folder that it was deleted from, and to create at the destination.
     """
     ListDeletedRepositories: _aio.UnaryUnaryMultiCallable[_repository_pb2.ListDeletedRepositoriesRequest, _repository_pb2.ListDeletedRepositoriesResponse]  # type: ignore[assignment]
-    """Lists deleted repositories that the caller can still restore, in order of their ids."""
+    """Lists deleted repositories that the caller can still restore, sorted by id."""
     PurgeRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.PurgeRepositoryRequest, _repository_pb2.PurgeRepositoryResponse]  # type: ignore[assignment]
-    """Removes a deleted repository for good: its refs and their history at once, and its files at each
-    node's next sweep. Forks and the backup keep their copies. Needs the role admin on `/`.
+    """Permanently removes a deleted repository: its refs and their history at once, and its files at each
+    node's next sweep. Forks and the backup keep their copies. Needs the admin role on `/`.
     """
     OptimizeRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.OptimizeRepositoryRequest, _repository_pb2.OptimizeRepositoryResponse]  # type: ignore[assignment]
-    """Merges the packs of a repository, on the node that is asked; all replicas check the result and
-    switch at the same revision. Answers when that is done, which takes minutes for large
-    repositories. Nothing a client sees changes.
+    """Merges the packs of a repository, on the node that receives the call; all replicas check the result and
+    switch at the same revision. Returns when that is done, which takes minutes for large repositories.
+    Nothing a client sees changes.
     """
     PruneRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.PruneRepositoryRequest, _repository_pb2.PruneRepositoryResponse]  # type: ignore[assignment]
-    """Removes objects that were unreachable throughout the grace time. Answers when that is done."""
+    """Removes objects that were unreachable throughout the grace period. Returns when that is done."""
     CheckRepositoryExists: _aio.UnaryUnaryMultiCallable[_repository_pb2.CheckRepositoryExistsRequest, _repository_pb2.CheckRepositoryExistsResponse]  # type: ignore[assignment]
     """Whether a path has a repository that the caller may read, without an error when it has none."""
     GetRepositorySize: _aio.UnaryUnaryMultiCallable[_repository_pb2.GetRepositorySizeRequest, _repository_pb2.GetRepositorySizeResponse]  # type: ignore[assignment]
     GetRepositoryChecksum: _aio.UnaryUnaryMultiCallable[_repository_pb2.GetRepositoryChecksumRequest, _repository_pb2.GetRepositoryChecksumResponse]  # type: ignore[assignment]
     """A digest of all refs, kept by the replicated log: equal on all replicas at one revision."""
     FsckRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.FsckRepositoryRequest, _repository_pb2.FsckRepositoryResponse]  # type: ignore[assignment]
-    """Reads every object of the repository on the node that is asked, checks it as `git fsck` does,
+    """Reads every object of the repository on the node that receives the call, checks it as `git fsck` does,
     and checks that everything it refers to exists. Takes minutes for large repositories.
     """
     GetArchive: _aio.UnaryStreamMultiCallable[_repository_pb2.GetArchiveRequest, _repository_pb2.GetArchiveResponse]  # type: ignore[assignment]
@@ -157,8 +157,8 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repository_pb2.CreateRepositoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repository_pb2.CreateRepositoryResponse, _abc.Awaitable[_repository_pb2.CreateRepositoryResponse]]:
-        """Creates an empty repository. ALREADY_EXISTS when the path has a repository, unless this same
-        request made it.
+        """Creates an empty repository. ALREADY_EXISTS when the path has a repository, unless this same request
+        created it.
         """
 
     @_abc_1.abstractmethod
@@ -174,7 +174,7 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repository_pb2.ListRepositoriesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repository_pb2.ListRepositoriesResponse, _abc.Awaitable[_repository_pb2.ListRepositoriesResponse]]:
-        """Lists the repositories that the caller may read, in order of their paths."""
+        """Lists the repositories that the caller may read, sorted by path."""
 
     @_abc_1.abstractmethod
     def UpdateRepository(
@@ -192,8 +192,8 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repository_pb2.RenameRepositoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repository_pb2.RenameRepositoryResponse, _abc.Awaitable[_repository_pb2.RenameRepositoryResponse]]:
-        """Moves a repository to another path atomically; its id and its revision stay. ALREADY_EXISTS
-        when the new path has a repository.
+        """Moves a repository to another path atomically; its id and its revision are unchanged. ALREADY_EXISTS when
+        the new path has a repository.
         """
 
     @_abc_1.abstractmethod
@@ -202,8 +202,8 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repository_pb2.ForkRepositoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repository_pb2.ForkRepositoryResponse, _abc.Awaitable[_repository_pb2.ForkRepositoryResponse]]:
-        """Makes a repository with the refs and the objects of another repository. It takes no disk space:
-        the packs are shared until either of the two rewrites its own.
+        """Creates a repository with the refs and the objects of another repository. It takes no disk space: the
+        packs are shared until either of the two rewrites its own.
         """
 
     @_abc_1.abstractmethod
@@ -222,8 +222,8 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repository_pb2.ExpireRepositoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repository_pb2.ExpireRepositoryResponse, _abc.Awaitable[_repository_pb2.ExpireRepositoryResponse]]:
-        """Sets, moves or lifts the time at which the cluster deletes a repository. Needs the right to
-        delete it.
+        """Sets, changes or clears the time at which the cluster deletes a repository. Needs permission to delete
+        it.
         """
 
     @_abc_1.abstractmethod
@@ -232,8 +232,8 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repository_pb2.UndeleteRepositoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repository_pb2.UndeleteRepositoryResponse, _abc.Awaitable[_repository_pb2.UndeleteRepositoryResponse]]:
-        """Restores a deleted repository, at its old path or at another path. The caller needs the
-        right to delete in the folder that it was deleted from, and to create where it goes.
+        """Restores a deleted repository, at its old path or at another path. The caller needs permission to delete
+        in the folder that it was deleted from, and to create at the destination.
         """
 
     @_abc_1.abstractmethod
@@ -242,7 +242,7 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repository_pb2.ListDeletedRepositoriesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repository_pb2.ListDeletedRepositoriesResponse, _abc.Awaitable[_repository_pb2.ListDeletedRepositoriesResponse]]:
-        """Lists deleted repositories that the caller can still restore, in order of their ids."""
+        """Lists deleted repositories that the caller can still restore, sorted by id."""
 
     @_abc_1.abstractmethod
     def PurgeRepository(
@@ -250,8 +250,8 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repository_pb2.PurgeRepositoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repository_pb2.PurgeRepositoryResponse, _abc.Awaitable[_repository_pb2.PurgeRepositoryResponse]]:
-        """Removes a deleted repository for good: its refs and their history at once, and its files at each
-        node's next sweep. Forks and the backup keep their copies. Needs the role admin on `/`.
+        """Permanently removes a deleted repository: its refs and their history at once, and its files at each
+        node's next sweep. Forks and the backup keep their copies. Needs the admin role on `/`.
         """
 
     @_abc_1.abstractmethod
@@ -260,9 +260,9 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repository_pb2.OptimizeRepositoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repository_pb2.OptimizeRepositoryResponse, _abc.Awaitable[_repository_pb2.OptimizeRepositoryResponse]]:
-        """Merges the packs of a repository, on the node that is asked; all replicas check the result and
-        switch at the same revision. Answers when that is done, which takes minutes for large
-        repositories. Nothing a client sees changes.
+        """Merges the packs of a repository, on the node that receives the call; all replicas check the result and
+        switch at the same revision. Returns when that is done, which takes minutes for large repositories.
+        Nothing a client sees changes.
         """
 
     @_abc_1.abstractmethod
@@ -271,7 +271,7 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repository_pb2.PruneRepositoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repository_pb2.PruneRepositoryResponse, _abc.Awaitable[_repository_pb2.PruneRepositoryResponse]]:
-        """Removes objects that were unreachable throughout the grace time. Answers when that is done."""
+        """Removes objects that were unreachable throughout the grace period. Returns when that is done."""
 
     @_abc_1.abstractmethod
     def CheckRepositoryExists(
@@ -302,7 +302,7 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repository_pb2.FsckRepositoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repository_pb2.FsckRepositoryResponse, _abc.Awaitable[_repository_pb2.FsckRepositoryResponse]]:
-        """Reads every object of the repository on the node that is asked, checks it as `git fsck` does,
+        """Reads every object of the repository on the node that receives the call, checks it as `git fsck` does,
         and checks that everything it refers to exists. Takes minutes for large repositories.
         """
 

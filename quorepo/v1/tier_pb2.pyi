@@ -216,7 +216,7 @@ class ReleaseTierFilesResponse(_message.Message):
     RELEASED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def released(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """those of the files that are neither stored nor in the backlog now"""
+        """the requested files that are neither stored nor in the backlog now"""
 
     def __init__(
         self,
@@ -249,12 +249,12 @@ class TierPlace(_message.Message):
     key_file: _builtins.str
     """the path of this node's tier.key_file"""
     epoch: _builtins.int
-    """This and `stored_files` tell how far the cluster is: each release of files raises the epoch, and within an epoch
-    the number of files only grows. 0 from a node of 0.6.0.
+    """This and `stored_files` give the cluster's position: each release of files raises the epoch, and within an epoch
+    the number of files only grows. 0 from a 0.6.0 node.
     """
     stored_files: _builtins.int
     key_id: _builtins.str
-    """names the first key in `key_file`, and tells nothing of it; empty if the file is of no use"""
+    """identifies the first key in `key_file` without revealing it; empty if the file is unusable"""
     def __init__(
         self,
         *,
@@ -287,7 +287,7 @@ class NodeEviction(_message.Message):
     problem: _builtins.str
     """why it may still hold files of the repository; empty: it holds none"""
     reachable: _builtins.bool
-    """a successful call has problems only of nodes that were not reachable"""
+    """a successful call reports problems only for unreachable nodes"""
     def __init__(
         self,
         *,
@@ -337,9 +337,9 @@ class TierStatus(_message.Message):
     backlog_age_s: _builtins.float
     """how long the oldest file has waited"""
     lost_files: _builtins.int
-    """stored files of which a load or the leader's check found no sound copy"""
+    """stored files for which a load or the leader's check found no intact copy"""
     checked_epoch: _builtins.int
-    """in which the leader began its last whole check of the store; 0: none has ended"""
+    """in which the leader began its last full check of the store; 0: none has finished"""
     @_builtins.property
     def lost_repositories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """paths, or `PATH (deleted, ID)`; of the first 100 files, only for admins"""
@@ -378,7 +378,7 @@ Global___TierStatus: _TypeAlias = TierStatus  # noqa: Y015
 
 @_typing.final
 class TierNode(_message.Message):
-    """The counters begin at the node's start."""
+    """The counters reset when the node starts."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -440,7 +440,7 @@ class TierProblem(_message.Message):
     what: _builtins.str
     next_step: _builtins.str
     detail: _builtins.str
-    """the store's own words; only for admins"""
+    """the store's error message; only for admins"""
     def __init__(
         self,
         *,

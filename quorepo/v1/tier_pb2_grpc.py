@@ -65,15 +65,16 @@ class TierServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def GetTierStatus(self, request, context):
-        """Tells how much is stored and how much waits. It also answers without a leader, and while the store is down.
+        """Reports how much is stored and how much is pending. It also works without a leader, and while the store is
+        down.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def EnableTier(self, request, context):
-        """Makes the empty place at `tier.url` this cluster's tier, for good. Only for admins; a repeat is harmless.
-        FAILED_PRECONDITION: the place is not empty, or a reachable node has no or another `tier.url`.
+        """Permanently makes the empty location at `tier.url` this cluster's tier. Only for admins; safe to retry.
+        FAILED_PRECONDITION: the location is not empty, or a reachable node's `tier.url` is unset or different.
         UNAVAILABLE: the cluster has a tier, and this node does not find it at `tier.url`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -89,16 +90,16 @@ class TierServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListTierFiles(self, request, context):
-        """A page of the files that are stored or wait, for `quorepo tier expire`. Only for admins. FAILED_PRECONDITION: the
-        tier is not enabled, or the cluster was superseded.
+        """A page of the files that are stored or pending, for `quorepo tier expire`. Only for admins. FAILED_PRECONDITION:
+        the tier is not enabled, or the cluster was superseded.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReleaseTierFiles(self, request, context):
-        """Stops counting on the store for those of the files that nothing needs. Only for `quorepo tier expire`, which has
-        marked their copies before. Only for admins; a repeat is harmless.
+        """Stops relying on the store for any of these files that are no longer needed. Only for `quorepo tier expire`,
+        which marks their copies first. Only for admins; safe to retry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

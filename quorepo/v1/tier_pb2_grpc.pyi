@@ -32,10 +32,12 @@ class TierServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> TierServiceAsyncStub: ...
     GetTierStatus: _grpc.UnaryUnaryMultiCallable[_tier_pb2.GetTierStatusRequest, _tier_pb2.GetTierStatusResponse]
-    """Tells how much is stored and how much waits. It also answers without a leader, and while the store is down."""
+    """Reports how much is stored and how much is pending. It also works without a leader, and while the store is
+    down.
+    """
     EnableTier: _grpc.UnaryUnaryMultiCallable[_tier_pb2.EnableTierRequest, _tier_pb2.EnableTierResponse]
-    """Makes the empty place at `tier.url` this cluster's tier, for good. Only for admins; a repeat is harmless.
-    FAILED_PRECONDITION: the place is not empty, or a reachable node has no or another `tier.url`.
+    """Permanently makes the empty location at `tier.url` this cluster's tier. Only for admins; safe to retry.
+    FAILED_PRECONDITION: the location is not empty, or a reachable node's `tier.url` is unset or different.
     UNAVAILABLE: the cluster has a tier, and this node does not find it at `tier.url`.
     """
     EvictRepository: _grpc.UnaryUnaryMultiCallable[_tier_pb2.EvictRepositoryRequest, _tier_pb2.EvictRepositoryResponse]
@@ -43,22 +45,24 @@ class TierServiceStub:
     admins. UNAVAILABLE: the store fails, or a reachable node has kept files for a minute or half of the deadline.
     """
     ListTierFiles: _grpc.UnaryUnaryMultiCallable[_tier_pb2.ListTierFilesRequest, _tier_pb2.ListTierFilesResponse]
-    """A page of the files that are stored or wait, for `quorepo tier expire`. Only for admins. FAILED_PRECONDITION: the
-    tier is not enabled, or the cluster was superseded.
+    """A page of the files that are stored or pending, for `quorepo tier expire`. Only for admins. FAILED_PRECONDITION:
+    the tier is not enabled, or the cluster was superseded.
     """
     ReleaseTierFiles: _grpc.UnaryUnaryMultiCallable[_tier_pb2.ReleaseTierFilesRequest, _tier_pb2.ReleaseTierFilesResponse]
-    """Stops counting on the store for those of the files that nothing needs. Only for `quorepo tier expire`, which has
-    marked their copies before. Only for admins; a repeat is harmless.
+    """Stops relying on the store for any of these files that are no longer needed. Only for `quorepo tier expire`,
+    which marks their copies first. Only for admins; safe to retry.
     """
 
 @_typing.type_check_only
 class TierServiceAsyncStub(TierServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetTierStatus: _aio.UnaryUnaryMultiCallable[_tier_pb2.GetTierStatusRequest, _tier_pb2.GetTierStatusResponse]  # type: ignore[assignment]
-    """Tells how much is stored and how much waits. It also answers without a leader, and while the store is down."""
+    """Reports how much is stored and how much is pending. It also works without a leader, and while the store is
+    down.
+    """
     EnableTier: _aio.UnaryUnaryMultiCallable[_tier_pb2.EnableTierRequest, _tier_pb2.EnableTierResponse]  # type: ignore[assignment]
-    """Makes the empty place at `tier.url` this cluster's tier, for good. Only for admins; a repeat is harmless.
-    FAILED_PRECONDITION: the place is not empty, or a reachable node has no or another `tier.url`.
+    """Permanently makes the empty location at `tier.url` this cluster's tier. Only for admins; safe to retry.
+    FAILED_PRECONDITION: the location is not empty, or a reachable node's `tier.url` is unset or different.
     UNAVAILABLE: the cluster has a tier, and this node does not find it at `tier.url`.
     """
     EvictRepository: _aio.UnaryUnaryMultiCallable[_tier_pb2.EvictRepositoryRequest, _tier_pb2.EvictRepositoryResponse]  # type: ignore[assignment]
@@ -66,12 +70,12 @@ class TierServiceAsyncStub(TierServiceStub):
     admins. UNAVAILABLE: the store fails, or a reachable node has kept files for a minute or half of the deadline.
     """
     ListTierFiles: _aio.UnaryUnaryMultiCallable[_tier_pb2.ListTierFilesRequest, _tier_pb2.ListTierFilesResponse]  # type: ignore[assignment]
-    """A page of the files that are stored or wait, for `quorepo tier expire`. Only for admins. FAILED_PRECONDITION: the
-    tier is not enabled, or the cluster was superseded.
+    """A page of the files that are stored or pending, for `quorepo tier expire`. Only for admins. FAILED_PRECONDITION:
+    the tier is not enabled, or the cluster was superseded.
     """
     ReleaseTierFiles: _aio.UnaryUnaryMultiCallable[_tier_pb2.ReleaseTierFilesRequest, _tier_pb2.ReleaseTierFilesResponse]  # type: ignore[assignment]
-    """Stops counting on the store for those of the files that nothing needs. Only for `quorepo tier expire`, which has
-    marked their copies before. Only for admins; a repeat is harmless.
+    """Stops relying on the store for any of these files that are no longer needed. Only for `quorepo tier expire`,
+    which marks their copies first. Only for admins; safe to retry.
     """
 
 class TierServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -81,7 +85,9 @@ class TierServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _tier_pb2.GetTierStatusRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_tier_pb2.GetTierStatusResponse, _abc.Awaitable[_tier_pb2.GetTierStatusResponse]]:
-        """Tells how much is stored and how much waits. It also answers without a leader, and while the store is down."""
+        """Reports how much is stored and how much is pending. It also works without a leader, and while the store is
+        down.
+        """
 
     @_abc_1.abstractmethod
     def EnableTier(
@@ -89,8 +95,8 @@ class TierServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _tier_pb2.EnableTierRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_tier_pb2.EnableTierResponse, _abc.Awaitable[_tier_pb2.EnableTierResponse]]:
-        """Makes the empty place at `tier.url` this cluster's tier, for good. Only for admins; a repeat is harmless.
-        FAILED_PRECONDITION: the place is not empty, or a reachable node has no or another `tier.url`.
+        """Permanently makes the empty location at `tier.url` this cluster's tier. Only for admins; safe to retry.
+        FAILED_PRECONDITION: the location is not empty, or a reachable node's `tier.url` is unset or different.
         UNAVAILABLE: the cluster has a tier, and this node does not find it at `tier.url`.
         """
 
@@ -110,8 +116,8 @@ class TierServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _tier_pb2.ListTierFilesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_tier_pb2.ListTierFilesResponse, _abc.Awaitable[_tier_pb2.ListTierFilesResponse]]:
-        """A page of the files that are stored or wait, for `quorepo tier expire`. Only for admins. FAILED_PRECONDITION: the
-        tier is not enabled, or the cluster was superseded.
+        """A page of the files that are stored or pending, for `quorepo tier expire`. Only for admins. FAILED_PRECONDITION:
+        the tier is not enabled, or the cluster was superseded.
         """
 
     @_abc_1.abstractmethod
@@ -120,8 +126,8 @@ class TierServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _tier_pb2.ReleaseTierFilesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_tier_pb2.ReleaseTierFilesResponse, _abc.Awaitable[_tier_pb2.ReleaseTierFilesResponse]]:
-        """Stops counting on the store for those of the files that nothing needs. Only for `quorepo tier expire`, which has
-        marked their copies before. Only for admins; a repeat is harmless.
+        """Stops relying on the store for any of these files that are no longer needed. Only for `quorepo tier expire`,
+        which marks their copies first. Only for admins; safe to retry.
         """
 
 def add_TierServiceServicer_to_server(servicer: TierServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -50,16 +50,16 @@ class TransferServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def UploadPack(self, request_iterator, context):
-        """A fetch: what git-upload-pack --stateless-rpc answers.
+        """A fetch: what git-upload-pack --stateless-rpc outputs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReceivePack(self, request_iterator, context):
-        """A push: what git-receive-pack --stateless-rpc answers. A ref without a line in the report has
-        an outcome that is not known, as does every ref when the stream breaks off before the report. A
-        push that is repeated with its request_id is applied once, and gets the first report.
+        """A push: what git-receive-pack --stateless-rpc outputs. A ref without a line in the report has an unknown
+        outcome, as does every ref when the stream is interrupted before the report. A push that is retried with
+        its request_id is applied once, and gets the original report.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

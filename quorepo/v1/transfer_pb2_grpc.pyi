@@ -3,14 +3,14 @@
 isort:skip_file
 Git's own protocol inside gRPC, for applications that speak it and have no HTTP.
 
-One call is one request of git's stateless protocol, as over smart HTTP: first `header`, then the
-request's bytes in `chunk`s of at most 256 KiB, then `sha256`. The answer comes in `chunk`s, then
-`trailer`, which also has the revision, because a push's revision is known only then. With
-`advertise` the header is the whole request, and the answer is the advertisement of refs or
-capabilities (without the "# service" line of smart HTTP).
+One call is one request of git's stateless protocol, as over smart HTTP: first `header`, then the request's
+bytes in `chunk`s of at most 256 KiB, then `sha256`. The response comes in `chunk`s, then `trailer`, which
+also has the revision, because a push's revision is known only then. With `advertise` the header is the
+whole request, and the response is the advertisement of refs or capabilities (without the "# service" line
+of smart HTTP).
 
-Errors that git's protocol can express are part of the answer: a refused ref, a bad pack, a
-missing want. The call itself fails where HTTP would answer with an error status.
+Errors that git's protocol can express are part of the response: a refused ref, a bad pack, a missing want.
+The call itself fails where HTTP would answer with an error status.
 """
 
 from collections import abc as _abc
@@ -42,22 +42,22 @@ class TransferServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> TransferServiceAsyncStub: ...
     UploadPack: _grpc.StreamStreamMultiCallable[_transfer_pb2.UploadPackRequest, _transfer_pb2.UploadPackResponse]
-    """A fetch: what git-upload-pack --stateless-rpc answers."""
+    """A fetch: what git-upload-pack --stateless-rpc outputs."""
     ReceivePack: _grpc.StreamStreamMultiCallable[_transfer_pb2.ReceivePackRequest, _transfer_pb2.ReceivePackResponse]
-    """A push: what git-receive-pack --stateless-rpc answers. A ref without a line in the report has
-    an outcome that is not known, as does every ref when the stream breaks off before the report. A
-    push that is repeated with its request_id is applied once, and gets the first report.
+    """A push: what git-receive-pack --stateless-rpc outputs. A ref without a line in the report has an unknown
+    outcome, as does every ref when the stream is interrupted before the report. A push that is retried with
+    its request_id is applied once, and gets the original report.
     """
 
 @_typing.type_check_only
 class TransferServiceAsyncStub(TransferServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     UploadPack: _aio.StreamStreamMultiCallable[_transfer_pb2.UploadPackRequest, _transfer_pb2.UploadPackResponse]  # type: ignore[assignment]
-    """A fetch: what git-upload-pack --stateless-rpc answers."""
+    """A fetch: what git-upload-pack --stateless-rpc outputs."""
     ReceivePack: _aio.StreamStreamMultiCallable[_transfer_pb2.ReceivePackRequest, _transfer_pb2.ReceivePackResponse]  # type: ignore[assignment]
-    """A push: what git-receive-pack --stateless-rpc answers. A ref without a line in the report has
-    an outcome that is not known, as does every ref when the stream breaks off before the report. A
-    push that is repeated with its request_id is applied once, and gets the first report.
+    """A push: what git-receive-pack --stateless-rpc outputs. A ref without a line in the report has an unknown
+    outcome, as does every ref when the stream is interrupted before the report. A push that is retried with
+    its request_id is applied once, and gets the original report.
     """
 
 class TransferServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -67,7 +67,7 @@ class TransferServiceServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_transfer_pb2.UploadPackRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_transfer_pb2.UploadPackResponse], _abc.AsyncIterator[_transfer_pb2.UploadPackResponse]]:
-        """A fetch: what git-upload-pack --stateless-rpc answers."""
+        """A fetch: what git-upload-pack --stateless-rpc outputs."""
 
     @_abc_1.abstractmethod
     def ReceivePack(
@@ -75,9 +75,9 @@ class TransferServiceServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_transfer_pb2.ReceivePackRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_transfer_pb2.ReceivePackResponse], _abc.AsyncIterator[_transfer_pb2.ReceivePackResponse]]:
-        """A push: what git-receive-pack --stateless-rpc answers. A ref without a line in the report has
-        an outcome that is not known, as does every ref when the stream breaks off before the report. A
-        push that is repeated with its request_id is applied once, and gets the first report.
+        """A push: what git-receive-pack --stateless-rpc outputs. A ref without a line in the report has an unknown
+        outcome, as does every ref when the stream is interrupted before the report. A push that is retried with
+        its request_id is applied once, and gets the original report.
         """
 
 def add_TransferServiceServicer_to_server(servicer: TransferServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -105,74 +105,75 @@ class UserServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetUser(self, request, context):
-        """One user, with groups, tokens, keys, and all that acts in the user's name.
+        """One user, with groups, tokens, keys, and everything that acts on the user's behalf.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListUsers(self, request, context):
-        """Users in the order of their names, without their tokens and keys.
+        """Users sorted by name, without their tokens and keys.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DisableUser(self, request, context):
-        """Shuts a user out, or lets the user in again. Credentials and grants stay.
-        Shutting out fails with FAILED_PRECONDITION while a node that answers has the name in its `auth.tokens_file`.
+        """Disables or re-enables a user. Credentials and grants are kept. Disabling fails with FAILED_PRECONDITION
+        while a node that answers has the name in its `auth.tokens_file`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveUser(self, request, context):
-        """Removes a user with all credentials, grants and places in groups. Fails as DisableUser does. The answer's
-        warnings name the callbacks, webhooks and mirrors that stop.
+        """Removes a user with all credentials, grants and group memberships. Fails as DisableUser does. The
+        response's warnings name the callbacks, webhooks and mirrors that stop.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CreateToken(self, request, context):
-        """Gives a user another token. A token that users make for themselves ends no later than the token they call with.
+        """Gives a user another token. A token that users create for themselves expires no later than the token they call
+        with.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RevokeToken(self, request, context):
-        """Ends a token, the tokens that were minted with it, and the connections that they opened.
+        """Revokes a token and the tokens minted with it, and closes their connections.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddKey(self, request, context):
-        """Gives a user an SSH key, or an OpenPGP key for signed commits.
-        Another export of the user's OpenPGP key is merged into it; one with nothing new is ALREADY_EXISTS.
-        A key that users add for themselves ends with the token they call with.
+        """Gives a user an SSH key, or an OpenPGP key for signed commits. Another export of the user's OpenPGP key
+        is merged into it; one with nothing new is ALREADY_EXISTS. A key that users add for themselves expires
+        with the token they call with.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveKey(self, request, context):
-        """Ends an SSH key and the connections that it opened.
+        """Removes an SSH key and closes its connections.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetGroupMember(self, request, context):
-        """Puts a user into a group, or takes the user out. A group exists while it has members.
+        """Adds a user to a group, or removes one. A group exists while it has members.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListGroups(self, request, context):
-        """Groups in the order of their names.
+        """Groups sorted by name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

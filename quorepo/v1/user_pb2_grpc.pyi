@@ -37,32 +37,34 @@ class UserServiceStub:
     AddUser: _grpc.UnaryUnaryMultiCallable[_user_pb2.AddUserRequest, _user_pb2.NewCredential]
     """Adds a user with a first token."""
     GetUser: _grpc.UnaryUnaryMultiCallable[_user_pb2.GetUserRequest, _user_pb2.User]
-    """One user, with groups, tokens, keys, and all that acts in the user's name."""
+    """One user, with groups, tokens, keys, and everything that acts on the user's behalf."""
     ListUsers: _grpc.UnaryUnaryMultiCallable[_user_pb2.ListUsersRequest, _user_pb2.ListUsersResponse]
-    """Users in the order of their names, without their tokens and keys."""
+    """Users sorted by name, without their tokens and keys."""
     DisableUser: _grpc.UnaryUnaryMultiCallable[_user_pb2.DisableUserRequest, _access_pb2.AccessChange]
-    """Shuts a user out, or lets the user in again. Credentials and grants stay.
-    Shutting out fails with FAILED_PRECONDITION while a node that answers has the name in its `auth.tokens_file`.
+    """Disables or re-enables a user. Credentials and grants are kept. Disabling fails with FAILED_PRECONDITION
+    while a node that answers has the name in its `auth.tokens_file`.
     """
     RemoveUser: _grpc.UnaryUnaryMultiCallable[_user_pb2.RemoveUserRequest, _access_pb2.AccessChange]
-    """Removes a user with all credentials, grants and places in groups. Fails as DisableUser does. The answer's
-    warnings name the callbacks, webhooks and mirrors that stop.
+    """Removes a user with all credentials, grants and group memberships. Fails as DisableUser does. The
+    response's warnings name the callbacks, webhooks and mirrors that stop.
     """
     CreateToken: _grpc.UnaryUnaryMultiCallable[_user_pb2.CreateTokenRequest, _user_pb2.NewCredential]
-    """Gives a user another token. A token that users make for themselves ends no later than the token they call with."""
+    """Gives a user another token. A token that users create for themselves expires no later than the token they call
+    with.
+    """
     RevokeToken: _grpc.UnaryUnaryMultiCallable[_user_pb2.RevokeTokenRequest, _access_pb2.AccessChange]
-    """Ends a token, the tokens that were minted with it, and the connections that they opened."""
+    """Revokes a token and the tokens minted with it, and closes their connections."""
     AddKey: _grpc.UnaryUnaryMultiCallable[_user_pb2.AddKeyRequest, _user_pb2.NewCredential]
-    """Gives a user an SSH key, or an OpenPGP key for signed commits.
-    Another export of the user's OpenPGP key is merged into it; one with nothing new is ALREADY_EXISTS.
-    A key that users add for themselves ends with the token they call with.
+    """Gives a user an SSH key, or an OpenPGP key for signed commits. Another export of the user's OpenPGP key
+    is merged into it; one with nothing new is ALREADY_EXISTS. A key that users add for themselves expires
+    with the token they call with.
     """
     RemoveKey: _grpc.UnaryUnaryMultiCallable[_user_pb2.RemoveKeyRequest, _access_pb2.AccessChange]
-    """Ends an SSH key and the connections that it opened."""
+    """Removes an SSH key and closes its connections."""
     SetGroupMember: _grpc.UnaryUnaryMultiCallable[_user_pb2.SetGroupMemberRequest, _access_pb2.AccessChange]
-    """Puts a user into a group, or takes the user out. A group exists while it has members."""
+    """Adds a user to a group, or removes one. A group exists while it has members."""
     ListGroups: _grpc.UnaryUnaryMultiCallable[_user_pb2.ListGroupsRequest, _user_pb2.ListGroupsResponse]
-    """Groups in the order of their names."""
+    """Groups sorted by name."""
 
 @_typing.type_check_only
 class UserServiceAsyncStub(UserServiceStub):
@@ -72,32 +74,34 @@ class UserServiceAsyncStub(UserServiceStub):
     AddUser: _aio.UnaryUnaryMultiCallable[_user_pb2.AddUserRequest, _user_pb2.NewCredential]  # type: ignore[assignment]
     """Adds a user with a first token."""
     GetUser: _aio.UnaryUnaryMultiCallable[_user_pb2.GetUserRequest, _user_pb2.User]  # type: ignore[assignment]
-    """One user, with groups, tokens, keys, and all that acts in the user's name."""
+    """One user, with groups, tokens, keys, and everything that acts on the user's behalf."""
     ListUsers: _aio.UnaryUnaryMultiCallable[_user_pb2.ListUsersRequest, _user_pb2.ListUsersResponse]  # type: ignore[assignment]
-    """Users in the order of their names, without their tokens and keys."""
+    """Users sorted by name, without their tokens and keys."""
     DisableUser: _aio.UnaryUnaryMultiCallable[_user_pb2.DisableUserRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
-    """Shuts a user out, or lets the user in again. Credentials and grants stay.
-    Shutting out fails with FAILED_PRECONDITION while a node that answers has the name in its `auth.tokens_file`.
+    """Disables or re-enables a user. Credentials and grants are kept. Disabling fails with FAILED_PRECONDITION
+    while a node that answers has the name in its `auth.tokens_file`.
     """
     RemoveUser: _aio.UnaryUnaryMultiCallable[_user_pb2.RemoveUserRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
-    """Removes a user with all credentials, grants and places in groups. Fails as DisableUser does. The answer's
-    warnings name the callbacks, webhooks and mirrors that stop.
+    """Removes a user with all credentials, grants and group memberships. Fails as DisableUser does. The
+    response's warnings name the callbacks, webhooks and mirrors that stop.
     """
     CreateToken: _aio.UnaryUnaryMultiCallable[_user_pb2.CreateTokenRequest, _user_pb2.NewCredential]  # type: ignore[assignment]
-    """Gives a user another token. A token that users make for themselves ends no later than the token they call with."""
+    """Gives a user another token. A token that users create for themselves expires no later than the token they call
+    with.
+    """
     RevokeToken: _aio.UnaryUnaryMultiCallable[_user_pb2.RevokeTokenRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
-    """Ends a token, the tokens that were minted with it, and the connections that they opened."""
+    """Revokes a token and the tokens minted with it, and closes their connections."""
     AddKey: _aio.UnaryUnaryMultiCallable[_user_pb2.AddKeyRequest, _user_pb2.NewCredential]  # type: ignore[assignment]
-    """Gives a user an SSH key, or an OpenPGP key for signed commits.
-    Another export of the user's OpenPGP key is merged into it; one with nothing new is ALREADY_EXISTS.
-    A key that users add for themselves ends with the token they call with.
+    """Gives a user an SSH key, or an OpenPGP key for signed commits. Another export of the user's OpenPGP key
+    is merged into it; one with nothing new is ALREADY_EXISTS. A key that users add for themselves expires
+    with the token they call with.
     """
     RemoveKey: _aio.UnaryUnaryMultiCallable[_user_pb2.RemoveKeyRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
-    """Ends an SSH key and the connections that it opened."""
+    """Removes an SSH key and closes its connections."""
     SetGroupMember: _aio.UnaryUnaryMultiCallable[_user_pb2.SetGroupMemberRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
-    """Puts a user into a group, or takes the user out. A group exists while it has members."""
+    """Adds a user to a group, or removes one. A group exists while it has members."""
     ListGroups: _aio.UnaryUnaryMultiCallable[_user_pb2.ListGroupsRequest, _user_pb2.ListGroupsResponse]  # type: ignore[assignment]
-    """Groups in the order of their names."""
+    """Groups sorted by name."""
 
 class UserServiceServicer(metaclass=_abc_1.ABCMeta):
     """Every call needs an admin of `/`, except that users may see themselves and manage their own tokens and keys."""
@@ -116,7 +120,7 @@ class UserServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _user_pb2.GetUserRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_user_pb2.User, _abc.Awaitable[_user_pb2.User]]:
-        """One user, with groups, tokens, keys, and all that acts in the user's name."""
+        """One user, with groups, tokens, keys, and everything that acts on the user's behalf."""
 
     @_abc_1.abstractmethod
     def ListUsers(
@@ -124,7 +128,7 @@ class UserServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _user_pb2.ListUsersRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_user_pb2.ListUsersResponse, _abc.Awaitable[_user_pb2.ListUsersResponse]]:
-        """Users in the order of their names, without their tokens and keys."""
+        """Users sorted by name, without their tokens and keys."""
 
     @_abc_1.abstractmethod
     def DisableUser(
@@ -132,8 +136,8 @@ class UserServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _user_pb2.DisableUserRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
-        """Shuts a user out, or lets the user in again. Credentials and grants stay.
-        Shutting out fails with FAILED_PRECONDITION while a node that answers has the name in its `auth.tokens_file`.
+        """Disables or re-enables a user. Credentials and grants are kept. Disabling fails with FAILED_PRECONDITION
+        while a node that answers has the name in its `auth.tokens_file`.
         """
 
     @_abc_1.abstractmethod
@@ -142,8 +146,8 @@ class UserServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _user_pb2.RemoveUserRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
-        """Removes a user with all credentials, grants and places in groups. Fails as DisableUser does. The answer's
-        warnings name the callbacks, webhooks and mirrors that stop.
+        """Removes a user with all credentials, grants and group memberships. Fails as DisableUser does. The
+        response's warnings name the callbacks, webhooks and mirrors that stop.
         """
 
     @_abc_1.abstractmethod
@@ -152,7 +156,9 @@ class UserServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _user_pb2.CreateTokenRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_user_pb2.NewCredential, _abc.Awaitable[_user_pb2.NewCredential]]:
-        """Gives a user another token. A token that users make for themselves ends no later than the token they call with."""
+        """Gives a user another token. A token that users create for themselves expires no later than the token they call
+        with.
+        """
 
     @_abc_1.abstractmethod
     def RevokeToken(
@@ -160,7 +166,7 @@ class UserServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _user_pb2.RevokeTokenRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
-        """Ends a token, the tokens that were minted with it, and the connections that they opened."""
+        """Revokes a token and the tokens minted with it, and closes their connections."""
 
     @_abc_1.abstractmethod
     def AddKey(
@@ -168,9 +174,9 @@ class UserServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _user_pb2.AddKeyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_user_pb2.NewCredential, _abc.Awaitable[_user_pb2.NewCredential]]:
-        """Gives a user an SSH key, or an OpenPGP key for signed commits.
-        Another export of the user's OpenPGP key is merged into it; one with nothing new is ALREADY_EXISTS.
-        A key that users add for themselves ends with the token they call with.
+        """Gives a user an SSH key, or an OpenPGP key for signed commits. Another export of the user's OpenPGP key
+        is merged into it; one with nothing new is ALREADY_EXISTS. A key that users add for themselves expires
+        with the token they call with.
         """
 
     @_abc_1.abstractmethod
@@ -179,7 +185,7 @@ class UserServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _user_pb2.RemoveKeyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
-        """Ends an SSH key and the connections that it opened."""
+        """Removes an SSH key and closes its connections."""
 
     @_abc_1.abstractmethod
     def SetGroupMember(
@@ -187,7 +193,7 @@ class UserServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _user_pb2.SetGroupMemberRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
-        """Puts a user into a group, or takes the user out. A group exists while it has members."""
+        """Adds a user to a group, or removes one. A group exists while it has members."""
 
     @_abc_1.abstractmethod
     def ListGroups(
@@ -195,6 +201,6 @@ class UserServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _user_pb2.ListGroupsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_user_pb2.ListGroupsResponse, _abc.Awaitable[_user_pb2.ListGroupsResponse]]:
-        """Groups in the order of their names."""
+        """Groups sorted by name."""
 
 def add_UserServiceServicer_to_server(servicer: UserServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -80,7 +80,7 @@ class WebhookServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RemoveWebhook(self, request, context):
-        """Removes a webhook. Its waiting events are not sent.
+        """Removes a webhook. Its pending events are not sent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -101,14 +101,14 @@ class WebhookServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SendDelivery(self, request, context):
-        """Sends a ping, or one of those deliveries again, once and outside the order. Stores nothing.
+        """Sends a ping, or resends one of those deliveries, once and out of order. Stores nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SkipDelivery(self, request, context):
-        """Gives up a failing delivery, so that later events follow; or acknowledges a loss.
+        """Skips a failing delivery, so that later events follow; or acknowledges a loss.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
